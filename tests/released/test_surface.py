@@ -2,56 +2,78 @@
 
 from __future__ import annotations
 
-import importlib.util
+import os
+import tomllib
+from fnmatch import fnmatchcase
 from pathlib import Path
 
 import pytest
 
+from tests.integration.conftest import find_server, require_root
+from tests.integration.containers import ready_engine
+
+from .surface import PARTS
+from .surface.words import Surface, breaks, collect, parse
+
 HERE = Path(__file__).parent
-RELEASES = sorted(path.stem for path in HERE.glob("*.txt"))
-
-surface = importlib.util.module_from_spec(importlib.util.spec_from_file_location("surface", HERE / "surface.py"))
-surface.__spec__.loader.exec_module(surface)
-
-GONE = {
-    # No documentation named these, and what they told is not stored any more.
-    "Plan": {".seated"},
-    "Plan()": {"seated="},
-    "Record": {".seated"},
-    "Record()": {"seated="},
-    "Timeline()": {"last_start="},
-    # Only this package makes handles. The old arguments of a status stand for its credentials.
-    "Cluster()": {"2:plan", "plan="},
-    "Status() needs": {"credentials"},
-    # `reset` works with the nodes that a cluster has now.
-    "error codes": {"members-changed"},
-    # Clusters can be ready before the time that this was: it is null, and added by a constant.
-    "event cluster.ready": {"floor"},
-    "events": {"floor:number"},
-    "json of create": {"floor:number"},
-}
+RELEASES = sorted(path.name for path in (HERE / "offered").iterdir())
+ACCEPTED = tomllib.loads((HERE / "accepted.toml").read_text())
 
 
-def missing(release, today, *, documents):
-    """What today's version lacks: subject -> words."""
-    released = surface.read((HERE / f"{release}.txt").read_text())
-    of_documents = {subject for subject in released if subject.startswith(("json of ", "events"))}
-    for subject in of_documents if documents else released.keys() - of_documents:
-        old, now = released[subject], today.get(subject, set())
-        # An argument that callers did not have to give is the one addition that breaks programs.
-        lost = (now - old if subject.endswith(" needs") else old - now) - GONE.get(subject, set())
-        if lost or subject not in today:
-            yield subject, lost
+def offered(release: str, part: str) -> Surface:
+    return parse((HERE / "offered" / release / f"{part}.txt").read_text())
 
 
-@pytest.mark.parametrize("release", RELEASES)
-def test_names_flags_and_codes(release):
-    today = surface.collect(surface.static())
-    assert dict(missing(release, today, documents=False)) == {}
+def accepted(release: str, part: str, subject: str) -> set[str]:
+    entries = ACCEPTED.get(release, {}).get(part, {})
+    return {word for pattern, words in entries.items() if fnmatchcase(subject, pattern) for word in words.split()}
+
+
+def broken(part: str) -> dict[str, list[str]]:
+    """Return what no longer works as it did, by release and subject."""
+    today = collect(PARTS[part](HERE.parents[1]))
+    found = {}
+    for release in RELEASES:
+        for subject, words in breaks(offered(release, part), today).items():
+            if unexplained := words - accepted(release, part, subject):
+                found[f"{release}: {subject}"] = sorted(unexplained)
+    return found
+
+
+@pytest.fixture
+def server_on_the_path(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PATH", str(Path(find_server("valkey-9.1")).parent), prepend=os.pathsep)
+
+
+@pytest.mark.parametrize("part", ["names", "flags", "plugin", "codes"])
+def test_what_the_source_offers(part):
+    assert broken(part) == {}
 
 
 @pytest.mark.servers
-def test_documents_events_and_exit_codes():
-    today = surface.collect(surface.documents())
-    for release in RELEASES:
-        assert dict(missing(release, today, documents=True)) == {}, release
+def test_values_of_the_api(server_on_the_path):
+    assert broken("values") == {}
+
+
+@pytest.mark.servers
+@pytest.mark.slow
+def test_results_of_commands(server_on_the_path):
+    assert broken("results") == {}
+
+
+@pytest.mark.servers
+@pytest.mark.docker
+@pytest.mark.root
+@pytest.mark.slow
+def test_results_of_commands_for_containers():
+    require_root()
+    ready_engine()
+    assert broken("containers") == {}
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_the_json_of_every_command_is_pinned(release):
+    commands = {subject.removeprefix("$ "): words for subject, words in offered(release, "flags").items()}
+    with_json = {name for name, words in commands.items() if "--output=json" in words} - {"ls", "rm", "top"}
+    results = offered(release, "results") | offered(release, "containers")
+    assert with_json - {subject for subject, words in results.items() if "exit=0" in words} == set()

@@ -1,0 +1,202 @@
+"""What each command gives a script on real servers: its exit code, its JSON, its error code, its variables."""
+
+from __future__ import annotations
+
+import shutil
+import socket
+import subprocess
+import tempfile
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from .session import Session
+from .words import Item, literal
+
+# No other test uses the ports from 19950 to 19999.
+PORT = 19950
+RUN_PORT = 19970
+EXTERNAL_PORTS = (19980, 19981, 19982)
+UNUSED_PORT = 19989
+CONTAINER_PORT = 19990
+
+NAME = "--name surface"
+CREATE = f"create {NAME} --nodes 6 --replicas 1 --base-port {PORT}"
+
+
+def describe_processes() -> Iterator[Item]:
+    with tempfile.TemporaryDirectory() as folder:
+        session = Session(Path(folder), VALKEY_BOOTSTRAP_RUNTIME="process")
+        try:
+            for story in (_create, _look, _configure, _move_data, _cause_faults, _stop_and_start, _reshape):
+                story(session)
+        finally:
+            session.note_json(f"delete {NAME}")
+        _form(session)
+        _run(session)
+        yield from session.results
+        yield from session.events
+        yield from _default_plan(session)
+
+
+def describe_containers() -> Iterator[Item]:
+    name = "--name surface-containers"
+    with tempfile.TemporaryDirectory() as folder:
+        session = Session(Path(folder), VALKEY_BOOTSTRAP_RUNTIME="docker")
+        try:
+            session.note_json(f"create {name} --nodes 2 --replicas 1 --base-port {CONTAINER_PORT}")
+            session.note_json(f"status {name}")
+            for fault in ("cut", "partition"):
+                session.note_json(f"{fault} {name} --no-wait 1")
+                session.note_json(f"heal {name}")
+        finally:
+            session.note_json(f"delete {name}")
+        yield from session.results
+
+
+def _default_plan(session: Session) -> Iterator[Item]:
+    """Describe the cluster that a user gets without any flag. Its values are defaults that no signature shows."""
+    plan = Session(session.folder).note_json("create --dry-run")
+    yield "default plan", f"name={plan['name']} runtime={plan['runtime']}"
+    for node in plan["nodes"]:
+        subject = f"default plan, {node['name']}"
+        yield subject, f"address={node['addresses']['host']}"
+        yield from ((subject, f"{key}={literal(node[key])}") for key in ("role", "primary", "slots"))
+
+
+def _create(session: Session) -> None:
+    session.note_json(f"{CREATE} --dry-run", case="dry run")
+    session.note_json(f"{CREATE} --dry-run --verbose", case="dry run with commands")
+    session.note_json(f"{CREATE} --dry-run --runtime docker", case="dry run for containers")
+    session.note_json("create --nodes 1 --replicas 2", case="impossible numbers")
+    session.note_json("create --server ./missing", case="no server")
+    session.note_json(CREATE)
+    session.note_json(CREATE, case="again")
+    session.note_json(f"{CREATE} --tls", case="conflict")
+    session.note_text(f"{CREATE} --quiet", case="quiet")
+    session.note_text(f"{CREATE} --output env", case="variables")
+
+
+def _look(session: Session) -> None:
+    session.note_json("list")
+    session.note_text("list --quiet", case="quiet")
+    session.note_json(f"status {NAME}")
+    session.note_json("status --name other", case="no such cluster")
+    session.note_json(f"status 127.0.0.1:{UNUSED_PORT}", case="no server")
+    session.note_json(f"wait {NAME}")
+    session.note_json(f"doctor {NAME}")
+    session.note_json(f"call {NAME} PING")
+    session.note_json(f"call {NAME} NONSENSE", case="refused")
+    session.note_json(f"export {NAME}")
+    session.note_json("export --format compose", case="compose")
+    session.note_json("export --format kubernetes --single-machine", case="kubernetes")
+    session.note_text(f"logs {NAME} --tail 0", case="no lines")
+
+
+def _configure(session: Session) -> None:
+    # The same server under another path counts as another build.
+    server = shutil.which("valkey-server")
+    rebuilt = session.folder / "valkey-server"
+    rebuilt.write_text(f'#!/bin/sh\nexec "{server}" "$@"\n')
+    rebuilt.chmod(0o755)
+    session.note_json(f"upgrade {NAME} --server {rebuilt} --dry-run", case="dry run")
+    session.note_json(f"upgrade {NAME} --server {server}")
+    session.note_json(f"set {NAME} maxmemory=64mb")
+    session.note_json(f"set {NAME} nonsense=1", case="refused")
+    session.run(f"call {NAME} --node 0 CONFIG SET slowlog-max-len 7")
+    session.note_json(f"set {NAME}", case="list")
+    session.note_json(f"set {NAME} --generate-password", case="password")
+
+
+def _move_data(session: Session) -> None:
+    (session.folder / "commands.txt").write_text("SET key value\n")
+    session.note_json(f"load {NAME} commands.txt", case="commands")
+    session.note_json(f"save {NAME} --same-moment saved")
+    session.note_json(f"save {NAME} saved", case="folder has files")
+    session.note_json(f"load {NAME} saved")
+    session.note_json(f"load {NAME} missing.rdb", case="no source")
+
+
+def _cause_faults(session: Session) -> None:
+    if not session.knows("heal"):
+        return
+    session.note_json(f"cut {NAME} 0", case="local processes")
+    session.note_json(f"kill {NAME} 0")
+    session.note_json(f"status {NAME} --exit-code", case="fault")
+    session.note_json(f"doctor {NAME}", case="fault")
+    session.note_json(f"heal {NAME}")
+    session.note_json(f"hold-slot {NAME} --key key")
+    session.note_json(f"heal {NAME}")
+    session.note_json(f"fill-memory {NAME} 1")
+    session.note_json(f"freeze {NAME} --no-wait 5")
+    session.note_json(f"heal {NAME}")
+
+
+def _reshape(session: Session) -> None:
+    for line in (
+        f"reshard {NAME} --from 0 --to 1 --count 10",
+        f"rebalance {NAME} --threshold 0",
+        f"add-node {NAME}",
+        f"remove-node {NAME} 6",
+        f"scale {NAME} --nodes 8",
+    ):
+        session.note_json(f"{line} --dry-run", case="dry run")
+        session.note_json(line)
+    session.note_json(f"failover {NAME} 3")
+
+
+def _stop_and_start(session: Session) -> None:
+    if not session.knows("stop"):
+        return
+    session.note_json(f"restart {NAME} --node 4")
+    session.note_json(f"stop {NAME} --node 4", case="one node")
+    session.note_json(f"doctor {NAME}", case="stopped node")
+    session.note_json(f"wait {NAME} --timeout 1", case="stopped node")
+    session.note_json(f"stop {NAME}")
+    session.note_json(f"status {NAME}", case="stopped")
+    session.note_json(f"start {NAME}")
+    session.note_json(f"announce {NAME} {' '.join(str(port) for port in range(PORT, PORT + 6))}")
+
+
+def _form(session: Session) -> None:
+    servers = " ".join(f"127.0.0.1:{port}" for port in EXTERNAL_PORTS)
+    session.note_json(f"form {servers} --replicas 0 --dry-run", case="dry run")
+    with _external_servers(session.folder):
+        session.note_json(f"form {servers} --replicas 0")
+        session.note_json(f"status {servers}", case="external servers")
+
+
+@contextmanager
+def _external_servers(folder: Path) -> Iterator[None]:
+    servers = []
+    for port in EXTERNAL_PORTS:
+        settings = f"--port {port} --bind 127.0.0.1 --cluster-enabled yes --cluster-config-file {port}.conf"
+        servers.append(subprocess.Popen(["valkey-server", *settings.split()], cwd=folder, stdout=subprocess.DEVNULL))
+    try:
+        for port in EXTERNAL_PORTS:
+            _await_port(port)
+        yield
+    finally:
+        for server in servers:
+            server.kill()
+            server.wait()
+
+
+def _await_port(port: int) -> None:
+    deadline = time.monotonic() + 60
+    while True:
+        with socket.socket() as probe:
+            if probe.connect_ex(("127.0.0.1", port)) == 0:
+                return
+        assert time.monotonic() < deadline, f"no server listens at port {port}"
+        time.sleep(0.05)
+
+
+def _run(session: Session) -> None:
+    run = f"run --name surface-run --nodes 1 --replicas 0 --base-port {RUN_PORT}"
+    session.note_text(f"{run} -- env", case="variables")
+    session.note_text(f"{run} --tls --user app --generate-password -- env", case="variables with a login and TLS")
+    session.note_text(f"{run} -- sh -c 'exit 42'", case="the command fails")
+    session.note_text(f"{run} -- ./missing", case="no such command")
+    session.note_text(f"{run} -- ./commands.txt", case="not executable")
