@@ -3,32 +3,36 @@
 from __future__ import annotations
 
 import os
+import shutil
 import subprocess
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
+import redis
 
 from valkey_bootstrap import blocking
 
-from .conftest import Command, find_server
+from .conftest import Command, ask, find_server
 from .containers import Containers, ready_engine, remove
-from .stored_clusters import FOLDER, KEYS, NAME, restore
+from .rigs import port_of
+from .stored_clusters import FOLDER, KEYS, NAME, NEW_PASSWORD, PASSWORD, READER, SAVED, UPGRADE, restore
 
 pytestmark = pytest.mark.servers
 
 
-def stored(pattern: str, record_format: int = 1) -> pytest.MarkDecorator:
+def stored(*patterns: str, record_format: int = 1) -> pytest.MarkDecorator:
     """Run a test with each stored cluster whose name fits."""
     found = []
-    for archive in sorted(FOLDER.glob(pattern)):
+    for archive in sorted(archive for pattern in patterns for archive in FOLDER.glob(f"{pattern}.*")):
         name = archive.name.partition(".")[0]
         kind = name.partition("-")[2]
         # Clusters of one kind use the same ports.
         marks = [pytest.mark.docker, pytest.mark.slow] if kind == "containers" else []
         marks.append(pytest.mark.xdist_group(f"stored-{kind}"))
         found.append(pytest.param((archive, record_format), id=name, marks=marks))
+    assert found, f"no stored cluster fits {patterns}"
     return pytest.mark.parametrize("cluster", found, indirect=True)
 
 
@@ -51,8 +55,21 @@ def cluster(request: pytest.FixtureRequest, command: Command) -> Iterator[Comman
         remove(containers)
 
 
-@stored("*")
-def test_a_cluster_of_an_earlier_version_opens_whole(cluster: Command | Containers, command: Command) -> None:
+def keys_of(cluster: Command | Containers, **login: str) -> dict[str, bytes]:
+    """Return the keys that the stored cluster has, as a client with this login or with the stored one reads them."""
+    runtime, root = ("docker", cluster.command.root) if isinstance(cluster, Containers) else ("process", cluster.root)
+    with blocking.attach(NAME, runtime=runtime, state_root=str(root)).client(**login) as client:
+        values = {key: client.get(key) for key in KEYS}
+    return {key: value for key, value in values.items() if value is not None}
+
+
+def unpack_saved(release: str, folder: Path) -> Path:
+    shutil.unpack_archive(SAVED / f"{release}.tar.xz", folder, filter="data")
+    return folder
+
+
+@stored("*-plain", "*-protected", "*-containers", "*-tls", "*-acl-file")
+def test_a_cluster_of_an_earlier_version_opens_whole(cluster: Command | Containers) -> None:
     (listed,) = [each for each in cluster.json("list")["clusters"] if each["name"] == NAME]
     assert listed["running"] == 0
     assert "is stopped" in cluster.ok("status")
@@ -60,11 +77,73 @@ def test_a_cluster_of_an_earlier_version_opens_whole(cluster: Command | Containe
         answer = cluster.json(*step.split())
         if step != "stop":
             assert answer["health"] == "ok"
-            found = blocking.attach(NAME, runtime=listed["runtime"], state_root=str(command.root))
-            with found.client() as client:
-                assert [client.get(f"key{key}") for key in range(KEYS)] == [b"%d" % key for key in range(KEYS)]
+            assert keys_of(cluster) == KEYS
     cluster.ok("delete")
     cluster.assert_nothing_left()
+
+
+@stored("*-acl-file")
+def test_the_users_of_an_acl_file_stay(cluster: Command) -> None:
+    cluster.ok("start")
+    cluster.ok("add-node")
+    assert cluster.ok("call", "ACL", "USERS").count(READER[0]) == 3
+    with redis.Redis(port=first_port(cluster), username=READER[0], password=READER[1]) as reader:
+        assert reader.dbsize() == len(KEYS)
+        with pytest.raises(redis.exceptions.NoPermissionError):
+            reader.set("key0", "other")
+
+
+def first_port(cluster: Command) -> int:
+    return port_of(cluster.json("status")["nodes"][0])
+
+
+@stored("*-two-passwords")
+def test_both_passwords_work_until_the_old_one_is_retired(cluster: Command, tmp_path: Path) -> None:
+    assert cluster.json("start")["health"] == "ok"
+    assert keys_of(cluster, password=PASSWORD) == keys_of(cluster, password=NEW_PASSWORD) == KEYS
+    (tmp_path / "third").write_text("third")
+    assert "(two-passwords)" in cluster.fails(4, "set", "--password-file", tmp_path / "third")
+    cluster.ok("set", "--retire-old")
+    assert keys_of(cluster) == keys_of(cluster, password=NEW_PASSWORD) == KEYS
+    with pytest.raises(redis.AuthenticationError):
+        ask(first_port(cluster), "PING", password=PASSWORD)
+
+
+@stored("*-lasting-fault")
+def test_a_lasting_fault_is_known_and_healed(cluster: Command) -> None:
+    killed, full = cluster.json("status")["faults"]
+    assert killed.startswith("stored0: stopped by `kill`")
+    assert full.startswith("stored1: out of memory by `fill-memory`")
+    healed = cluster.json("heal")
+    assert (healed["health"], healed["faults"]) == ("ok", [])
+    assert [node["name"] for node in healed["nodes"] if node["slots"]] == ["stored0", "stored1", "stored2"]
+    assert keys_of(cluster) == KEYS
+
+
+@stored("*-interrupted-upgrade")
+def test_an_interrupted_upgrade_is_finished_by_the_printed_command(cluster: Command) -> None:
+    finishing = f"upgrade --server {find_server(UPGRADE[1])} -c {NAME}"
+    assert finishing in cluster.json("status")["unfinished"]
+    assert finishing in cluster.fails(4, "start")
+    done = cluster.json(*finishing.split())
+    assert (done["health"], done["unfinished"]) == ("ok", None)
+    assert cluster.ok("call", "INFO", "server").count("valkey_version:9.1") == 2
+    assert keys_of(cluster) == KEYS
+
+
+@stored("*-half-loaded")
+def test_half_loaded_data_is_known_and_completed(cluster: Command, tmp_path: Path) -> None:
+    assert "not loaded completely" in cluster.json("status")["unfinished"]
+    cluster.ok("create", "--from", unpack_saved("e9f1d8c", tmp_path / "saved"))
+    assert cluster.json("wait")["unfinished"] is None
+    assert cluster.json("status")["unfinished"] is None
+    assert keys_of(cluster) == KEYS
+
+
+@pytest.mark.parametrize("release", sorted(path.name.partition(".")[0] for path in SAVED.iterdir()))
+def test_a_saved_folder_of_an_earlier_version_loads_whole(processes, release: str, tmp_path: Path) -> None:
+    processes.ok("create", NAME, "--nodes", 2, "--from", unpack_saved(release, tmp_path / "saved"))
+    assert keys_of(processes.command) == KEYS
 
 
 COMMANDS = (
@@ -82,7 +161,7 @@ def state(cluster: Command | Containers) -> object:
     return {path: path.read_bytes() for path in cluster.root.rglob("*") if path.is_file()}
 
 
-@stored("f1dcc97-*", record_format=2)
+@stored("f1dcc97-plain", "f1dcc97-protected", "f1dcc97-containers", record_format=2)
 def test_a_cluster_of_a_newer_version_is_refused_and_stays(cluster: Command | Containers) -> None:
     before = state(cluster)
     for line in COMMANDS:

@@ -1,0 +1,277 @@
+"""Stores small clusters that a released version made, for `tests/integration/test_stored_clusters.py`.
+
+    .venv/bin/python -m tests.released.store CHECKOUT KIND...
+
+CHECKOUT is a checkout of the release in which `scripts/run --version` has run. A KIND is a key of `KINDS`. This needs
+the servers of `scripts/programs`, and for containers the engine of `scripts/engine`. Only the release touches the
+cluster. At the end its servers are stopped as a reboot would do it.
+"""
+
+from __future__ import annotations
+
+import json
+import lzma
+import os
+import shlex
+import shutil
+import signal
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import docker
+import redis
+from cryptography.hazmat.primitives.serialization import BestAvailableEncryption
+
+from tests.certificates import CLIENT, SERVER, Owner
+from tests.integration.conftest import Command, await_end, find_server, until
+from tests.integration.modules import build_module
+from tests.integration.stored_clusters import (
+    FOLDER,
+    KEYS,
+    MADE_IN,
+    NAME,
+    NEW_PASSWORD,
+    PASSWORD,
+    READER,
+    SAVED,
+    UPGRADE,
+)
+
+ROOT = MADE_IN / "state"
+
+MODULE = "/proc/self/cwd/../../../tiny.so"
+"""A module next to the state root, wherever that is: the working folder of a server is STATE_ROOT/CLUSTER/NODE."""
+
+CENTURY = 36500
+"""The days for which certificates of users are valid."""
+
+
+class Release:
+    """The command line of a released version, and the one cluster that it makes."""
+
+    def __init__(self, checkout: Path, port: int) -> None:
+        self.commit = subprocess.check_output(["git", "-C", checkout, "rev-parse", "--short=7", "HEAD"], text=True)[:7]
+        self._program, self._port = checkout / ".venv/bin/valkey-bootstrap", port
+        self._environment = os.environ | {
+            "PATH": f"{MADE_IN}:{os.environ['PATH']}",
+            "VALKEY_BOOTSTRAP_NAME": NAME,
+            "VALKEY_BOOTSTRAP_BASE_PORT": str(port),
+            "VALKEY_BOOTSTRAP_RUNTIME": "process",
+            "VALKEY_BOOTSTRAP_STATE_ROOT": str(ROOT),
+        }
+
+    def start(self, line: str, **streams: Any) -> subprocess.Popen[str]:
+        words = [self._program, *shlex.split(line)]
+        return subprocess.Popen(words, cwd=MADE_IN, env=self._environment, text=True, **streams)
+
+    def run(self, line: str) -> None:
+        assert self.start(line).wait() == 0, line
+
+    @contextmanager
+    def killed_afterwards(self, line: str) -> Iterator[Iterator[dict[str, Any]]]:
+        """Start a command, provide its events, and kill it at the end of the block."""
+        with self.start(f"{line} --progress json", stderr=subprocess.PIPE) as command:
+            yield map(json.loads, command.stderr)
+            assert command.poll() is None, f"{line} has ended by itself"
+            command.kill()
+
+    def client(self, **login: Any) -> redis.RedisCluster:
+        return redis.RedisCluster("127.0.0.1", self._port, **login)
+
+    def write_keys(self, **login: Any) -> None:
+        with self.client(**login) as client:
+            for key, value in KEYS.items():
+                client.set(key, value)
+
+
+def give(**files: str | bytes) -> None:
+    """Write files that the command lines name."""
+    for name, content in files.items():
+        (MADE_IN / name).write_bytes(content if isinstance(content, bytes) else content.encode())
+
+
+def plain(release: Release) -> None:
+    release.run("create --nodes 4 --replicas 1")
+    release.write_keys()
+
+
+def protected(release: Release) -> None:
+    module = f"--set loadmodule={MODULE}" if release.commit == "6cdf782" else f"--module {MODULE}"
+    release.run(f"create --nodes 3 --replicas 0 --user app --generate-password --set maxmemory=64mb {module}")
+    release.write_keys(username="app", password=(ROOT / NAME / "secrets" / "password").read_text())
+
+
+def containers(release: Release) -> None:
+    announce = "--announce same-port" if release.commit == "6cdf782" else ""
+    release.run(f"create --runtime docker --nodes 3 --replicas 0 {announce}")
+    release.write_keys()
+
+
+def tls(release: Release) -> None:
+    """The authority that the release creates is valid for ten years. Then this cluster has to be stored again."""
+    release.run("create --nodes 2 --replicas 1 --tls")
+    release.write_keys(ssl=True, ssl_ca_certs=ROOT / NAME / "secrets" / "ca.crt")
+
+
+def acl_file(release: Release) -> None:
+    reader, password = READER
+    users = f"user default off\nuser app on >{PASSWORD} ~* &* +@all\nuser {reader} on >{password} ~* +@read\n"
+    give(users=users, password=PASSWORD)
+    release.run("create --nodes 2 --replicas 1 --user app --password-file password --acl-file users")
+    release.write_keys(username="app", password=PASSWORD)
+
+
+def two_passwords(release: Release) -> None:
+    give(old=PASSWORD, new=NEW_PASSWORD)
+    release.run("create --nodes 2 --replicas 1 --password-file old")
+    release.write_keys(password=PASSWORD)
+    release.run("set --password-file new")
+
+
+def lasting_fault(release: Release) -> None:
+    release.run("create --nodes 6 --replicas 1")
+    release.write_keys()
+    release.run("kill 0")
+    release.run("fill-memory 1")
+
+
+def interrupted_upgrade(release: Release) -> None:
+    """The replica has run the new server, and its primary has not."""
+    old, new = (MADE_IN / version / "valkey-server" for version in UPGRADE)
+    release.run(f"create --nodes 2 --replicas 1 --server {old}")
+    release.write_keys()
+    with release.killed_afterwards(f"upgrade --server {new}") as events:
+        next(event for event in events if event["event"] == "phase.finished" and event["phase"] == "trial")
+
+
+def half_loaded(release: Release) -> None:
+    """The command is killed while it waits for a list that never comes."""
+    first_half = dict(list(KEYS.items())[: len(KEYS) // 2])
+    lines = [f"SET {key} {value.decode()}" for key, value in first_half.items()]
+    give(commands="\n".join([*lines, "BLPOP never 0", "SET late value"]))
+    with release.killed_afterwards("create --nodes 2 --replicas 0 --from commands") as events:
+        next(event for event in events if event.get("phase") == "run")
+        with release.client() as client:
+            until(lambda: all(map(client.exists, first_half)))
+
+
+def _with_certificate(release: Release, flags: str, *, usage=(SERVER, CLIENT), comment="", passphrase="") -> None:
+    authority = Owner("authority", days=CENTURY)
+    node = Owner("node", authority, usage=usage, days=CENTURY, names=["127.0.0.1", "localhost"])
+    key = node.key_with(BestAvailableEncryption(passphrase.encode())) if passphrase else node.key
+    give(ca=comment.encode() + authority.certificate, certificate=node.certificate, key=key)
+    release.run(f"create --tls-ca ca --tls-cert certificate --tls-key key {flags}")
+    release.write_keys(ssl=True, ssl_ca_certs=MADE_IN / "ca")
+
+
+def tls_comment(release: Release) -> None:
+    _with_certificate(release, "--nodes 2 --replicas 1", comment="# Főtanúsítvány\n")
+
+
+def tls_locked_key(release: Release) -> None:
+    _with_certificate(release, f"--nodes 2 --replicas 1 --set tls-key-file-pass={PASSWORD}", passphrase=PASSWORD)
+
+
+def tls_only_for_servers(release: Release) -> None:
+    """A single node shows its certificate to no other node."""
+    _with_certificate(release, "--nodes 1 --replicas 0", usage=[SERVER])
+
+
+def password_with_mark(release: Release) -> None:
+    give(password=f"\N{BYTE ORDER MARK}{PASSWORD}\r\n")
+    release.run("create --nodes 2 --replicas 1 --password-file password")
+    release.write_keys(password=f"\N{BYTE ORDER MARK}{PASSWORD}")
+
+
+def saved(release: Release) -> None:
+    """A folder of `save`, instead of a cluster."""
+    release.run("create --nodes 3 --replicas 0")
+    release.write_keys()
+    release.run("save saved")
+
+
+KINDS: dict[str, tuple[Callable[[Release], None], int]] = {
+    # Kind -> how the cluster is made, and its first port. No other test uses the ports from 19800 to 19939.
+    "plain": (plain, 19800),
+    "protected": (protected, 19820),
+    "containers": (containers, 19840),
+    "tls": (tls, 19850),
+    "acl-file": (acl_file, 19855),
+    "two-passwords": (two_passwords, 19860),
+    "interrupted-upgrade": (interrupted_upgrade, 19865),
+    "half-loaded": (half_loaded, 19870),
+    "tls-comment": (tls_comment, 19875),
+    "tls-locked-key": (tls_locked_key, 19880),
+    "tls-only-for-servers": (tls_only_for_servers, 19885),
+    "password-with-mark": (password_with_mark, 19890),
+    "saved": (saved, 19895),
+    "lasting-fault": (lasting_fault, 19900),
+}
+
+
+def store(checkout: Path, kind: str) -> None:
+    make, port = KINDS[kind]
+    release = Release(checkout, port)
+    name = f"{release.commit}-{kind}"
+    with _working_folder():
+        try:
+            make(release)
+            if kind == "saved":
+                shutil.make_archive(str(SAVED / release.commit), "xztar", MADE_IN / "saved")
+            elif kind == "containers":
+                (FOLDER / f"{name}.json.xz").write_bytes(lzma.compress(json.dumps(_stopped_containers()).encode()))
+            else:
+                _stop_processes()
+                shutil.make_archive(str(FOLDER / name), "xztar", ROOT, NAME)
+        finally:
+            release.run(f"delete {NAME} --runtime auto")
+
+
+@contextmanager
+def _working_folder() -> Iterator[None]:
+    """Provide the programs under paths that say nothing about this machine, since the clusters contain them."""
+    MADE_IN.mkdir()
+    try:
+        build_module(MADE_IN)
+        (MADE_IN / "valkey-server").symlink_to(find_server("valkey-9.1"))
+        for version in UPGRADE:
+            (MADE_IN / version).mkdir()
+            (MADE_IN / version / "valkey-server").symlink_to(find_server(version))
+        yield
+    finally:
+        shutil.rmtree(MADE_IN)
+
+
+def _stop_processes() -> None:
+    servers = Command(ROOT).processes()
+    for server in servers:
+        server.send_signal(signal.SIGTERM)
+    await_end(servers)
+    for log in (ROOT / NAME).glob("*/server.log"):
+        log.unlink()
+
+
+def _stopped_containers() -> dict[str, Any]:
+    """Stop the containers. Return the network, volumes and containers as the engine describes them, with their data."""
+    api, wanted = docker.from_env().api, {"label": f"valkey-bootstrap.cluster={NAME}"}
+    for running in api.containers(filters=wanted):
+        api.stop(running["Id"])
+    found = [api.inspect_container(each["Id"]) for each in api.containers(all=True, filters=wanted)]
+    return {
+        "network": api.inspect_network(f"{NAME}-net"),
+        "volumes": api.volumes(filters=wanted)["Volumes"],
+        "containers": [
+            {key: each[key] for key in ("Name", "Config", "HostConfig", "NetworkSettings")}
+            | {"Data": b"".join(api.get_archive(each["Id"], "/data/.")[0]).decode("latin-1")}
+            for each in found
+        ],
+    }
+
+
+if __name__ == "__main__":
+    for each in sys.argv[2:]:
+        store(Path(sys.argv[1]).resolve(), each)
