@@ -1,6 +1,6 @@
 """Keeps the forms that worked with earlier versions. New programs need none of them, and no other module explains them.
 
-Each form is named after the commit that had it: 6cdf782.
+Each form is named after the last release that had it: 6cdf782 or f1dcc97.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import functools
 import importlib
 import importlib.util
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
 if TYPE_CHECKING:
@@ -258,6 +258,15 @@ def old_owner_gone(owner: Mapping[str, Any]) -> bool:
         return bool(abs(psutil.Process(owner["pid"]).create_time() - owner["started"]) > 1)
     except psutil.NoSuchProcess:
         return True
+
+
+# f1dcc97: the byte order mark at the beginning of a password file was part of the password.
+
+
+def password_as_stored(given: str | None, stored: Collection[str]) -> str | None:
+    """Return the password of a cluster that a given one stands for. It was read without its byte order mark."""
+    marked = f"\N{BYTE ORDER MARK}{given}"
+    return marked if given and given not in stored and marked in stored else given
 
 
 # 6cdf782: flags of the command line.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import datetime as dt
 import ipaddress
+import re
 import ssl
 from collections.abc import Iterable, Sequence
 from pathlib import Path
@@ -28,11 +29,16 @@ NODE_DAYS = 397
 RENEW = dt.timedelta(days=30)
 """Certificates that expire within this time are replaced."""
 
+_LOCKED_KEY = re.compile(r"-----BEGIN ENCRYPTED |Proc-Type: *4,ENCRYPTED")
+"""How a private key with a passphrase begins: in PKCS #8, and in OpenSSL's older format."""
+
+# Numbers of OpenSSL (`X509_V_ERR_...` in x509_vfy.h).
+_NOT_YET_VALID, _EXPIRED, _WRONG_PURPOSE = 9, 10, 26
+
 _REFUSED_HINTS = {
-    # Numbers of OpenSSL (`X509_V_ERR_...` in x509_vfy.h).
-    9: "correct the clock, or wait until the certificate is valid",
-    10: "give `valkey-bootstrap create` new certificates: --tls-ca FILE --tls-cert FILE --tls-key FILE",
-    26: "nodes show it as servers and as clients: allow both (extendedKeyUsage = serverAuth, clientAuth)",
+    _NOT_YET_VALID: "correct the clock, or wait until the certificate is valid",
+    _EXPIRED: "give `valkey-bootstrap create` new certificates: --tls-ca FILE --tls-cert FILE --tls-key FILE",
+    _WRONG_PURPOSE: "nodes show it as servers and as clients: allow both (extendedKeyUsage = serverAuth, clientAuth)",
 }
 """Why a certificate is not accepted -> what to do."""
 
@@ -129,7 +135,7 @@ def check_hosts(certificate: bytes, nodes: Sequence[PlannedNode]) -> None:
 
 def unlocked(key: str, passphrase: str | None) -> bytes:
     """Return a private key without its passphrase, since servers cannot ask for it."""
-    if "ENCRYPTED" not in key:
+    if not _LOCKED_KEY.search(key):
         return key.encode()
     try:
         opened = serialization.load_pem_private_key(key.encode(), (passphrase or "").encode())
@@ -142,45 +148,67 @@ def unlocked(key: str, passphrase: str | None) -> bytes:
     return _pem(opened)
 
 
-def check_trust(ca: bytes, certificate: bytes, key: bytes) -> None:
+def check_expiry(certificate: bytes) -> None:
+    """Check that a certificate that the user provided is still valid. No client would connect otherwise."""
+    if x509.load_pem_x509_certificate(certificate).not_valid_after_utc < _now():
+        raise _not_accepted("certificate has expired", _EXPIRED)
+
+
+def check_trust(ca: bytes, certificate: bytes, key: bytes, *, passphrase: str = "", alone: bool = False) -> None:
     """Check that nodes accept each other with a certificate that the user provided.
 
     Two ends shake hands in memory as two nodes do on the cluster bus: each shows the certificate, and neither compares
     names. So exactly those certificates are refused with which the cluster would not form.
+
+    Args:
+        passphrase: what the servers open the key with, if it is stored with a passphrase.
+        alone: whether the cluster has only one node, which shows the certificate to clients only.
     """
-    sides = [ssl.SSLContext(protocol) for protocol in (ssl.PROTOCOL_TLS_CLIENT, ssl.PROTOCOL_TLS_SERVER)]
-    with TemporaryDirectory() as folder:
-        file = Path(folder, "node.pem")
-        file.write_bytes(certificate + b"\n" + key)
-        for side in sides:
-            side.check_hostname, side.verify_mode = False, ssl.CERT_REQUIRED
-            try:
-                side.load_verify_locations(cadata=ca.decode("ascii", "replace"))
-            except ssl.SSLError as error:
-                raise not_pem("CA certificate") from error
-            try:
-                side.load_cert_chain(file)
-            except ssl.SSLError as error:
-                reason = error.reason.replace("_", " ").lower() if error.reason else "not a PEM file"
-                raise UsageError(
-                    f"the certificate cannot be used with this private key: {reason}",
-                    code="bad-certificates",
-                    hint="give PEM files that belong together: --tls-cert FILE --tls-key FILE",
-                ) from error
+    contexts = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    for context in contexts:
+        context.check_hostname = False
+        context.verify_mode = ssl.CERT_REQUIRED
+        _load_as_servers_do(context, ca, certificate, key, passphrase)
+    client_context, server_context = contexts
+    if alone:
+        server_context.verify_mode = ssl.CERT_NONE
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
-    client = sides[0].wrap_bio(to_client, to_server)
-    server = sides[1].wrap_bio(to_server, to_client, server_side=True)
+    client = client_context.wrap_bio(to_client, to_server)
+    server = server_context.wrap_bio(to_server, to_client, server_side=True)
     for end in (client, server) * 3:
         try:
             end.do_handshake()
         except ssl.SSLWantReadError:
             continue
         except ssl.SSLCertVerificationError as error:
+            raise _not_accepted(error.verify_message, error.verify_code) from error
+
+
+def _load_as_servers_do(context: ssl.SSLContext, ca: bytes, certificate: bytes, key: bytes, passphrase: str) -> None:
+    """Let OpenSSL read each of the three from a file of its own. Then it skips comments and byte order marks."""
+    with TemporaryDirectory() as folder:
+        ca_file, certificate_file, key_file = (Path(folder, name) for name in ("ca", "certificate", "key"))
+        ca_file.write_bytes(ca)
+        certificate_file.write_bytes(certificate)
+        key_file.write_bytes(key)
+        try:
+            context.load_verify_locations(ca_file)
+        except ssl.SSLError as error:
+            raise not_pem("CA certificate") from error
+        try:
+            context.load_cert_chain(certificate_file, key_file, passphrase)
+        except ssl.SSLError as error:
+            reason = error.reason.replace("_", " ").lower() if error.reason else "not a PEM file"
             raise UsageError(
-                f"nodes do not accept the certificate: {error.verify_message}",
+                f"the certificate cannot be used with this private key: {reason}",
                 code="bad-certificates",
-                hint=_REFUSED_HINTS.get(error.verify_code, _CHAIN_HINT),
+                hint="give PEM files that belong together: --tls-cert FILE --tls-key FILE",
             ) from error
+
+
+def _not_accepted(reason: str, number: int) -> UsageError:
+    hint = _REFUSED_HINTS.get(number, _CHAIN_HINT)
+    return UsageError(f"nodes do not accept the certificate: {reason}", code="bad-certificates", hint=hint)
 
 
 def _now() -> dt.datetime:

@@ -24,7 +24,9 @@ from valkey_bootstrap.operations.security import (
     Certificates,
     Login,
     certify,
+    check_own_certificate,
     credentials_of,
+    has_new_certificate,
     open_deployment,
     protect,
     server_files,
@@ -166,6 +168,8 @@ class _Creation:
         async with rollback(runtime, spec.name, reporter, made=new, retain=options.retain):
             plan = await self._prepare(plan, record)
             secrets = await certify(secrets, plan.nodes)
+            if has_new_certificate(secrets, stored):
+                await check_own_certificate(secrets, plan)
             if fresh:
                 await runtime.store_secrets(spec.name, {**secrets.files, **({FILLING_FILE: b"yes"} if data else {})})
             access = self.access.with_login(credentials_of(secrets))

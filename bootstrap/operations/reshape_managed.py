@@ -20,6 +20,7 @@ from valkey_bootstrap.operations.plans import prepared, refuse_unfinished, surve
 from valkey_bootstrap.operations.reshape_decision import Decision, Situation, given_up, missed_nodes
 from valkey_bootstrap.operations.reshape_requests import AddNodes, RemoveNodes, Request, Scale
 from valkey_bootstrap.operations.reshape_servers import REMOVE_SECONDS, ChangeOptions
+from valkey_bootstrap.operations.security import check_own_certificate
 from valkey_bootstrap.planning.addressing import ports_used
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.layout import Layout
@@ -101,6 +102,9 @@ class ManagedServers:
         """Record the change, and start the members that do not run."""
         del clients
         new = [node.name for node in self.situation.recruits]
+        if new and len(self.situation.nodes) == 1:
+            # So far, only clients have seen the certificate.
+            await check_own_certificate(await self._runtime.stored_secrets(self._plan.name), self._plan)
         nodes = _in_zones(self._plan.nodes, new, self._plan.spec.zones, decision.layout)
         if self._site and nodes != self._plan.nodes:
             # The zone is part of a node's settings.

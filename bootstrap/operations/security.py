@@ -31,6 +31,7 @@ from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Access, Managed
 from valkey_bootstrap.reconcile.nodes import Credentials, ServerError
 from valkey_bootstrap.reconcile.rules.views import Silent, seen
+from valkey_bootstrap.released import password_as_stored
 from valkey_bootstrap.runtimes.base import Record, Runtime, Secrets
 
 PASSWORD_FILE = "password"  # noqa: S105 -- a file's name
@@ -38,6 +39,9 @@ OLD_PASSWORD_FILE = "old-password"  # noqa: S105 -- a file's name
 """The password that servers accept beside the new one until it is retired. The file is empty afterwards."""
 AUTHORITY_KEY_FILE = "ca.key"
 _LOGIN_FILES = (PASSWORD_FILE, OLD_PASSWORD_FILE, ACL_FILE)
+
+KEY_PASSPHRASE = "tls-key-file-pass"  # noqa: S105 -- a setting's name
+"""The setting with which servers open a private key that has a passphrase."""
 
 PASSWORD_BYTES = 24
 """How many random bytes a generated password has."""
@@ -81,12 +85,12 @@ async def certify(secrets: Secrets, nodes: Sequence[PlannedNode]) -> Secrets:
 
 
 def _certify(secrets: Secrets, nodes: Sequence[PlannedNode]) -> Secrets:
-    from valkey_bootstrap.operations.certificates import check_hosts, check_trust, hosts_for, is_good, make_certificate
+    from valkey_bootstrap.operations.certificates import check_expiry, check_hosts, hosts_for, is_good, make_certificate
 
     files = dict(secrets.files)
     if CERTIFICATE_FILE in files:
         check_hosts(files[CERTIFICATE_FILE], nodes)
-        check_trust(files[CA_FILE], files[CERTIFICATE_FILE], files[KEY_FILE])
+        check_expiry(files[CERTIFICATE_FILE])
         return secrets
     authority = files[CA_FILE], files[AUTHORITY_KEY_FILE]
     for node in nodes:
@@ -94,6 +98,26 @@ def _certify(secrets: Secrets, nodes: Sequence[PlannedNode]) -> Secrets:
         if not (certificate in files and key in files and is_good(files[certificate], hosts)):
             files[certificate], files[key] = make_certificate(authority, node.name, sorted(hosts))
     return replace(secrets, files=files)
+
+
+async def check_own_certificate(secrets: Secrets, plan: Plan) -> None:
+    """Check that the nodes of a plan would accept the certificate that the user provided, if there is one.
+
+    This is for a certificate that is new, or that nodes have not shown to each other yet. One that a cluster has run
+    with is not judged again: an earlier version may have accepted what this check refuses.
+    """
+    files = secrets.files
+    if CERTIFICATE_FILE not in files:
+        return
+    from valkey_bootstrap.operations.certificates import check_trust
+
+    check = partial(check_trust, passphrase=plan.spec.settings.get(KEY_PASSPHRASE, ""), alone=len(plan.nodes) == 1)
+    await in_thread(check, files[CA_FILE], files[CERTIFICATE_FILE], files[KEY_FILE])
+
+
+def has_new_certificate(secrets: Secrets, stored: Secrets) -> bool:
+    """Return whether the user has provided another authority, certificate or key than the stored ones."""
+    return any(secrets.files.get(name) != stored.files.get(name) for name in (CA_FILE, CERTIFICATE_FILE, KEY_FILE))
 
 
 def server_files(node: PlannedNode, user: str | None, secrets: Secrets) -> Mapping[str, bytes]:
@@ -254,8 +278,12 @@ async def write_configuration(plan: Plan, cluster: Managed, running: Clients) ->
     await together(partial(cluster.runtime.put, plan.name, name, {CONFIG_FILE: files[name]}) for name in running.names)
 
 
+def _as_stored(password: str | None, stored: Secrets) -> str | None:
+    return password_as_stored(password, [_text(stored.files, name) for name in (PASSWORD_FILE, OLD_PASSWORD_FILE)])
+
+
 def _login_files(spec: ClusterSpec, login: Login, stored: Secrets, *, exists: bool) -> dict[str, bytes]:
-    texts = {PASSWORD_FILE: login.password, ACL_FILE: login.acl}
+    texts = {PASSWORD_FILE: _as_stored(login.password, stored), ACL_FILE: login.acl}
     known = {name: stored.files[name] for name in _LOGIN_FILES if name in stored.files}
     given = {name: text.encode() for name, text in texts.items() if text is not None}
     if given.get(PASSWORD_FILE) == known.get(OLD_PASSWORD_FILE):
@@ -293,7 +321,7 @@ def _tls_files(
         return {
             CA_FILE: given.ca.encode(),
             CERTIFICATE_FILE: given.certificate.encode(),
-            KEY_FILE: unlocked(given.key, given.passphrase),
+            KEY_FILE: unlocked(given.key, given.passphrase or spec.settings.get(KEY_PASSPHRASE)),
         }
     if {CA_FILE, KEY_FILE if CERTIFICATE_FILE in stored else AUTHORITY_KEY_FILE} <= stored.keys():
         return {name: content for name, content in stored.items() if name.endswith((".crt", ".key"))}
@@ -323,7 +351,7 @@ async def open_deployment(record: Record, runtime: Runtime, access: Access) -> M
         # Servers without a password refuse any.
         login = replace(login, password=None, password_file="")
     elif user is not None and login.user in (None, user):
-        password = login.password or _text(stored.files, PASSWORD_FILE) or None
+        password = _as_stored(login.password, stored) or _text(stored.files, PASSWORD_FILE) or None
         login = replace(login, user=user, password=password, password_file=stored.path(PASSWORD_FILE))
     login = replace(login, tls=bool(record.spec.get("tls")))
     if login.tls:

@@ -146,8 +146,9 @@ class Credentials:
             return None
         import ssl
 
-        # Comments between the certificates may have other letters than ASCII, which `ssl` refuses.
-        trusted = self.ca.encode("ascii", "replace").decode()
+        # `ssl` takes only ASCII, but comments between the certificates may have other letters, and the text may begin
+        # with a byte order mark.
+        trusted = self.ca.encode("ascii", "ignore").decode()
         try:
             made = ssl.create_default_context(cadata=trusted or None)
         except ssl.SSLError as error:

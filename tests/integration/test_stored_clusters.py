@@ -13,6 +13,7 @@ import pytest
 import redis
 
 from valkey_bootstrap import blocking
+from valkey_bootstrap.planning.configuration import CA_FILE, CERTIFICATE_FILE, KEY_FILE
 
 from .conftest import Command, ask, find_server
 from .containers import Containers, ready_engine, remove
@@ -80,6 +81,33 @@ def test_a_cluster_of_an_earlier_version_opens_whole(cluster: Command | Containe
             assert keys_of(cluster) == KEYS
     cluster.ok("delete")
     cluster.assert_nothing_left()
+
+
+@stored("*-tls-comment", "*-tls-locked-key", "*-tls-marked-key", "*-tls-only-for-servers")
+def test_a_certificate_that_was_accepted_is_not_refused_later(cluster: Command) -> None:
+    for step in ("start", "restart"):
+        assert cluster.json(step)["health"] == "ok"
+    secrets = cluster.root / NAME / "secrets"
+    files = ("--tls-ca", secrets / CA_FILE, "--tls-cert", secrets / CERTIFICATE_FILE, "--tls-key", secrets / KEY_FILE)
+    assert cluster.json("create", *files)["health"] == "ok"
+    assert keys_of(cluster) == KEYS
+
+
+@stored("*-tls-only-for-servers")
+def test_a_certificate_only_for_servers_is_refused_for_a_second_node(cluster: Command) -> None:
+    cluster.ok("start")
+    assert "serverAuth, clientAuth" in cluster.fails(2, "add-node")
+    status = cluster.json("status")
+    assert (status["health"], status["unfinished"], len(status["nodes"])) == ("ok", None, 1)
+
+
+@stored("*-password-with-mark")
+def test_a_password_file_with_a_byte_order_mark_stays_right(cluster: Command, tmp_path: Path) -> None:
+    file = tmp_path / "password"
+    file.write_text(f"{PASSWORD}\r\n", encoding="utf-8-sig")
+    for verb in ("create", "wait", "add-node"):
+        assert cluster.json(verb, "--password-file", file)["health"] == "ok"
+    assert keys_of(cluster, password=f"\N{BYTE ORDER MARK}{PASSWORD}") == KEYS
 
 
 @stored("*-acl-file")

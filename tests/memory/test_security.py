@@ -13,6 +13,7 @@ from tests.memory.conftest import Memory
 from valkey_bootstrap import UsageError
 from valkey_bootstrap.operations.certificates import hosts_of, make_authority, make_certificate
 from valkey_bootstrap.planning.addressing import Address
+from valkey_bootstrap.planning.configuration import KEY_FILE
 from valkey_bootstrap.reconcile.nodes import Credentials, Unreachable
 from valkey_bootstrap.testing import FakeServer, FakeServers
 
@@ -104,6 +105,21 @@ def test_an_expired_certificate_is_refused_before_a_server_starts(command: Memor
     told = command.fails(2, *THREE, *given(tmp_path, days=0.01))
     assert "nodes do not accept the certificate: certificate has expired (bad-certificates)" in told
     assert not list(command.servers)
+
+
+def test_the_setting_of_the_servers_opens_a_key_too(command: Memory, tmp_path: Path) -> None:
+    without_passphrase = given(tmp_path)[:-2]
+    command.ok(*THREE, *without_passphrase, "--set", "tls-key-file-pass=needle")
+    assert b"BEGIN PRIVATE KEY" in stored(command)[KEY_FILE]
+
+
+def test_another_certificate_for_an_existing_cluster_is_checked(command: Memory, tmp_path: Path) -> None:
+    flags = given(tmp_path)
+    command.ok(*THREE, *flags)
+    before = dict(stored(command))
+    (tmp_path / "ca").write_bytes(make_authority("other")[0])
+    assert "nodes do not accept the certificate" in command.fails(2, *THREE, *flags)
+    assert stored(command) == before
 
 
 def test_a_host_that_the_users_certificate_lacks_is_not_announced(command: Memory, tmp_path: Path) -> None:

@@ -159,11 +159,13 @@ def half_loaded(release: Release) -> None:
             until(lambda: all(map(client.exists, first_half)))
 
 
-def _with_certificate(release: Release, flags: str, *, usage=(SERVER, CLIENT), comment="", passphrase="") -> None:
+def _with_certificate(
+    release: Release, flags: str, *, usage=(SERVER, CLIENT), comment="", passphrase="", mark=""
+) -> None:
     authority = Owner("authority", days=CENTURY)
     node = Owner("node", authority, usage=usage, days=CENTURY, names=["127.0.0.1", "localhost"])
     key = node.key_with(BestAvailableEncryption(passphrase.encode())) if passphrase else node.key
-    give(ca=comment.encode() + authority.certificate, certificate=node.certificate, key=key)
+    give(ca=comment.encode() + authority.certificate, certificate=node.certificate, key=mark.encode() + key)
     release.run(f"create --tls-ca ca --tls-cert certificate --tls-key key {flags}")
     release.write_keys(ssl=True, ssl_ca_certs=MADE_IN / "ca")
 
@@ -174,6 +176,10 @@ def tls_comment(release: Release) -> None:
 
 def tls_locked_key(release: Release) -> None:
     _with_certificate(release, f"--nodes 2 --replicas 1 --set tls-key-file-pass={PASSWORD}", passphrase=PASSWORD)
+
+
+def tls_marked_key(release: Release) -> None:
+    _with_certificate(release, "--nodes 2 --replicas 1", mark="\N{BYTE ORDER MARK}")
 
 
 def tls_only_for_servers(release: Release) -> None:
@@ -210,6 +216,7 @@ KINDS: dict[str, tuple[Callable[[Release], None], int]] = {
     "password-with-mark": (password_with_mark, 19890),
     "saved": (saved, 19895),
     "lasting-fault": (lasting_fault, 19900),
+    "tls-marked-key": (tls_marked_key, 19910),
 }
 
 

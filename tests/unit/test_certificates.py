@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from codecs import BOM_UTF8
 from dataclasses import replace
 from pathlib import Path
 
@@ -21,11 +22,26 @@ from valkey_bootstrap.reconcile.nodes import Credentials
         (ROOT.certificate + MIDDLE.certificate, NODE.certificate, NODE.key),
         (ROOT.certificate, ROOT.certificate, ROOT.key),
         *((ROOT.certificate, both.certificate, both.key) for both in [Owner("both", ROOT, usage=(SERVER, CLIENT))]),
+        ("# Főtanúsítvány\n".encode() + ROOT.certificate, ROOT.certificate, ROOT.key),
+        (BOM_UTF8 + ROOT.certificate, BOM_UTF8 + ROOT.certificate, BOM_UTF8 + ROOT.key),
     ],
-    ids=["chain", "chain in --tls-ca", "signed by itself", "for servers and clients"],
+    ids=["chain", "chain in --tls-ca", "signed by itself", "for servers and clients", "comment", "byte order marks"],
 )
 def test_certificates_that_nodes_accept(ca: bytes, certificate: bytes, key: bytes) -> None:
     check_trust(ca, certificate, key)
+    assert Credentials(tls=True, ca=ca.decode()).tls_context().cert_store_stats()["x509"] >= 1
+
+
+def test_a_single_node_shows_its_certificate_only_as_a_server() -> None:
+    server, client = REFUSED["only for servers"], REFUSED["only for clients"]
+    check_trust(ROOT.certificate, server.certificate, server.key, alone=True)
+    with pytest.raises(UsageError, match="certificate purpose"):
+        check_trust(ROOT.certificate, client.certificate, client.key, alone=True)
+
+
+def test_a_comment_gives_a_key_no_passphrase() -> None:
+    key = b"# UNENCRYPTED\n" + NODE.key
+    assert unlocked(key.decode(), None) == key
 
 
 @pytest.mark.parametrize(
