@@ -49,6 +49,9 @@ def spawn(server: str, config: Path, folder: Path) -> int:
     import subprocess
 
     log = os.open(folder / LOG_FILE, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
+    # A server inherits the signals that this thread blocks, and without SIGTERM it could not be stopped.
+    blocked = signal.pthread_sigmask(signal.SIG_BLOCK, ())
+    unblock = partial(signal.pthread_sigmask, signal.SIG_UNBLOCK, blocked) if blocked else None
     try:
         _lock(log)
         # `os.posix_spawn` cannot start sessions in the Python of conda-forge.
@@ -59,6 +62,7 @@ def spawn(server: str, config: Path, folder: Path) -> int:
             stdout=log,
             stderr=log,
             start_new_session=True,
+            preexec_fn=unblock,  # noqa: PLW1509 - it takes no lock that another thread could hold
         )
     except OSError as error:
         raise RuntimeUnavailable(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import shutil
+import signal
 import socket
 import subprocess
 import sys
@@ -241,6 +242,18 @@ def test_a_server_does_not_get_the_variable_with_the_password(tmp_path: Path, mo
     told = (tmp_path / daemons.LOG_FILE).read_text()
     assert "PATH=" in told
     assert "needle" not in told
+
+
+def test_a_server_gets_signals_that_its_creator_blocks(tmp_path: Path) -> None:
+    server = tmp_path / "server"
+    server.write_text(f"#!{sys.executable}\nimport signal; print(signal.pthread_sigmask(signal.SIG_BLOCK, ()))\n")
+    server.chmod(0o700)
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
+    try:
+        os.waitpid(daemons.spawn(str(server), tmp_path / "valkey.conf", tmp_path), 0)
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, before)
+    assert (tmp_path / daemons.LOG_FILE).read_text() == "set()\n"
 
 
 def test_a_server_that_the_system_does_not_start_is_named(tmp_path: Path) -> None:
