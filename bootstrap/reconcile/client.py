@@ -15,7 +15,7 @@ import re
 import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 import anyio
 import hiredis
@@ -243,8 +243,12 @@ class NodeConnection(NodeClient):
         return Unreachable(f"{self.address} does not answer in time", code="no-answer")
 
     async def _why_late(self, *, connected: bool) -> Unreachable:
-        if self._credentials.tls and await _answers_in_plain_text(self.address):
-            return Unreachable(f"{self.address} answers in plain text, not in TLS", code="tls")
+        if self._credentials.tls:
+            plain = await _try_plain_text(self.address)
+            if plain == "answered":
+                return Unreachable(f"{self.address} answers in plain text, not in TLS", code="tls")
+            # The system accepts connections for a frozen server, which then does not finish the handshake.
+            connected = connected or plain == "connected"
         if not connected:
             # Something drops what is sent there, or the machine is off.
             return Unreachable(f"{self.address} accepts no connection in time", code="no-connection")
@@ -293,13 +297,16 @@ def _plain(error: Exception) -> str:
     return mid_sentence(harmless(str(error))) or "connection reset by peer"
 
 
-async def _answers_in_plain_text(address: Address) -> bool:
-    # A server without TLS takes a TLS handshake for the beginning of a command, and waits for the rest.
+async def _try_plain_text(address: Address) -> Literal["not connected", "connected", "answered"]:
+    """Return how far a PING gets. A server without TLS takes a handshake for the beginning of a command, and waits."""
+    connected = False
     with anyio.move_on_after(PLAIN_SECONDS), suppress(OSError, anyio.EndOfStream, anyio.BrokenResourceError):
         async with await anyio.connect_tcp(address.host, address.port) as stream:
+            connected = True
             await stream.send(b"PING\r\n")
-            return (await stream.receive(100)).startswith((b"+PONG", b"-"))
-    return False
+            if (await stream.receive(100)).startswith((b"+PONG", b"-")):
+                return "answered"
+    return "connected" if connected else "not connected"
 
 
 def cluster_client(addresses: Iterable[Address], **options: Any) -> RedisCluster:

@@ -453,3 +453,9 @@ def test_containers_use_tls(contained: Containers) -> None:
     assert contained("status", "--exit-code").returncode == 7
     contained.ok(*THREE)
     contained.ok("status", "--exit-code")
+
+
+def test_a_frozen_server_is_not_taken_for_a_wrong_address(processes) -> None:
+    processes.ok("--nodes", 2, "--replicas", 1, "--tls")
+    processes.ok("freeze", 1, "--no-wait")
+    assert "does not answer in time" in processes.json("status")["nodes"][1]["health"]
