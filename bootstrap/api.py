@@ -28,6 +28,7 @@ from valkey_bootstrap.reconcile.deployment import Access, Deployment, resolve_no
 from valkey_bootstrap.reconcile.nodes import Credentials
 from valkey_bootstrap.released import takes_of, takes_old_login
 from valkey_bootstrap.runtimes import list_clusters
+from valkey_bootstrap.runtimes.base import with_listed_nodes
 
 if TYPE_CHECKING:
     from fractions import Fraction
@@ -53,7 +54,7 @@ if TYPE_CHECKING:
 
 P = ParamSpec("P")
 
-Source: TypeAlias = "str | os.PathLike[str]"
+Source: TypeAlias = str | os.PathLike[str]
 """The path of a folder or a file with data, or ``host:port`` of a running server."""
 
 
@@ -179,7 +180,8 @@ def _during(
     @asynccontextmanager
     async def block(self: Cluster, /, *args: P.args, **kwargs: P.kwargs) -> AsyncIterator[Fault]:
         try:
-            fault = await cause(self, *args, **kwargs)
+            # By name, so that a subclass or a mock can replace the method.
+            fault = await getattr(self, cause.__name__)(*args, **kwargs)
         except NotConverged:
             await self.heal()  # the fault is there, without its effect
             raise
@@ -233,7 +235,7 @@ class Cluster(Handle):
         Args:
             serving: only wait until every slot has a primary that accepts writes. Other nodes may be down.
             timeout: seconds to wait at most.
-            observer: receives every event.
+            observer: receives every event. A warning names a cause that will not go away by itself.
 
         Raises:
             NotConverged: the time was not enough.
@@ -981,7 +983,7 @@ async def clusters(*, runtime: RuntimeKind = "auto", state_root: str | None = No
         state_root: the folder where clusters of local processes are kept.
     """
     found = (await list_clusters(runtime, state_root=state_root)).found
-    return [each.record for each in found if not each.record.error]
+    return [with_listed_nodes(each.record) for each in found if not each.record.error]
 
 
 async def delete(name: str, *, runtime: RuntimeKind = "auto", state_root: str | None = None) -> bool:

@@ -15,9 +15,10 @@ loop, use the asynchronous functions: the blocking ones would block the loop.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator
+import inspect
+from collections.abc import Awaitable, Callable, Iterator, Sequence  # noqa: F401 - see below
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager
-from functools import partial, wraps
+from functools import partial, update_wrapper
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar
 
 from anyio.from_thread import start_blocking_portal
@@ -25,6 +26,11 @@ from anyio.from_thread import start_blocking_portal
 from valkey_bootstrap import api
 from valkey_bootstrap.api import Handle, plan
 from valkey_bootstrap.errors import NotConverged
+
+# The blocking forms have the annotations of the asynchronous ones, and `typing.get_type_hints` evaluates them here.
+from valkey_bootstrap.events import Observer  # noqa: F401
+from valkey_bootstrap.planning.spec import RuntimeKind  # noqa: F401
+from valkey_bootstrap.reconcile.nodes import Credentials  # noqa: F401
 
 if TYPE_CHECKING:
     from redis.asyncio.cluster import RedisCluster as AsyncRedisCluster
@@ -37,6 +43,7 @@ __all__ = ["Cluster", "attach", "cluster", "clusters", "create", "delete", "form
 
 P = ParamSpec("P")
 T = TypeVar("T")
+F = TypeVar("F", bound=Callable[..., Any])
 
 
 def run(call: Callable[[], Awaitable[T]]) -> T:
@@ -45,12 +52,30 @@ def run(call: Callable[[], Awaitable[T]]) -> T:
         return portal.call(call)
 
 
+# Each blocking form looks its asynchronous one up at every call, so that a subclass or a mock can replace that.
+
+
+def _like(original: Callable[..., Any]) -> Callable[[F], F]:
+    """Give a function of this module the name, signature and docstring of its asynchronous form."""
+
+    def describe(function: F) -> F:
+        described: Any = update_wrapper(function, original)
+        described.__module__ = __name__  # where `pickle` looks for it
+        described.__signature__ = inspect.signature(original)
+        # From Python 3.12 on, `unittest.mock` would follow this to a coroutine function, and make an `AsyncMock`.
+        del described.__wrapped__
+        return function
+
+    return describe
+
+
 def _function(function: Callable[P, Awaitable[T]]) -> Callable[P, T]:
     """Return the blocking form of a function."""
 
-    @wraps(function)
+    @_like(function)
     def call(*args: P.args, **kwargs: P.kwargs) -> T:
-        return run(partial(function, *args, **kwargs))
+        result: T = run(partial(getattr(api, function.__name__), *args, **kwargs))
+        return result
 
     return call
 
@@ -58,9 +83,9 @@ def _function(function: Callable[P, Awaitable[T]]) -> Callable[P, T]:
 def _method(method: Callable[Concatenate[api.Cluster, P], Awaitable[T]]) -> Callable[Concatenate[Cluster, P], T]:
     """Return the blocking form of a method. It may change the nodes, which the blocking handle then takes over."""
 
-    @wraps(method)
+    @_like(method)
     def call(self: Cluster, /, *args: P.args, **kwargs: P.kwargs) -> T:
-        made = run(lambda: method(self._running, *args, **kwargs))
+        made: T = run(partial(getattr(self._running, method.__name__), *args, **kwargs))
         self._deployment, self.created = self._running._deployment, self._running.created  # noqa: SLF001 - one handle
         return made
 
@@ -75,7 +100,7 @@ def _during(
     @contextmanager
     def block(self: Cluster, /, *args: P.args, **kwargs: P.kwargs) -> Iterator[Fault]:
         try:
-            fault = cause(self, *args, **kwargs)
+            fault = getattr(self, cause.__name__)(*args, **kwargs)
         except NotConverged:
             self.heal()  # the fault is there, without its effect
             raise
@@ -90,10 +115,11 @@ def _during(
 
 def _giving_cluster(function: Callable[P, Awaitable[api.Cluster]]) -> Callable[P, Cluster]:
     """Return the blocking form of a function that gives a cluster."""
+    blocking_function = _function(function)
 
-    @wraps(function)
+    @_like(function)
     def call(*args: P.args, **kwargs: P.kwargs) -> Cluster:
-        return Cluster(run(partial(function, *args, **kwargs)))
+        return Cluster(blocking_function(*args, **kwargs))
 
     return call
 
@@ -103,10 +129,10 @@ def _block(
 ) -> Callable[P, AbstractContextManager[Cluster]]:
     """Return the form for `with` of a function for `async with`."""
 
-    @wraps(function)
+    @_like(function)
     @contextmanager
     def call(*args: P.args, **kwargs: P.kwargs) -> Iterator[Cluster]:
-        entered = function(*args, **kwargs)
+        entered = getattr(api, function.__name__)(*args, **kwargs)
         with start_blocking_portal() as portal, portal.wrap_async_context_manager(entered) as running:
             yield Cluster(running)
 

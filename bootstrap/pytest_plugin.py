@@ -355,13 +355,13 @@ def valkey_cluster(
     loop. Data of earlier tests stays in the cluster. Use `valkey_clean_cluster` to start without it.
     """
     fields: dict[str, Any] = {**valkey_cluster_spec} if isinstance(valkey_cluster_spec, Mapping) else {}
-    data = fields.pop("from_", ())
     spec = None if isinstance(valkey_cluster_spec, Mapping) else valkey_cluster_spec
     pool = _pool_of(request.config)
     if pool.run.worker and _option(request.config, "shared"):
+        data = fields.pop("from_", ())
         made = pool.get_shared(_spec(request.config, spec, fields), _login(valkey_cluster_login), data)
     else:
-        made = valkey_cluster_factory(spec, login=valkey_cluster_login, from_=data, **fields)
+        made = valkey_cluster_factory(spec, login=valkey_cluster_login, **fields)
     pool.seen = {
         "valkey_cluster": made, "valkey_cluster_spec": valkey_cluster_spec, "valkey_cluster_login": valkey_cluster_login
     }  # fmt: skip

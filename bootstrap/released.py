@@ -9,9 +9,11 @@ import dataclasses
 import functools
 import importlib
 import importlib.util
+import inspect
 import sys
-from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from itertools import pairwise
+from typing import TYPE_CHECKING, Any, TypeVar
 
 if TYPE_CHECKING:
     from importlib.machinery import ModuleSpec
@@ -19,8 +21,6 @@ if TYPE_CHECKING:
 
     from valkey_bootstrap.reconcile.nodes import Credentials
 
-P = ParamSpec("P")
-R = TypeVar("R")
 T = TypeVar("T")
 
 # 6cdf782: the package was called `bootstrap`. That name still leads to the same modules.
@@ -98,14 +98,17 @@ def _takes_old(*names: str, read: Callable[[Arguments, Arguments], Arguments]) -
     `read` returns today's arguments for the old ones, which it gets together with the others.
     """
 
-    def accept(function: Callable[P, R]) -> Callable[P, R]:
-        @functools.wraps(function)
-        def call(*args: P.args, **kwargs: P.kwargs) -> R:
+    def accept(function: Callable[..., Any]) -> Callable[..., Any]:
+        def call(*args: Any, **kwargs: Any) -> Any:
             if old := {name: kwargs.pop(name) for name in names if name in kwargs}:
                 kwargs.update(read(old, kwargs))
             return function(*args, **kwargs)
 
-        return call
+        async def call_and_await(*args: Any, **kwargs: Any) -> Any:
+            return await call(*args, **kwargs)
+
+        # A coroutine function has to stay one: `unittest.mock` decides by this whether its replacement can be awaited.
+        return functools.wraps(function)(call_and_await if inspect.iscoroutinefunction(function) else call)
 
     def decorate(target: Any) -> Any:
         if isinstance(target, type):
@@ -172,7 +175,7 @@ class FindingFields:
 
 
 class LoginFields:
-    """Old fields of a `Status` and of a `ClientAccess`."""
+    """Old fields of a `Status`, a `ClientAccess` and a `Deployment`."""
 
     __slots__ = ()
     if TYPE_CHECKING:
@@ -214,16 +217,40 @@ class Libraries(dict[str, str]):
 # 6cdf782: values.
 
 
+def _operator(name: str) -> Callable[[frozenset[str], object], Any]:
+    """Return an operator of `NodeNames`: that of their number beside a number, and otherwise that of a set."""
+
+    def apply(names: frozenset[str], other: object) -> Any:
+        if isinstance(other, int | float):
+            number = float(len(names)) if isinstance(other, float) else len(names)
+            return getattr(number, name)(other)
+        if hasattr(frozenset, name):
+            return getattr(frozenset, name)(names, other)
+        if isinstance(other, NodeNames):
+            return getattr(len(names), name)(len(other))
+        return NotImplemented
+
+    return apply
+
+
 class NodeNames(frozenset[str]):
     """The names of nodes. They can be used like their number, which `Record.running` was."""
 
-    def __eq__(self, other: object) -> bool:
-        return len(self) == other if isinstance(other, int) else super().__eq__(other)
-
+    __eq__, __ne__ = _operator("__eq__"), _operator("__ne__")
+    __lt__, __le__ = _operator("__lt__"), _operator("__le__")
+    __gt__, __ge__ = _operator("__gt__"), _operator("__ge__")
+    __add__, __radd__ = _operator("__add__"), _operator("__radd__")
+    __sub__, __rsub__ = _operator("__sub__"), _operator("__rsub__")
+    __mul__, __rmul__ = _operator("__mul__"), _operator("__rmul__")
+    __truediv__, __rtruediv__ = _operator("__truediv__"), _operator("__rtruediv__")
+    __floordiv__, __mod__ = _operator("__floordiv__"), _operator("__mod__")
     __hash__ = frozenset.__hash__
 
     def __index__(self) -> int:
         return len(self)
+
+    def __format__(self, specification: str) -> str:
+        return format(len(self), specification)
 
     def __str__(self) -> str:
         return str(len(self))
@@ -276,5 +303,28 @@ OLD_FLAGS = {"--address": "--cluster", "--publish": "--expose"}
 
 def old_flags(argv: Sequence[str]) -> list[str]:
     """Replace flags that have another name now."""
-    pairs = (word.partition("=") for word in argv)
+    pairs = (word.partition("=") for word in _with_all_addresses(argv))
     return [f"{OLD_FLAGS.get(flag, flag)}{equals}{value}" for flag, equals, value in pairs]
+
+
+def _with_all_addresses(argv: Sequence[str]) -> Iterator[str]:
+    """Let the last ``--address`` name the earlier ones, too. It was repeatable, and ``--cluster`` takes a list."""
+    addresses = []
+    for before, word in pairwise(["", *argv]):
+        if before == "--address":
+            addresses.append(word)
+            yield ",".join(addresses)
+        elif word.startswith("--address="):
+            addresses.append(word.removeprefix("--address="))
+            yield f"--address={','.join(addresses)}"
+        else:
+            yield word
+
+
+# f1dcc97: every other word could name the cluster of `serve`, and so it still can.
+
+NO_NAMES = frozenset({
+    "add-node", "announce", "call", "create", "delete", "doctor", "export", "failover", "form", "list", "logs", "ls",
+    "rebalance", "remove-node", "reshard", "restart", "rm", "run", "scale", "serve", "start", "status", "stop", "wait",
+})  # fmt: skip
+"""The commands that `serve` refuses as its plain word. A new command is never added."""

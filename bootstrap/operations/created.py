@@ -13,6 +13,8 @@ from valkey_bootstrap.reconcile.rules.views import Views
 
 if TYPE_CHECKING:
     from valkey_bootstrap.operations.sources import Sources
+else:
+    Sources = object  # for `typing.get_type_hints`; loading the module would slow down every creation
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,11 +14,10 @@ from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.damage import read_damage
 from valkey_bootstrap.operations.status import Status, make_status, unfinished_change, with_stopped
 from valkey_bootstrap.planning.addressing import Address
-from valkey_bootstrap.planning.configuration import saves_nothing
 from valkey_bootstrap.planning.placement import Place
 from valkey_bootstrap.planning.plan import FORMAT_VERSION, Node
 from valkey_bootstrap.planning.text import plural
-from valkey_bootstrap.reconcile.deployment import Deployment, Managed, interrupted
+from valkey_bootstrap.reconcile.deployment import Deployment, interrupted
 from valkey_bootstrap.reconcile.rules.views import seen
 from valkey_bootstrap.runtimes.base import Vantage
 from valkey_bootstrap.runtimes.dialling import LocalVantage
@@ -105,7 +104,7 @@ def known_of(deployment: Deployment) -> Evidence:
         cluster=deployment.name if deployment.runtime else "",
         credentials=deployment.access.credentials,
         watcher=deployment.watcher,
-        saves_nothing=isinstance(deployment, Managed) and saves_nothing(deployment.spec.settings),
+        saves_nothing=deployment.saves_nothing,
     )
 
 

@@ -106,11 +106,11 @@ class Status(LoginFields):
     runtime: str
     nodes: tuple[NodeStatus, ...]
     agreement: Agreement
-    credentials: Credentials
+    credentials: Credentials = field(default_factory=Credentials)
     unfinished: str = ""
     gaps: tuple[Gap, ...] = ()
     unserved: str = ""
-    successors: Mapping[str, str] = field(default_factory=dict)
+    successors: Mapping[str, str] = field(default_factory=dict, hash=False)
     faults: tuple[str, ...] = ()
 
     @property
@@ -238,7 +238,8 @@ def make_status(
     """
     nodes = seen(views)
     found = judge(views, {**met_at_loopback(nodes), **deployment.announced}, refusals, before)
-    agreement = Agreement(found.layout, found.told)
+    # Without the servers' own lines, a status consists of values that `dataclasses.asdict` turns into JSON.
+    agreement = Agreement(found.layout, tuple(replace(doubt, peer=None) for doubt in found.told))
     health = _health(agreement)
     names = {view.id: name for name, view in nodes.items()}
     for node in deployment.nodes:

@@ -10,7 +10,6 @@ from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.by_hand import warn_of_lost_settings
 from valkey_bootstrap.operations.find import find_node
 from valkey_bootstrap.operations.returning import save_again
-from valkey_bootstrap.planning.configuration import saves_nothing
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.deployment import Deployment, managed
 from valkey_bootstrap.runtimes.base import Runtime
@@ -25,7 +24,7 @@ async def stop(cluster: Deployment, refs: Sequence[str | int], reporter: Reporte
         async with deployment.clients() as clients:
             await save_again(runtime, record, clients)
             await warn_of_lost_settings(deployment, clients.only(running), reporter)
-        if running and saves_nothing(deployment.spec.settings):
+        if running and deployment.saves_nothing:
             reporter.warn("these servers save nothing: keys that no running replica has are lost")
         return await stop_servers(runtime, deployment.name, running)
 

@@ -11,7 +11,7 @@ from typing import Self
 from valkey_bootstrap.concurrency import in_thread
 from valkey_bootstrap.errors import NodeFailed, UsageError
 from valkey_bootstrap.planning.addressing import Address
-from valkey_bootstrap.planning.configuration import NODE_TIMEOUT
+from valkey_bootstrap.planning.configuration import NODE_TIMEOUT, saves_nothing
 from valkey_bootstrap.planning.plan import Node, PlannedNode
 from valkey_bootstrap.planning.spec import DEFAULT_USER, ClusterSpec
 from valkey_bootstrap.planning.text import listing
@@ -19,6 +19,7 @@ from valkey_bootstrap.reconcile.clients import Clients, open_clients
 from valkey_bootstrap.reconcile.journal import left_by, read_entries
 from valkey_bootstrap.reconcile.nodes import Connect, Connector, Credentials
 from valkey_bootstrap.reconcile.tuning import DEFAULTS, run_ids
+from valkey_bootstrap.released import LoginFields
 from valkey_bootstrap.runtimes.base import Record, Runtime
 from valkey_bootstrap.runtimes.records import spec_of
 
@@ -50,7 +51,7 @@ class Access:
 
 
 @dataclass(frozen=True, slots=True)
-class Deployment:
+class Deployment(LoginFields):
     """A cluster that operations can work on. Its servers are external, unless it is `Managed`.
 
     `nodes` are in the order of their indexes. `seeds`: address that the user gave -> the node that answered there.
@@ -61,6 +62,30 @@ class Deployment:
     access: Access
     nodes: tuple[Node, ...]
     seeds: Mapping[str, str] = field(default_factory=dict, kw_only=True, compare=False)
+
+    @property
+    def credentials(self) -> Credentials:
+        return self.access.credentials
+
+    @property
+    def created_at(self) -> str:
+        """When the cluster was created, see `Record`. "" for external servers."""
+        return ""
+
+    @property
+    def saves_nothing(self) -> bool:
+        """Whether its servers lose all keys when they stop. This is not known of external servers."""
+        return False
+
+    @property
+    def configured(self) -> Mapping[str, str]:
+        """The configured values of the settings that change while a cluster forms. Empty for external servers."""
+        return {}
+
+    @property
+    def finishing(self) -> str:
+        """The command that completes the recorded change or, without a change, the creation. "" without a record."""
+        return ""
 
     @property
     def watcher(self) -> str:
@@ -120,14 +145,20 @@ class Managed(Deployment):
         return "" if user == self.record.spec.get("user") else user
 
     @property
+    def created_at(self) -> str:
+        return self.record.created_at
+
+    @property
+    def saves_nothing(self) -> bool:
+        return saves_nothing(self.spec.settings)
+
+    @property
     def configured(self) -> Mapping[str, str]:
-        """The configured values of the settings that change while a cluster forms."""
         own = {key: value.lower() for key, value in self.spec.settings.items() if key in DEFAULTS}
         return {**DEFAULTS, "cluster-node-timeout": NODE_TIMEOUT, **own}
 
     @property
     def finishing(self) -> str:
-        """The command that completes the recorded change or, without a change, the creation."""
         if self.record.underway is not None:
             return f"valkey-bootstrap {self.record.underway.command} -c {self.name}"
         return f"valkey-bootstrap start {self.name}"
@@ -139,7 +170,7 @@ class Managed(Deployment):
             NodeFailed: the cluster was deleted. Another one may have its name now.
         """
         record = await record_of(self.name, self.runtime)
-        if record is None or record.created_at != self.record.created_at:
+        if record is None or record.created_at != self.created_at:
             raise _deleted(self.name)
         return self.of(record, self.runtime, self.access)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields, replace
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeAlias
 
@@ -31,6 +31,13 @@ NOTHING: Mapping[str, bytes] = MappingProxyType({})
 """The default for optional files: none."""
 
 Action = Literal["stop", "kill", "pause", "resume"]
+
+
+@dataclass(frozen=True, slots=True)
+class ListedNode(PlannedNode):
+    """A node in a record that `valkey_bootstrap.clusters` returns. It also says whether its server runs."""
+
+    running: bool = field(default=False, compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,6 +100,16 @@ class Record:
     def blank(self) -> bool:
         """Whether no node runs or has data. Usually the creation was interrupted before the first server started."""
         return not self.running and self.empty.issuperset(node.name for node in self.nodes)
+
+
+def with_listed_nodes(record: Record) -> Record:
+    """Return a record whose nodes say whether they run."""
+
+    def listed(node: PlannedNode) -> ListedNode:
+        planned = {each.name: getattr(node, each.name) for each in fields(PlannedNode)}
+        return ListedNode(**planned, running=node.name in record.running)
+
+    return replace(record, nodes=tuple(map(listed, record.nodes)))
 
 
 @dataclass(frozen=True, slots=True)

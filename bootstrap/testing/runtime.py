@@ -59,12 +59,19 @@ class _Stored:
 
 
 class FakeRuntime:
-    """A `valkey_bootstrap.runtimes.base.Runtime` that starts its servers among `servers`."""
+    """A `valkey_bootstrap.runtimes.base.Runtime` that starts its servers among `servers`.
+
+    `hosts` and `seed` are those of the `Site` that its survey returns.
+    """
 
     kind = "fake"
 
-    def __init__(self, servers: FakeServers) -> None:
-        self.servers = servers
+    def __init__(
+        self, servers: FakeServers | None = None, *, hosts: Sequence[Host] = (Host("localhost"),), seed: int = 0
+    ) -> None:
+        self.servers = FakeServers() if servers is None else servers
+        self.hosts = tuple(hosts)
+        self.seed = seed
         self.taken_ports: dict[int, str] = {}
         self.taken_after_survey: dict[int, str] = {}
         self.deaths: dict[str, str] = {}
@@ -85,7 +92,8 @@ class FakeRuntime:
         await anyio.lowlevel.checkpoint()
         site = Site(
             runtime=self.kind,
-            hosts=(Host("localhost"),),
+            hosts=self.hosts,
+            seed=self.seed,
             server=self.servers.server,
             taken_ports=self._taken(),
             reserved_ports=self._reserved(),

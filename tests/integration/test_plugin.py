@@ -141,6 +141,24 @@ def test_a_session_has_one_cluster_which_is_clean_before_each_test(suite: Suite)
     assert "9 passed" in suite("-W", "error")
 
 
+def test_an_own_factory_gets_only_the_fields_that_were_given(suite: Suite) -> None:
+    suite.write(
+        "test_it.py",
+        """
+        import pytest
+        from valkey_bootstrap import ClusterSpec
+
+        @pytest.fixture(scope="session")
+        def valkey_cluster_factory():
+            return lambda spec, login, **fields: ClusterSpec(**fields)
+
+        def test_once(valkey_cluster):
+            assert isinstance(valkey_cluster, ClusterSpec)
+        """,
+    )
+    assert "1 passed" in suite()
+
+
 def test_clusters_are_pooled_by_specification(suite: Suite) -> None:
     suite.write(
         "test_it.py",

@@ -13,10 +13,11 @@ import pytest
 import valkey_bootstrap
 from valkey_bootstrap.doctor.evidence import Finding
 from valkey_bootstrap.planning.addressing import Address
+from valkey_bootstrap.planning.site import Host
 from valkey_bootstrap.planning.spec import ClusterSpec
-from valkey_bootstrap.released import old_flags, old_record
+from valkey_bootstrap.released import old_flags, old_record, password_as_stored
 from valkey_bootstrap.runtimes.base import Record
-from valkey_bootstrap.testing import FakeServers
+from valkey_bootstrap.testing import FakeRuntime, FakeServers
 
 IMPORTS = """
 from bootstrap.blocking import Cluster
@@ -60,7 +61,14 @@ def test_the_number_of_running_nodes() -> None:
     running = Record("shop", "process", {}, 0, (), "", "", running=frozenset({"shop0", "shop1"})).running
     assert running == 2 == int(running)
     assert running == {"shop0", "shop1"}
-    assert f"{running}" == "2"
+    assert f"{running} {running:>3d}" == "2   2"
+    assert [running != 2, running != 3, running > 0, running >= 3, running < 2.5, running <= 2] == [
+        False, True, True, False, True, True
+    ]  # fmt: skip
+    assert [sum([running, running]), running + running, 6 - running, running - 1, running / 4] == [4, 4, 4, 1, 0.5]
+    assert running - {"shop0"} == {"shop1"}
+    assert running > {"shop0"}
+    assert running != {"shop0"}
 
 
 def test_records() -> None:
@@ -68,6 +76,20 @@ def test_records() -> None:
     found = old_record({"spec": spec, "announcement": {"strategy": "same-port", "address": ""}})
     assert found["spec"] == {"settings": {"save": ""}, "modules": ["/m.so 1"]}
     assert (found["announcement"]["strategy"], found["announcement"]["name"]) == ("client-address", "localhost")
+
+
+def test_a_password_that_was_stored_with_its_byte_order_mark() -> None:
+    marked = "\N{BYTE ORDER MARK}secret"
+    assert password_as_stored("secret", [marked, ""]) == marked
+    assert password_as_stored("secret", ["secret", marked]) == "secret"
+    assert password_as_stored("other", [marked, ""]) == "other"
+    assert password_as_stored(None, [marked, ""]) is None
+
+
+async def test_a_runtime_in_memory_for_several_hosts() -> None:
+    hosts = (Host("a"), Host("b"))
+    site = await FakeRuntime(hosts=hosts, seed=7).survey()
+    assert (site.hosts, site.seed) == (hosts, 7)
 
 
 def test_servers_in_memory() -> None:
