@@ -17,7 +17,7 @@ from valkey_bootstrap.cli import mistakes, options, signals, streams
 from valkey_bootstrap.cli.options import OutputOptions
 from valkey_bootstrap.cli.variables import mistyped
 from valkey_bootstrap.cli.verb import PROGRAM, Exit, print_lines
-from valkey_bootstrap.errors import BootstrapError
+from valkey_bootstrap.errors import BootstrapError, UsageError
 from valkey_bootstrap.released import OLD_FLAGS, old_flags
 
 if TYPE_CHECKING:
@@ -93,8 +93,6 @@ class Verbs(click.Group):
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Add the command if it was left out. `verb.typed` returns the words as they were typed."""
         ctx.obj = tuple(args)
-        if not ctx.resilient_parsing and (error := mistakes.from_valkey_cli(args, VERBS)):
-            raise error
         if not args:
             args = ["--help"]
         elif args[0].startswith("-") and args[0] not in ("--help", "-h", "--version"):
@@ -157,9 +155,9 @@ def run_program(argv: Sequence[str] | None) -> int:
     try:
         cli.main(args, prog_name=PROGRAM, standalone_mode=False)
     except BootstrapError as error:
-        return signals.report(error, _early_output(args))
+        return _report(error, args)
     except click.ClickException as error:
-        return signals.report(mistakes.explain(error, args, COMMANDS), _early_output(args))
+        return _report(mistakes.explain(error, args, COMMANDS), args)
     except (signals.Interrupted, Exit) as ending:
         return ending.code
     except (KeyboardInterrupt, click.Abort):
@@ -169,6 +167,13 @@ def run_program(argv: Sequence[str] | None) -> int:
         sys.stderr.write(f"error: this is a bug in {PROGRAM}, please report it with the lines above (unexpected)\n")
         return 1
     return 0
+
+
+def _report(error: BootstrapError, argv: Sequence[str]) -> int:
+    if isinstance(error, UsageError):
+        # Only a line that was refused may be meant for valkey-cli. So a wrong guess takes no valid line away.
+        error = mistakes.from_valkey_cli(argv, VERBS) or error
+    return signals.report(error, _early_output(argv))
 
 
 def _early_output(argv: Sequence[str]) -> OutputOptions:

@@ -61,13 +61,13 @@ def read_config(file: Path) -> tuple[dict[str, Any], tuple[str, ...]]:
         The fields, and a warning for each server setting that is left out.
     """
     text = read_text(file, code="bad-config")
-    if _SERVER_SETTING.match(next((line for _, line in _lines(text)), "")):
-        return _server_settings(file, text)
     import tomllib
 
     try:
         found = tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
+        if _SERVER_SETTING.match(next((line for _, line in _lines(text)), "")):
+            return _server_settings(file, text)
         raise UsageError(f"`{file}` is not TOML: {error}", code="bad-config") from error
     # Flags have hyphens, where fields have underscores.
     return {name.replace("-", "_"): value for name, value in found.items()}, ()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from difflib import get_close_matches
-from itertools import pairwise
+from itertools import pairwise, takewhile
 
 import click
 
@@ -115,10 +115,10 @@ def from_valkey_cli(typed: Sequence[str], verbs: Collection[str]) -> UsageError 
     """
     named = typed[:1] == ["--cluster"]
     verb, *rest = typed[named:] or [""]
-    # Values of flags may look like addresses, too: `create --image redis:8`.
-    sure = any(map(is_address, rest if named else rest[:1] if verb == "create" else ()))
-    sure = sure or (verb != "create" and any(word.startswith("--cluster-") for word in rest))
-    if verb not in _COMMANDS_HERE or not (sure or (verb not in verbs and not named)):
+    if verb not in _COMMANDS_HERE:
+        return None
+    only_there = verb not in verbs and not named
+    if not (only_there or _has_words_of_valkey_cli(verb, rest, named=named)):
         return None
     # A password in the hint would stay on the screen.
     rest = [word for before, word in pairwise(["", *rest]) if not {before, word} & _PASSWORDS]
@@ -135,6 +135,21 @@ def from_valkey_cli(typed: Sequence[str], verbs: Collection[str]) -> UsageError 
     if verb == "call":
         words[1:] = sorted(words[1:], key=lambda word: word not in _FLAGS_HERE.values())
     return UsageError(message, hint=f"here use {quoted(*_COMMANDS_HERE[verb], *words)}")
+
+
+def _has_words_of_valkey_cli(verb: str, words: Sequence[str], *, named: bool) -> bool:
+    """Return whether the words after a command are those of valkey-cli. `named`: the line began with ``--cluster``."""
+    own = list(takewhile(lambda word: word != "--", words))
+    addresses = [word for word in own if is_address(word) and not word.startswith("-")]
+    if named and addresses:
+        return True
+    # Later on, the value of a flag may look like an address: `create --image redis:8`.
+    begins_with_address = bool(addresses) and addresses[0] == own[0]
+    if verb == "create":
+        return begins_with_address
+    if verb == "call" and not (named or begins_with_address):
+        return False  # the other words are for the servers
+    return any(word.startswith("--cluster-") for word in own)
 
 
 def _data_command(verb: str, words: Sequence[str]) -> list[str]:

@@ -330,3 +330,30 @@ def test_the_status_fits_in_80_columns(command: Memory, flags: tuple[str, ...]) 
     more = command.ok("status", "-v").split("\n\n")[1].splitlines()
     assert [line[: len(short)] for line, short in zip(more, table.splitlines(), strict=True)] == table.splitlines()
     assert more[0].endswith("  ID")
+
+
+@pytest.mark.parametrize(
+    "line", ["create --image=valkey/valkey:9.1", "create --set=logfile-name=a:b", "--cluster backup --image redis:8"]
+)
+def test_a_valid_line_is_not_taken_for_one_of_valkey_cli(command: Memory, line: str) -> None:
+    assert "Nothing was changed" in command.ok(*line.split(), "--runtime", "docker", "--dry-run")
+
+
+def test_call_sends_words_that_look_like_options_of_valkey_cli(command: Memory) -> None:
+    command.ok("--nodes", 1)
+    command("call", "--", "ECHO", "--cluster-enabled")
+    assert ("valkey0", ("ECHO", "--cluster-enabled")) in command.servers.journal
+
+
+@pytest.mark.parametrize(
+    ("line", "right"),
+    [
+        ("create A:1 B:2 C:3", "form A:1 B:2 C:3"),
+        ("--cluster create A:1 B:2 --cluster-replicas 1", "form A:1 B:2 --replicas 1"),
+        ("--cluster check A:1", "doctor A:1"),
+        ("--cluster call A:1 DBSIZE", "call -c A:1 DBSIZE"),
+        ("call A:1 DBSIZE --cluster-only-masters", "call -c A:1 --primaries DBSIZE"),
+    ],
+)
+def test_a_line_for_valkey_cli_is_answered_with_the_one_that_works(command: Memory, line: str, right: str) -> None:
+    assert f"here use `valkey-bootstrap {right}`" in command.fails(2, *line.split())

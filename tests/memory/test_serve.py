@@ -244,3 +244,17 @@ def test_a_command_after_the_image_is_no_name(command: Memory) -> None:
     told = command.fails(2, "serve", "status")
     assert "'status' is a command, and no name for a cluster" in told
     assert "`docker exec CONTAINER valkey-bootstrap status`" in told
+
+
+@pytest.mark.parametrize(
+    ("words", "warned"), [(["--name", "load"], False), (["--name", "status"], False), (["load"], True), (["top"], True)]
+)
+def test_a_new_command_takes_no_name_away(command: Memory, monkeypatch, words: list[str], warned: bool) -> None:
+    async def end_at_once(_foreground) -> None:
+        pass
+
+    monkeypatch.setattr(_Foreground, "run", end_at_once)
+    done = command("serve", *words, "--nodes", 1)
+    assert done.returncode == 0, done.stderr
+    assert command.ok("list", "--quiet").split() == words[-1:]
+    assert (f"docker exec CONTAINER valkey-bootstrap {words[-1]}" in done.stderr) == warned

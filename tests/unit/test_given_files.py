@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import tomllib
 from pathlib import Path
 
 import pytest
@@ -42,11 +43,13 @@ def test_settings_on_several_lines(tmp_path: Path) -> None:
     assert read_config(file)[0] == {"settings": {"save": ""}, "modules": ["/json.so", "/bloom.so 1"]}
 
 
-@pytest.mark.parametrize("text", ["", "# only this\n", 'name = "shop"', '# shop\n\n[settings]\nsave = ""'])
+@pytest.mark.parametrize(
+    "text", ["", "# only this\n", 'name = "shop"', '# shop\n\n[settings]\nsave = ""', 'settings . save = ""']
+)
 def test_toml(tmp_path: Path, text: str) -> None:
     file = tmp_path / "file"
     file.write_text(text)
-    assert read_config(file)[0].keys() <= {"name", "settings"}
+    assert read_config(file) == (tomllib.loads(text), ())
 
 
 def test_fields_may_be_written_like_flags(tmp_path: Path) -> None:

@@ -42,12 +42,23 @@ def test_the_line_that_does_the_same(typed: str, right: str) -> None:
 
 
 @pytest.mark.parametrize(
-    "typed", ["--cluster backup --nodes 3", "create shop", "call -c A:1 GET x", "rebalance A:1", "run create A:1", ""]
+    "typed",
+    [
+        "--cluster backup --nodes 3",
+        "create shop",
+        "call -c A:1 GET x",
+        "rebalance A:1",
+        "run create A:1",
+        "",
+        "call ECHO --cluster-x",
+    ],
 )
 def test_lines_for_this_program(typed: str) -> None:
     assert from_valkey_cli(shlex.split(typed), VERBS) is None
 
 
-@pytest.mark.parametrize("line", ["create shop --image valkey/valkey:9.1", "create --image redis:8"])
+@pytest.mark.parametrize(
+    "line", ["create shop --image valkey/valkey:9.1", "create --image redis:8", "create --image=redis:8"]
+)
 def test_an_image_is_no_address(line):
     assert from_valkey_cli(line.split(), VERBS) is None

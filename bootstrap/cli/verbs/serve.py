@@ -17,6 +17,7 @@ from valkey_bootstrap.cli.verbs.logs import follow_log
 from valkey_bootstrap.concurrency import first_of
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.planning.text import listing
+from valkey_bootstrap.released import NO_NAMES
 
 if TYPE_CHECKING:
     from valkey_bootstrap.cli.options import OutputOptions
@@ -47,14 +48,12 @@ def serve(timeout: float, healthy_file: Path | None, **flags: Any) -> None:
 
     A server that ends stays down until `start` brings it back. The command fails when no server is left.
     """
-    from valkey_bootstrap.cli.app import COMMANDS
-
+    words = flags["words"]
     flags["name"] = take_name(flags)
-    if flags["name"] in COMMANDS:
-        # The container image starts this command: in `docker run IMAGE status`, `status` would be the cluster's name.
-        hint = f"in a running container: `docker exec CONTAINER valkey-bootstrap {flags['name']}`"
-        raise UsageError(f"{flags['name']!r} is a command, and no name for a cluster", hint=hint)
-    frame, login, certificates = Frame(flags), options.take_login(flags), options.take_certificates(flags)
+    frame = Frame(flags)
+    if words:
+        _check_plain_name(words[0], frame.output)
+    login, certificates = options.take_login(flags), options.take_certificates(flags)
     output, sources = frame.output, options.take_sources(flags)
     spec, given = options.read_spec({**flags, "runtime": "process"}, output)
     mark = HealthyFile(healthy_file)
@@ -98,6 +97,18 @@ def serve(timeout: float, healthy_file: Path | None, **flags: Any) -> None:
 
 
 serve.params = [each for each in serve.params if each.name not in OF_CONTAINERS]
+
+
+def _check_plain_name(word: str, output: OutputOptions) -> None:
+    """Notice a command in the place of the name, as in `docker run IMAGE status`: the image starts `serve`."""
+    from valkey_bootstrap.cli.app import COMMANDS
+
+    command = f"in a running container: `docker exec CONTAINER valkey-bootstrap {word}`"
+    if word in NO_NAMES:
+        hint = f"{command}; or for a cluster of this name: --name {word}"
+        raise UsageError(f"{word!r} is a command, and no name for a cluster", hint=hint)
+    if word in COMMANDS:
+        output.warn(f"{word!r} is taken as the cluster's name; if you mean the command, run it {command}")
 
 
 class HealthyFile:
