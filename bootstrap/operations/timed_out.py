@@ -92,9 +92,15 @@ class Inquiry:
         return not_converged(self.plan, evidence.views, seconds=seconds, causes=causes, hint=hint)
 
 
+async def lasting_findings(deployment: Deployment, clients: Clients) -> Sequence[Finding]:
+    """Look at an existing cluster until causes are certain that waiting cannot cure, and return them."""
+    _, found = await await_lasting(clients, *await with_runtime_facts(deployment, known_of(deployment)))
+    return found
+
+
 async def hopeless(deployment: Deployment, clients: Clients, what: str) -> NotConverged:
     """Return the error for an existing cluster, which begins with `what`, as soon as waiting cannot cure a cause."""
-    _, found = await await_lasting(clients, *await with_runtime_facts(deployment, known_of(deployment)))
+    found = await lasting_findings(deployment, clients)
     causes = {finding.node or "cluster": finding.text for finding in found}
     words = listing([f"{node}: {cause}" for node, cause in causes.items()], 3, separator="; ")
     return NotConverged(f"{what}: {words}", hint=found[0].repair, nodes=causes)

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, NoReturn
 
 import anyio
 
@@ -18,6 +19,9 @@ from valkey_bootstrap.reconcile.nodes import Unreachable
 from valkey_bootstrap.reconcile.probe import refused_writes
 from valkey_bootstrap.reconcile.rules.agreement import agree, summarize
 from valkey_bootstrap.reconcile.rules.views import seen
+
+if TYPE_CHECKING:
+    from valkey_bootstrap.doctor.evidence import Finding
 
 SLOWEST_POLL = 0.5
 
@@ -33,21 +37,15 @@ async def wait_healthy(
     """Wait until all nodes agree on one healthy cluster with this many `nodes`, and return its status.
 
     `find` is called before each poll, since nodes may still be joining the cluster. With `serving`, it is enough that
-    every slot has a primary that accepts writes.
+    every slot has a primary that accepts writes. No cause ends the wait before its timeout.
     """
     last = _Poll("no node answered")
+    suspicion = _Suspicion(reporter)
 
     async def watch() -> None:
         # Servers that are down, or may not replicate, do not matter if only clients have to be served.
-        while not serving:
-            await anyio.sleep(look_seconds(nodes or 6))
-            with suppress(Unreachable, RuntimeUnavailable):
-                deployment = await find()
-                # Imported here, because most clusters are healthy soon.
-                from valkey_bootstrap.operations.timed_out import hopeless
-
-                async with deployment.clients() as clients:
-                    raise await hopeless(deployment, clients, "the cluster cannot become healthy")
+        if not serving:
+            await suspicion.look_for_causes(find, pause=look_seconds(nodes or 6))
 
     with anyio.move_on_after(timeout):
         async with beside(watch):
@@ -56,18 +54,64 @@ async def wait_healthy(
                     last = await _poll(find, nodes, serving=serving)
                     if last.status is not None and not last.missing:
                         return last.status
+                    if last.refusal is not None:
+                        suspicion.warn(last.refusal.message, last.refusal.hint)
                     healthy = [node for node in last.status.nodes if node.name not in last.nodes] if last.status else []
                     phase.progress(len(healthy), last.missing)
                     await anyio.sleep(min(SLOWEST_POLL, 2 * poll_seconds(nodes or 6)))
-    doctor = f"see what is wrong: {last.doctor}; or " if last.doctor else ""
+    raise last.refusal or _timed_out(last, suspicion.findings, timeout=timeout, serving=serving)
+
+
+@dataclass(slots=True)
+class _Suspicion:
+    """Warns once of each cause that does not go away by itself. Another program may repair it, so the wait goes on."""
+
+    reporter: Reporter
+    findings: Sequence[Finding] = ()  # those that were found last
+    _told: set[str] = field(default_factory=set)
+
+    def warn(self, cause: str, repair: str) -> None:
+        if cause not in self._told:
+            self._told.add(cause)
+            self.reporter.warn("; ".join(filter(None, (f"waiting alone will probably not help: {cause}", repair))))
+
+    async def look_for_causes(self, find: Callable[[], Awaitable[Deployment]], *, pause: float) -> NoReturn:
+        while True:
+            await anyio.sleep(pause)
+            # Imported here, because most clusters are healthy soon.
+            from valkey_bootstrap.operations.timed_out import lasting_findings
+
+            # The polls of `wait_healthy` report a cluster that cannot be asked.
+            with suppress(Unreachable, RuntimeUnavailable):
+                deployment = await find()
+                async with deployment.clients() as clients:
+                    self.findings = await lasting_findings(deployment, clients)
+                for finding in self.findings:
+                    self.warn(_cause(finding), finding.repair)
+                pause *= 2
+
+
+def _cause(finding: Finding) -> str:
+    return f"{finding.node or 'cluster'}: {finding.text}"
+
+
+def _timed_out(last: _Poll, findings: Sequence[Finding], *, timeout: float, serving: bool) -> NotConverged:
+    """Return the error for the deadline: what the last poll missed, and the causes that were found for it."""
+    state = "clients cannot write to all slots" if serving else "the cluster is not healthy"
+    message = f"{state} after {timeout:g} s: {last.missing}"
+    nodes = dict(last.nodes)
+    # A node that has recovered since then does not have its cause any more.
+    causes = [finding for finding in findings if finding.node in nodes]
+    for finding in causes:
+        nodes[finding.node] = f"{finding.text}; {nodes[finding.node]}"
+    if causes:
+        return NotConverged(message, nodes=nodes, hint=causes[0].repair)
+    hint = "allow more time with --timeout"
     if last.status is not None and len(last.status.stopped) == len(last.status.nodes):
-        doctor = f"start it: `valkey-bootstrap start {last.status.name}`; or "
-    raise NotConverged(
-        f"{'clients cannot write to all slots' if serving else 'the cluster is not healthy'} after {timeout:g} s: "
-        f"{last.missing}",
-        nodes=last.nodes,
-        hint=f"{doctor}allow more time with --timeout",
-    )
+        hint = f"start it: `valkey-bootstrap start {last.status.name}`; or {hint}"
+    elif last.doctor:
+        hint = f"see what is wrong: {last.doctor}; or {hint}"
+    return NotConverged(message, nodes=nodes, hint=hint)
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,15 +122,14 @@ class _Poll:
     status: Status | None = None  # None if the cluster was not found
     nodes: Mapping[str, str] = field(default_factory=dict)  # what each node lacks
     doctor: str = ""  # the command that finds the causes
+    refusal: Unreachable | None = None  # of servers that run, but cannot be used: a wrong password, no cluster mode
 
 
 async def _poll(find: Callable[[], Awaitable[Deployment]], nodes: int | None, *, serving: bool) -> _Poll:
     try:
         deployment = await find()
     except Unreachable as error:
-        if error.code != "unreachable":
-            raise
-        return _Poll(error.message)
+        return _Poll(error.message, refusal=None if error.code == "unreachable" else error)
     async with deployment.clients() as clients:
         views = await clients.poll()
         if not seen(views):

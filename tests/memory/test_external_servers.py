@@ -79,3 +79,17 @@ def test_only_empty_servers_of_no_other_cluster_can_be_added(command: Memory) ->
     refused = command.fails(4, "add-node", taken, "-c", MACHINES[0])
     assert "already belongs to a cluster with" in refused
     assert command.servers.simulation.nodes[full].data["db0"] == {"key": "value"}
+
+
+def test_wait_outlasts_a_server_that_is_not_in_cluster_mode_yet(command: Memory) -> None:
+    start(command, HERE)
+    command.servers[HERE].cluster_mode = False
+    told = command.fails(5, "wait", HERE, "--timeout", 1)
+    assert told.count(f"warning: waiting alone will probably not help: {HERE} is not in cluster mode") == 1
+    assert "(no-cluster-mode)" in told
+
+
+def test_the_old_flag_for_an_address_can_be_repeated(command: Memory) -> None:
+    start(command, *MACHINES)
+    command.ok("form", *MACHINES)
+    assert command.ok("call", "--address", MACHINES[0], "--address=10.0.0.9:6379", "PING").count("PONG") == 3

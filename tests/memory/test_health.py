@@ -9,7 +9,7 @@ import pytest
 
 import valkey_bootstrap
 from tests.memory.conftest import Memory
-from valkey_bootstrap import Event
+from valkey_bootstrap import Event, Finding
 from valkey_bootstrap.reconcile.rules.views import NodeView, View
 from valkey_bootstrap.testing import FakeClient
 
@@ -66,3 +66,22 @@ async def test_an_interrupted_change_is_named_until_it_is_finished(command: Memo
     assert "`valkey-bootstrap scale --nodes 7 -c shop`" in (await cluster.status()).unfinished
     await cluster.scale(7)
     assert not (await cluster.status()).unfinished
+
+
+def test_the_error_of_wait_has_the_lasting_cause_and_its_repair(command: Memory, monkeypatch) -> None:
+    async def lasting_findings(*_):
+        return [
+            Finding("valkey1", "replica-login", "cannot log in", "correct it"),
+            Finding("valkey0", "replica-login", "was repaired meanwhile", "do nothing"),
+        ]
+
+    command.ok("--nodes", 2, "--replicas", 1)
+    change_views(monkeypatch, lambda view: replace(view, link="down") if view.link else view)
+    monkeypatch.setattr("valkey_bootstrap.operations.timed_out.lasting_findings", lasting_findings)
+    monkeypatch.setattr("valkey_bootstrap.operations.wait.look_seconds", lambda _: 0.001)
+    warnings, _, error = command.fails(6, "wait", "--timeout", 1).partition("error: ")
+    assert warnings.count("valkey1: cannot log in; correct it") == 1
+    assert error.startswith("the cluster is not healthy after 1 s")
+    assert "cannot log in" in error
+    assert "repaired meanwhile" not in error
+    assert "hint: correct it" in error
