@@ -13,6 +13,7 @@ from valkey_bootstrap.errors import NodeFailed, SpecError, UsageError
 from valkey_bootstrap.events import Observer, Reporter
 from valkey_bootstrap.operations.created import Created, announce_plan
 from valkey_bootstrap.operations.formation import Deadline, Formation, form_and_prove, refusal, until_loaded
+from valkey_bootstrap.operations.forwarded_ports import without_forwarded
 from valkey_bootstrap.operations.reshape_newcomers import copy_users
 from valkey_bootstrap.planning.addressing import Address, NodeAddresses, external_addresses
 from valkey_bootstrap.planning.build import plan_members
@@ -180,8 +181,9 @@ async def _survey(
     shard_of = _shard_of(targets)
     plan = plan_members(_members(targets, ips, views), replicas, _oldest(views), name="cluster", shard_of=shard_of)
     plan = with_present_slots(plan, views) if shard_of else plan
-    refused = (fault for fault in admit(plan, views, managed=False, by_shards=bool(shard_of)) if fault.node in ips)
-    if faults := (*_given_twice(targets), *unresolved, *refused):
+    refused = [fault for fault in admit(plan, views, managed=False, by_shards=bool(shard_of)) if fault.node in ips]
+    confirmed = await without_forwarded(refused, plan.nodes, views, access.connect)
+    if faults := (*_given_twice(targets), *unresolved, *confirmed):
         order = list(names)
         error = refusal(sorted(faults, key=lambda fault: order.index(fault.node)))
         if {fault.kind for fault in faults} == {"port"}:

@@ -13,6 +13,7 @@ import anyio
 from valkey_bootstrap.concurrency import beside
 from valkey_bootstrap.errors import Conflict, NodeFailed
 from valkey_bootstrap.events import Reporter
+from valkey_bootstrap.operations.forwarded_ports import without_forwarded
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.slots import expand, slots_text
 from valkey_bootstrap.reconcile.clients import TRIES, Clients
@@ -97,7 +98,8 @@ async def _form(formation: Formation, command: str) -> tuple[Views, bool]:
     plan, clients, reporter = formation.plan, formation.clients, formation.reporter
     connect = formation.access.connect
     views = await _loaded(clients, reporter)
-    if faults := admit(plan, views, managed=formation.managed, by_shards=formation.by_shards):
+    suspected = admit(plan, views, managed=formation.managed, by_shards=formation.by_shards)
+    if faults := await without_forwarded(suspected, plan.nodes, views, connect):
         raise refusal(faults, plan.name if formation.managed else "")
     window = await _window(formation, command, in_use if _serves(views) else while_forming)
     if not formation.fresh and _complete(plan, views):

@@ -85,18 +85,20 @@ class ExternalServers:
             # This refuses to go on while another command works on these servers.
             await read_journals(clients.only(seen(views)))
         if self._new:
-            self._refuse_unfit(views)
+            await self._refuse_unfit(views)
         return views
 
-    def _refuse_unfit(self, views: Views) -> None:
+    async def _refuse_unfit(self, views: Views) -> None:
         """Raise an error that lists all reasons, unless the new servers answer and are empty."""
         from valkey_bootstrap.operations.formation import refusal
+        from valkey_bootstrap.operations.forwarded_ports import without_forwarded
         from valkey_bootstrap.reconcile.rules.admission import at_loopback, behind_other_ports, unfit
 
         new, names = self._new, {node.name for node in self._new}
         members = [view for name, view in seen(views).items() if name not in names]
         functions = {name for view in members if view.myself.slots for name in view.functions}
-        misplaced = (*at_loopback(new, self.situation.nodes), *behind_other_ports(new, views))
+        suspected = (*at_loopback(new, self.situation.nodes), *behind_other_ports(new, views))
+        misplaced = await without_forwarded(suspected, new, views, self.situation.cluster.access.connect)
         if faults := (*unfit(new, views, functions=functions, members={view.id for view in members}), *misplaced):
             raise refusal(faults)
 
@@ -107,7 +109,7 @@ class ExternalServers:
     async def begin(self, decision: Decision, clients: Clients) -> tuple[Deployment, Goal]:
         """New servers run already, and are checked again: they may have data now."""
         if self._new:
-            self._refuse_unfit(await clients.poll_patiently())
+            await self._refuse_unfit(await clients.poll_patiently())
         return self.situation.cluster, decision.goal(self.situation.nodes)
 
     def watching(self, names: Collection[str]) -> AbstractAsyncContextManager[None]:

@@ -22,7 +22,7 @@ import valkey_bootstrap.blocking
 from .conftest import VERSIONS, Command, ask, errors_until, find_server, free_block, nodes_known_to, setting, until
 from .libraries import LIBRARIES, keys_through, printed_by
 from .relay import Relay
-from .servers import Server, Servers
+from .servers import Announce, Server, Servers
 
 pytestmark = pytest.mark.servers
 
@@ -449,3 +449,26 @@ def test_servers_with_a_copied_file_are_no_single_server(command: Command, start
     told = command.fails(4, "form", one.address, other.address)
     assert f"{other.address} has the same node id as {one.address}, since its `nodes.conf` is a copy" in told
     assert "delete the `nodes.conf`" in told
+
+
+def forwarded(relay: Relay) -> Announce:
+    """Let a server announce a port that is forwarded to its own."""
+    return lambda port: ("cluster-announce-port", str(relay.open(port)), "cluster-announce-bus-port", str(port + 10000))
+
+
+def test_servers_may_announce_ports_that_are_forwarded_to_them(command: Command, start: Start) -> None:
+    with Relay() as relay:
+        *first, late = (start(*QUICK, announce=forwarded(relay)) for _ in range(3))
+        assert command.json("form", *addresses(first), "--replicas", 0)["health"] == "ok"
+        command.ok("add-node", "-c", first[0].address, late.address)
+        assert [len(nodes_known_to(server.port)) for server in (*first, late)] == [3, 3, 3]
+
+
+def test_an_announced_port_that_leads_elsewhere_is_refused(command: Command, start: Start) -> None:
+    good = start()
+    to_other = start("cluster-announce-port", str(good.port))
+    to_none = start("cluster-announce-port", str(free_block(1)))
+    told = command.fails(4, "form", *addresses([good, to_other, to_none]))
+    assert "(announced-port-differs)" in told
+    assert told.count("which does not lead to it") == 2
+    assert len(nodes_known_to(good.port)) == 1

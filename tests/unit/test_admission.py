@@ -12,7 +12,7 @@ from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.spec import ClusterSpec
-from valkey_bootstrap.reconcile.rules.admission import Fault, admit
+from valkey_bootstrap.reconcile.rules.admission import Fault, admit, announced_places, leads_elsewhere
 from valkey_bootstrap.reconcile.rules.views import NodeView, Silent, View
 from valkey_bootstrap.testing.simulation import Simulation, play, settle
 
@@ -122,7 +122,7 @@ CASES: list[tuple[Callable[[Views], None], str, str, bool]] = [
     (grow_old, "version", "runs redis 6.2.14, but needs 7.0 or newer", True),
     (repeat, "twice", "is the same server as valkey0 (node id {id})", True),
     (copy_files, "copy", "has the same node id as valkey0, since its `nodes.conf` is a copy", True),
-    (announce_another_port, "port", "sends other nodes and clients to port 7000", False),
+    (announce_another_port, "port", "sends other nodes and clients to port 7000, which does not lead to it", False),
     (hold_keys, "keys", "holds 2 keys in db0, 1 key in db9", True),
     (have_functions, "functions", "has function libraries: mylib", False),
     (own_slots, "slots", "already owns slots 0-9", False),
@@ -203,3 +203,28 @@ def test_another_shape_of_the_same_servers_is_not_this_plan() -> None:
     faults = admit(PLAN, simulation.views(), managed=False)
     assert {fault.node for fault in faults} == {"valkey1", "valkey2", "valkey3"}
     assert {fault.kind for fault in faults} == {"slots"}
+
+
+GIVEN_HOST = PLAN.nodes[1].addresses.meet.host
+REFUSED = Silent("cannot be reached")
+
+
+@pytest.mark.parametrize(
+    ("host", "answer", "wrong"),
+    [
+        ("", "valkey1", False),
+        ("", "valkey0", True),
+        ("", REFUSED, True),
+        (GIVEN_HOST, REFUSED, True),
+        ("192.0.2.1", "valkey1", False),
+        ("192.0.2.1", "valkey0", True),
+        ("192.0.2.1", REFUSED, False),
+    ],
+)
+def test_whether_an_announced_port_leads_elsewhere(host: str, answer: str | Silent, wrong: bool) -> None:
+    views = blank()
+    server, view = PLAN.nodes[1], views["valkey1"]
+    view = replace(view, peers={view.id: replace(view.myself, address=Address(host, 7000))})
+    place = Address(host or GIVEN_HOST, 7000)
+    assert announced_places(server, view) == {place}
+    assert leads_elsewhere(server, view, {str(place): views.get(answer, answer)}) == wrong

@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
+from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.plan import Plan, PlannedNode
 from valkey_bootstrap.planning.site import OLDEST
 from valkey_bootstrap.planning.slots import expand, format_ranges, is_partition, merge
@@ -89,12 +90,36 @@ def at_loopback(servers: Sequence[PlannedNode], nodes: Sequence[PlannedNode]) ->
 def behind_other_ports(servers: Sequence[PlannedNode], views: Views) -> Iterator[Fault]:
     """Find servers that announce another port than the given one, such as containers with published ports.
 
-    Other nodes would look for them at the wrong port, and so would clients. A single node has no others.
+    Other nodes and clients look for them at that port. It may be forwarded to them, which `leads_elsewhere` decides. A
+    single node has no others.
     """
     nodes = seen(views)
     for server in servers if len(views) > 1 else ():
         if server.name in nodes and (port := nodes[server.name].myself.address.port) != server.addresses.meet.port:
-            yield Fault(server.name, "port", f"sends other nodes and clients to port {port}")
+            yield Fault(server.name, "port", f"sends other nodes and clients to port {port}, which does not lead to it")
+
+
+def announced_places(server: PlannedNode, view: NodeView) -> set[Address]:
+    """Return the addresses at which other nodes and clients will look for a server."""
+    own = view.myself
+    hosts = {own.address.host or server.addresses.meet.host, own.hostname} - {""}
+    return {Address(host, own.address.port) for host in hosts}
+
+
+def leads_elsewhere(server: PlannedNode, view: NodeView, answers: Views) -> bool:
+    """Return whether it is certain that none of the `announced_places` leads to a server. `answers` are from there.
+
+    No answer at another host than the given one proves nothing: that address may be meant for other machines.
+    """
+    given_hosts = {server.addresses.meet.host, server.addresses.control.host}
+
+    def is_wrong(place: Address) -> bool:
+        answer = answers[str(place)]
+        if isinstance(answer, NodeView):
+            return answer.id != view.id
+        return place.host in given_hosts
+
+    return all(map(is_wrong, announced_places(server, view)))
 
 
 def unfit(
