@@ -291,7 +291,7 @@ def old_owner_gone(owner: Mapping[str, Any]) -> bool:
 
 
 def password_as_stored(given: str | None, stored: Collection[str]) -> str | None:
-    """Return the password of a cluster that a given one stands for. It was read without its byte order mark."""
+    """Return the given password with a byte order mark in front, if a cluster has stored it only in that form."""
     marked = f"\N{BYTE ORDER MARK}{given}"
     return marked if given and given not in stored and marked in stored else given
 
@@ -321,7 +321,7 @@ def _with_all_addresses(argv: Sequence[str]) -> Iterator[str]:
             yield word
 
 
-# f1dcc97: every other word could name the cluster of `serve`, and so it still can.
+# f1dcc97: `serve` took any name for its cluster, except the commands of that version.
 
 NO_NAMES = frozenset({
     "add-node", "announce", "call", "create", "delete", "doctor", "export", "failover", "form", "list", "logs", "ls",

@@ -148,21 +148,35 @@ def unlocked(key: str, passphrase: str | None) -> bytes:
     return _pem(opened)
 
 
-def check_expiry(certificate: bytes) -> None:
-    """Check that a certificate that the user provided is still valid. No client would connect otherwise."""
-    if x509.load_pem_x509_certificate(certificate).not_valid_after_utc < _now():
-        raise _not_accepted("certificate has expired", _EXPIRED)
+def check_dates(ca: bytes, certificate: bytes, key: bytes) -> None:
+    """Check that a certificate of the user and its authorities are valid today. No client would connect otherwise."""
+    try:
+        refusal = _shake_hands(ca, certificate, key, passphrase="", alone=True)
+    except UsageError:
+        return  # only the servers can open these files, for example with the passphrase in their settings
+    if refusal is not None and refusal.verify_code in (_NOT_YET_VALID, _EXPIRED):
+        raise _not_accepted(refusal) from refusal
 
 
 def check_trust(ca: bytes, certificate: bytes, key: bytes, *, passphrase: str = "", alone: bool = False) -> None:
     """Check that nodes accept each other with a certificate that the user provided.
 
-    Two ends shake hands in memory as two nodes do on the cluster bus: each shows the certificate, and neither compares
-    names. So exactly those certificates are refused with which the cluster would not form.
+    Exactly those certificates are refused with which the cluster would not form.
 
     Args:
         passphrase: what the servers open the key with, if it is stored with a passphrase.
         alone: whether the cluster has only one node, which shows the certificate to clients only.
+    """
+    if refusal := _shake_hands(ca, certificate, key, passphrase=passphrase, alone=alone):
+        raise _not_accepted(refusal) from refusal
+
+
+def _shake_hands(
+    ca: bytes, certificate: bytes, key: bytes, *, passphrase: str, alone: bool
+) -> ssl.SSLCertVerificationError | None:
+    """Let two ends shake hands in memory, and return why one refuses the other.
+
+    They do it as two nodes do on the cluster bus: each shows the certificate, and neither compares names.
     """
     contexts = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     for context in contexts:
@@ -181,7 +195,8 @@ def check_trust(ca: bytes, certificate: bytes, key: bytes, *, passphrase: str = 
         except ssl.SSLWantReadError:
             continue
         except ssl.SSLCertVerificationError as error:
-            raise _not_accepted(error.verify_message, error.verify_code) from error
+            return error
+    return None
 
 
 def _load_as_servers_do(context: ssl.SSLContext, ca: bytes, certificate: bytes, key: bytes, passphrase: str) -> None:
@@ -206,9 +221,12 @@ def _load_as_servers_do(context: ssl.SSLContext, ca: bytes, certificate: bytes, 
             ) from error
 
 
-def _not_accepted(reason: str, number: int) -> UsageError:
-    hint = _REFUSED_HINTS.get(number, _CHAIN_HINT)
-    return UsageError(f"nodes do not accept the certificate: {reason}", code="bad-certificates", hint=hint)
+def _not_accepted(refusal: ssl.SSLCertVerificationError) -> UsageError:
+    return UsageError(
+        f"nodes do not accept the certificate: {refusal.verify_message}",
+        code="bad-certificates",
+        hint=_REFUSED_HINTS.get(refusal.verify_code, _CHAIN_HINT),
+    )
 
 
 def _now() -> dt.datetime:

@@ -266,7 +266,7 @@ _REFUSALS: Mapping[FaultKind, tuple[str, str]] = {
     ),
     "port": (
         "announced-port-differs",
-        "give the address and port at which the other nodes reach it, or set `cluster-announce-port` on the server",
+        "give the address and port at which the other nodes reach it, or announce a port that is forwarded to it",
     ),
     "shard": ("other-shards", "name the shards as they are: `valkey-bootstrap status {node}` shows them"),
     "keys": ("not-empty", "use empty servers; to see what these belong to: `valkey-bootstrap status {node}`"),

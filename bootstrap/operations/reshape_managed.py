@@ -80,6 +80,9 @@ class ManagedServers:
 
     async def look(self, clients: Clients) -> Views:
         """Servers that have stopped since a change was interrupted are started."""
+        if self.situation.recruits and len(self.situation.nodes) == 1:
+            # So far, only clients have seen the certificate.
+            await check_own_certificate(await self._runtime.stored_secrets(self._plan.name), self._plan)
         views = await clients.poll_patiently()
         if self._options.dry_run or not (missed := missed_nodes(self.situation, views)):
             return views
@@ -102,9 +105,6 @@ class ManagedServers:
         """Record the change, and start the members that do not run."""
         del clients
         new = [node.name for node in self.situation.recruits]
-        if new and len(self.situation.nodes) == 1:
-            # So far, only clients have seen the certificate.
-            await check_own_certificate(await self._runtime.stored_secrets(self._plan.name), self._plan)
         nodes = _in_zones(self._plan.nodes, new, self._plan.spec.zones, decision.layout)
         if self._site and nodes != self._plan.nodes:
             # The zone is part of a node's settings.

@@ -85,12 +85,12 @@ async def certify(secrets: Secrets, nodes: Sequence[PlannedNode]) -> Secrets:
 
 
 def _certify(secrets: Secrets, nodes: Sequence[PlannedNode]) -> Secrets:
-    from valkey_bootstrap.operations.certificates import check_expiry, check_hosts, hosts_for, is_good, make_certificate
+    from valkey_bootstrap.operations.certificates import check_dates, check_hosts, hosts_for, is_good, make_certificate
 
     files = dict(secrets.files)
     if CERTIFICATE_FILE in files:
         check_hosts(files[CERTIFICATE_FILE], nodes)
-        check_expiry(files[CERTIFICATE_FILE])
+        check_dates(files[CA_FILE], files[CERTIFICATE_FILE], files[KEY_FILE])
         return secrets
     authority = files[CA_FILE], files[AUTHORITY_KEY_FILE]
     for node in nodes:

@@ -92,7 +92,7 @@ class _Suspicion:
 
 
 def _cause(finding: Finding) -> str:
-    return f"{finding.node or 'cluster'}: {finding.text}"
+    return f"{finding.node}: {finding.text}" if finding.node else finding.text
 
 
 def _timed_out(last: _Poll, findings: Sequence[Finding], *, timeout: float, serving: bool) -> NotConverged:
@@ -101,9 +101,10 @@ def _timed_out(last: _Poll, findings: Sequence[Finding], *, timeout: float, serv
     message = f"{state} after {timeout:g} s: {last.missing}"
     nodes = dict(last.nodes)
     # A node that has recovered since then does not have its cause any more.
-    causes = [finding for finding in findings if finding.node in nodes]
+    causes = [finding for finding in findings if not finding.node or finding.node in nodes]
     for finding in causes:
-        nodes[finding.node] = f"{finding.text}; {nodes[finding.node]}"
+        name = finding.node or "cluster"
+        nodes[name] = "; ".join(filter(None, (finding.text, nodes.get(name))))
     if causes:
         return NotConverged(message, nodes=nodes, hint=causes[0].repair)
     hint = "allow more time with --timeout"

@@ -128,7 +128,7 @@ class Managed(Deployment):
     """A cluster that this package created, with its record as it was read last."""
 
     runtime: Runtime
-    record: Record
+    record: Record = field(hash=False)
 
     @classmethod
     def of(cls, record: Record, runtime: Runtime, access: Access) -> Self:

@@ -467,7 +467,7 @@ def test_servers_may_announce_ports_that_are_forwarded_to_them(command: Command,
 def test_an_announced_port_that_leads_elsewhere_is_refused(command: Command, start: Start) -> None:
     good = start()
     to_other = start("cluster-announce-port", str(good.port))
-    to_none = start("cluster-announce-port", str(free_block(1)))
+    to_none = start("cluster-announce-port", str(free_block(1)), "cluster-announce-hostname", "localhost")
     told = command.fails(4, "form", *addresses([good, to_other, to_none]))
     assert "(announced-port-differs)" in told
     assert told.count("which does not lead to it") == 2

@@ -96,6 +96,7 @@ def test_a_certificate_that_was_accepted_is_not_refused_later(cluster: Command) 
 @stored("*-tls-only-for-servers")
 def test_a_certificate_only_for_servers_is_refused_for_a_second_node(cluster: Command) -> None:
     cluster.ok("start")
+    assert "serverAuth, clientAuth" in cluster.fails(2, "add-node", "--dry-run")
     assert "serverAuth, clientAuth" in cluster.fails(2, "add-node")
     status = cluster.json("status")
     assert (status["health"], status["unfinished"], len(status["nodes"])) == ("ok", None, 1)

@@ -73,6 +73,7 @@ def test_the_error_of_wait_has_the_lasting_cause_and_its_repair(command: Memory,
         return [
             Finding("valkey1", "replica-login", "cannot log in", "correct it"),
             Finding("valkey0", "replica-login", "was repaired meanwhile", "do nothing"),
+            Finding("", "login-refused", "no node accepts the login", "give the password"),
         ]
 
     command.ok("--nodes", 2, "--replicas", 1)
@@ -83,5 +84,6 @@ def test_the_error_of_wait_has_the_lasting_cause_and_its_repair(command: Memory,
     assert warnings.count("valkey1: cannot log in; correct it") == 1
     assert error.startswith("the cluster is not healthy after 1 s")
     assert "cannot log in" in error
+    assert "no node accepts the login" in error
     assert "repaired meanwhile" not in error
     assert "hint: correct it" in error

@@ -51,7 +51,9 @@ def test_a_record_says_which_nodes_run(cluster):
 
 
 def test_the_deployment_of_a_change_has_its_facts(cluster):
-    deployment = cluster.scale(8).deployment
+    change = cluster.scale(8)
+    assert hash(change) == hash(replace(change))
+    deployment = change.deployment
     (record,) = blocking.clusters(runtime="process")
     assert (deployment.created_at, deployment.saves_nothing, deployment.tls) == (record.created_at, False, False)
 

@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives import serialization
 
 from tests.certificates import CLIENT, MIDDLE, NODE, REFUSED, ROOT, SERVER, Owner
 from valkey_bootstrap import UsageError
-from valkey_bootstrap.operations.certificates import check_trust, unlocked
+from valkey_bootstrap.operations.certificates import check_dates, check_trust, unlocked
 from valkey_bootstrap.reconcile.nodes import Credentials
 
 
@@ -37,6 +37,16 @@ def test_a_single_node_shows_its_certificate_only_as_a_server() -> None:
     check_trust(ROOT.certificate, server.certificate, server.key, alone=True)
     with pytest.raises(UsageError, match="certificate purpose"):
         check_trust(ROOT.certificate, client.certificate, client.key, alone=True)
+
+
+def test_of_stored_certificates_only_the_dates_are_checked() -> None:
+    old_authority = Owner("old authority", days=-1)
+    for ca, owner in ((ROOT, REFUSED["expired"]), (old_authority, Owner("node", old_authority))):
+        with pytest.raises(UsageError, match="certificate has expired"):
+            check_dates(ca.certificate, owner.certificate, owner.key)
+    for name in REFUSED.keys() - {"expired"}:
+        check_dates(ROOT.certificate, REFUSED[name].certificate, REFUSED[name].key)
+    check_dates(old_authority.certificate + ROOT.certificate, MIDDLE.certificate, MIDDLE.key)
 
 
 def test_a_comment_gives_a_key_no_passphrase() -> None:

@@ -107,19 +107,17 @@ def announced_places(server: PlannedNode, view: NodeView) -> set[Address]:
 
 
 def leads_elsewhere(server: PlannedNode, view: NodeView, answers: Views) -> bool:
-    """Return whether it is certain that none of the `announced_places` leads to a server. `answers` are from there.
+    """Return whether a server's announced port does not lead to it. `answers` are from its `announced_places`."""
+    places = announced_places(server, view)
+    ids = {answer.id for answer in seen({str(place): answers[str(place)] for place in places}).values()}
 
-    No answer at another host than the given one proves nothing: that address may be meant for other machines.
-    """
-    given_hosts = {server.addresses.meet.host, server.addresses.control.host}
+    # Case 1: a server answers. It has to be this one.
+    if ids:
+        return view.id not in ids
 
-    def is_wrong(place: Address) -> bool:
-        answer = answers[str(place)]
-        if isinstance(answer, NodeView):
-            return answer.id != view.id
-        return place.host in given_hosts
-
-    return all(map(is_wrong, announced_places(server, view)))
+    # Case 2: nothing answers. That counts only on the given host: another host may be meant for other machines.
+    given = (server.addresses.meet, server.addresses.control)
+    return any(place.host == own.host or (place.loopback and own.loopback) for place in places for own in given)
 
 
 def unfit(
