@@ -15,7 +15,7 @@ import atheris
 
 # `slots` counts to 16384 in loops, which would take most of the time if they were watched.
 with atheris.instrument_imports(include=["valkey_bootstrap"], exclude=["valkey_bootstrap.planning.slots"]):
-    from tests.property import hostile
+    from tests.support import hostile_input as hostile
 
 SEEDS = {
     "nodes": [f"{'a' * 40} 127.0.0.1:7000@17000,name myself,master - 0 0 1 connected 0-99 [7->-{'b' * 40}]\n"],

@@ -1,6 +1,6 @@
 """Forms many clusters, causes faults meanwhile, and checks each result without the product's own code.
 
-Called by scripts/soak. tests/integration/soaking.py carries out a single run, also for the tests.
+Called by scripts/soak. tests/support/soak/soaking.py carries out a single run, also for the tests.
 """
 # ruff: noqa: INP001 - a script of a folder of scripts
 
@@ -22,9 +22,9 @@ from typing import Any
 
 import click
 
-from tests.integration.conftest import VERSIONS, server_path
-from tests.integration.scenarios import Scenario, draw
-from tests.integration.soaking import Outcome, Wrong, soak
+from tests.support.needs import VERSIONS, server_path
+from tests.support.soak.scenarios import Scenario, draw
+from tests.support.soak.soaking import Outcome, Wrong, soak
 
 
 class Summary:

@@ -9,6 +9,8 @@ from typing import Any
 
 import pytest
 
+pytest.register_assert_rewrite("tests.support")
+
 # A shell that runs the tests in the background may ignore these signals. Programs that tests start would inherit that.
 for _signum, _handler in (
     (signal.SIGINT, signal.default_int_handler),

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.contract.world import World
-from tests.integration.containers import image_of, ready_engine
+from tests.support.contract_world import World
+from tests.support.engine.containers import image_of, ready_engine
 from valkey_bootstrap.reconcile.client import connector
 from valkey_bootstrap.runtimes.engine.runtime import EngineRuntime
 from valkey_bootstrap.runtimes.process import ProcessRuntime

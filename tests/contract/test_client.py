@@ -8,8 +8,8 @@ from pathlib import Path
 import anyio
 import pytest
 
-from tests.contract.world import World, eventually, view_of
-from tests.integration.modules import build_module
+from tests.support.contract_world import World, eventually, view_of
+from tests.support.server_module import build_module
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.reset import reset
 from valkey_bootstrap.operations.status import read_status

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from tests.contract.world import World, eventually
+from tests.support.contract_world import World, eventually
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.slots import covering_key
 from valkey_bootstrap.reconcile.nodes import Reply

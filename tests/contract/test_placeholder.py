@@ -5,7 +5,7 @@ from __future__ import annotations
 import anyio
 import pytest
 
-from tests.contract.world import World, answers, eventually, view_of
+from tests.support.contract_world import World, answers, eventually, view_of
 from valkey_bootstrap.operations.servers import first_files
 from valkey_bootstrap.planning.configuration import CONFIG_FILE, render_config
 from valkey_bootstrap.planning.plan import Plan

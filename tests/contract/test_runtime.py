@@ -9,8 +9,8 @@ from functools import partial
 import anyio
 import pytest
 
-from tests.contract.world import World, answers, eventually
-from tests.members import identity_of_nodes
+from tests.support.contract_world import World, answers, eventually
+from tests.support.planned_nodes import identity_of_nodes
 from valkey_bootstrap.concurrency import together
 from valkey_bootstrap.errors import Conflict, NodeFailed, PortTaken, RuntimeUnavailable
 from valkey_bootstrap.events import Event, Reporter

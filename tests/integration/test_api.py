@@ -10,7 +10,6 @@ import subprocess
 import sys
 import tempfile
 from dataclasses import replace
-from pathlib import Path
 
 import anyio
 import anyio.to_thread
@@ -18,13 +17,12 @@ import psutil
 import pytest
 
 import valkey_bootstrap
+from tests.support.asking import nodes_known_to
+from tests.support.commands.real import Command
+from tests.support.paths import PROJECT
 from valkey_bootstrap import Event, Timeline
 
-from .conftest import Command, nodes_known_to
-
 pytestmark = pytest.mark.servers
-
-ROOT = Path(__file__).parents[2]
 
 
 @pytest.fixture(autouse=True)
@@ -252,7 +250,7 @@ def test_plans_are_pure() -> None:
 
 def python(program: str, *args: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
-        [sys.executable, "-c", program, *args], capture_output=True, text=True, timeout=60, check=False, cwd=ROOT
+        [sys.executable, "-c", program, *args], capture_output=True, text=True, timeout=60, check=False, cwd=PROJECT
     )
 
 

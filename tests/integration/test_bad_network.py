@@ -15,22 +15,23 @@ import anyio.abc
 import pytest
 from anyio.abc import SocketStream
 
+from tests.support.asking import ask
+from tests.support.commands.real import Command
+from tests.support.engine.own_engine import Inside
+from tests.support.external_servers import Servers
+from tests.support.needs import find_server
+from tests.support.network.namespaces import judge_in, own_network, run_in
+from tests.support.network.relay import Relay
+from tests.support.soak.judge import ExpectedCluster, ExpectedNode, configured
+from tests.support.soak.scenarios import calm
+from tests.support.soak.soaking import insist
+from tests.support.soak.worlds import Created
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.reconcile.client import connector
 from valkey_bootstrap.reconcile.clients import TRIES, open_clients
 from valkey_bootstrap.reconcile.nodes import Unreachable
 from valkey_bootstrap.reconcile.proof import run_patiently
 from valkey_bootstrap.reconcile.rules.views import NodeView, Silent
-
-from .conftest import Command, ask, find_server
-from .engines import Inside
-from .judge import ExpectedCluster, ExpectedNode, configured
-from .networks import judge_in, own_network, run_in
-from .relay import Relay
-from .scenarios import calm
-from .servers import Servers
-from .soaking import insist
-from .worlds import Created
 
 pytestmark = [pytest.mark.servers, pytest.mark.slow, pytest.mark.timeout(300)]
 

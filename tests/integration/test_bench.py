@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import json
 import re
-import subprocess
-import sys
 from itertools import product
 from pathlib import Path
 from typing import Any
@@ -18,9 +16,9 @@ from scripts._bench.cold import Kind
 from scripts._bench.failures import Failure
 from scripts._bench.machine import ROOM, await_room, connections_of
 from scripts._bench.witness import CLOCKS, Shape, read_view
+from tests.support.bench import bench
+from tests.support.needs import find_server
 from valkey_bootstrap import ClusterSpec
-
-from .conftest import find_server
 
 VIEW = """\
 a 127.0.0.1:1@11 myself,master - 0 0 4 connected 0-5460
@@ -30,14 +28,6 @@ d 127.0.0.1:4@14 slave b 0 0 5 connected
 e 127.0.0.1:5@15 slave c 0 0 6 connected
 f 127.0.0.1:6@16 slave a 0 0 4 connected
 """
-
-
-def bench(*arguments: str | Path) -> str:
-    """Run `scripts/bench`, and return its output."""
-    line = [sys.executable, "-P", "-m", "scripts._bench", *map(str, arguments)]
-    done = subprocess.run(line, capture_output=True, text=True, timeout=150, check=False)
-    assert done.returncode == 0, done.stderr
-    return done.stdout
 
 
 @pytest.mark.thorough

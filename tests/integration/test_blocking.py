@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 import valkey_bootstrap
-from tests.integration.conftest import Command
+from tests.support.commands.real import Command
 from valkey_bootstrap import Event, blocking
 
 pytestmark = pytest.mark.servers

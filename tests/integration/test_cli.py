@@ -12,11 +12,13 @@ from typing import Any
 
 import pytest
 
-from .conftest import Command, await_end, setting
+from tests.support.asking import setting
+from tests.support.commands.real import Command
+from tests.support.paths import GOLDEN, PROJECT
+from tests.support.waiting import await_end
 
 pytestmark = [pytest.mark.servers, pytest.mark.xdist_group("cli")]
 
-GOLDEN = Path(__file__).parent / "golden"
 SPEC = ("--nodes", 4, "--replicas", 1)
 CREATE = (*SPEC, "--base-port", "auto")
 NODE_KEYS = {"name", "index", "host", "zone", "addresses"}
@@ -464,7 +466,7 @@ sys.exit(main())
 def guarded(command: Command, *args: str | int) -> subprocess.CompletedProcess[str]:
     # No server on the PATH, and -B: Python's own cache files are not the command's.
     argv = [sys.executable, "-B", "-c", GUARD, *map(str, args)]
-    env = {**command.env(), "PATH": "/nonexistent", "PYTHONPATH": str(Path(__file__).parents[2])}
+    env = {**command.env(), "PATH": "/nonexistent", "PYTHONPATH": str(PROJECT)}
     return subprocess.run(argv, capture_output=True, text=True, timeout=60, check=False, env=env)
 
 

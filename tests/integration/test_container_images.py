@@ -18,6 +18,9 @@ import anyio
 import docker
 import pytest
 
+from tests.support.commands.failures import refused
+from tests.support.engine.containers import Containers, make, remove
+from tests.support.engine.registries import Registry, forget, make_image, push_new, registry
 from valkey_bootstrap.errors import RuntimeUnavailable
 from valkey_bootstrap.events import Event, Reporter
 from valkey_bootstrap.operations.create import CreateOptions, create
@@ -27,10 +30,6 @@ from valkey_bootstrap.runtimes.base import Record
 from valkey_bootstrap.runtimes.engine import images
 from valkey_bootstrap.runtimes.engine.runtime import EngineRuntime
 from valkey_bootstrap.testing import FakeRuntime, FakeServers
-
-from .containers import Containers, make, remove
-from .faults import refused
-from .registries import Registry, forget, make_image, push_new, registry
 
 pytestmark = [pytest.mark.servers, pytest.mark.docker]
 

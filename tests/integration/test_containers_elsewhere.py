@@ -13,10 +13,11 @@ import docker
 import pytest
 from docker.models.networks import Network
 
-from .conftest import Command, require_root
-from .containers import CLIENT, MOUNTS, Containers, image_of, make, mapped_name, remove, run_inside
-from .engines import PORT, OwnEngine, own_engine, plugged
-from .libraries import keys_through, printed_by
+from tests.support.clients.libraries import keys_through, printed_by
+from tests.support.commands.real import Command
+from tests.support.engine.containers import CLIENT, MOUNTS, Containers, image_of, make, mapped_name, remove, run_inside
+from tests.support.engine.own_engine import PORT, OwnEngine, own_engine, plugged
+from tests.support.needs import require_root
 
 pytestmark = [
     pytest.mark.servers, pytest.mark.docker, pytest.mark.root, pytest.mark.xdist_group("engines-elsewhere"),

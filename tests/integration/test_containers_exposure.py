@@ -21,9 +21,10 @@ import docker
 import psutil
 import pytest
 
-from .conftest import free_block, require_root
-from .containers import Containers, announced_by, make, mapped_name, remove
-from .libraries import keys_through, printed_by
+from tests.support.clients.libraries import keys_through, printed_by
+from tests.support.engine.containers import Containers, announced_by, make, mapped_name, remove
+from tests.support.needs import require_root
+from tests.support.network.free_ports import free_block
 
 # One group for all that touches interfaces or the firewall.
 pytestmark = [

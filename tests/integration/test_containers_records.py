@@ -4,10 +4,9 @@ from functools import partial
 
 import pytest
 
+from tests.support.commands.rigs import opened, roles
+from tests.support.engine.containers import docker_cli, image_of
 from valkey_bootstrap.runtimes.engine.labels import GENERATION, RECORD, renewal_name
-
-from .containers import docker_cli, image_of
-from .rigs import opened, roles
 
 pytestmark = [pytest.mark.servers, pytest.mark.docker, pytest.mark.xdist_group("records")]
 

@@ -13,9 +13,11 @@ import docker
 import pytest
 import redis
 
-from .conftest import ask, require_root, until
-from .containers import Containers, docker_cli, image_of
-from .rigs import opened
+from tests.support.asking import ask
+from tests.support.commands.rigs import opened
+from tests.support.engine.containers import Containers, docker_cli, image_of
+from tests.support.needs import require_root
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.servers, pytest.mark.docker]
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import json
 import re
 import shutil
 import socket
@@ -16,21 +15,15 @@ from typing import Any
 import pytest
 import redis
 
-from .conftest import (
-    Command,
-    ask,
-    end_servers,
-    find_server,
-    free_block,
-    nodes_known_to,
-    require_root,
-    setting,
-    until,
-)
-from .engines import Inside, into
-from .networks import own_network, run_in
-from .servers import Server, Servers
-from .verdicts import DECISIONS, Decision, check, finding_in, plain, run_repair
+from tests.support.asking import ask, nodes_known_to, setting
+from tests.support.commands.real import Command, end_servers
+from tests.support.doctor_case import Case
+from tests.support.engine.own_engine import Inside, into
+from tests.support.external_servers import Server, Servers
+from tests.support.needs import find_server, require_root
+from tests.support.network.free_ports import free_block
+from tests.support.network.namespaces import own_network, run_in
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.servers
 
@@ -48,48 +41,6 @@ def servers(tmp_path: Path) -> Iterator[Servers]:
 def ports(command: Command) -> list[int]:
     (record,) = command.json("list")["clusters"]
     return [int(node["addresses"]["host"].rpartition(":")[2]) for node in record["nodes"]]
-
-
-class Case:
-    """One cluster, and the doctor's findings about it."""
-
-    def __init__(self, command: Command, *where: str, ports: list[int]) -> None:
-        self.command, self.where, self.ports = command, where or ("valkey",), ports
-
-    def printed(self, *flags: str) -> str:
-        """The doctor's output as text."""
-        done = self.command("doctor", *self.where, *flags)
-        assert done.returncode in (0, 7), done.stderr
-        assert "Traceback" not in done.stderr
-        return done.stdout
-
-    def found(self, *flags: str) -> dict[tuple[str | None, str], dict[str, Any]]:
-        """The findings by node and cause. The exit code must fit them."""
-        done = self.command("doctor", *self.where, *flags, "--output", "json")
-        assert done.returncode in (0, 7), done.stderr
-        document = json.loads(done.stdout)
-        findings = {(each["node"], each["cause"]): each for each in document["findings"]}
-        errors = [each for each in findings.values() if each["level"] == "error"]
-        assert (done.returncode == 7, document["health"] == "not ok") == (bool(errors), bool(errors))
-        return findings
-
-    def errors(self, *flags: str) -> set[tuple[str | None, str]]:
-        """Node and cause of the errors."""
-        return {key for key, each in self.found(*flags).items() if each["level"] == "error"}
-
-    def document(self, cause: str, title: str, **names: str) -> None:
-        """Compare the finding with golden/findings.md, and run the repair that it advises."""
-        text = finding_in(self.printed(), cause)
-        check(cause, title, plain(text, {str(self.command.root): "/state", **names}, self.ports))
-        self.repaired(cause, text)
-
-    def repaired(self, cause: str, printed: str = "") -> None:
-        """Run the commands that the finding advises, while there is another cluster, and wait until it is gone."""
-        if not DECISIONS.get(cause, Decision()).by_hand:
-            self.command.ok("create", "other", "--nodes", 1, "--replicas", 0, "--base-port", "auto")
-            inside = into(self.command.pid) if isinstance(self.command, Inside) else ()
-            run_repair(printed or finding_in(self.printed(), cause), cause, self.command.env(), inside)
-            until(lambda: cause not in {found for _, found in self.found()})
 
 
 @pytest.fixture

@@ -19,16 +19,18 @@ import redis
 from docker.models.containers import Container
 
 import valkey_bootstrap
+from tests.support.asking import ask
+from tests.support.clients.libraries import CLIENTS, SNIPPETS, snippet_command
+from tests.support.commands.failures import at_moment
+from tests.support.doctor_case import Case
+from tests.support.engine.containers import CLIENT, Containers, make, remove
+from tests.support.engine.own_engine import Inside, into
+from tests.support.golden_findings import check, finding_in, plain, run_repair
+from tests.support.needs import require_root
+from tests.support.network.free_ports import free_block
+from tests.support.network.namespaces import own_network, run_in
+from tests.support.waiting import until
 from valkey_bootstrap.runtimes.engine.sidecar import PROBE
-
-from .conftest import ask, free_block, require_root, until
-from .containers import CLIENT, Containers, make, remove
-from .engines import Inside, into
-from .faults import at_moment
-from .libraries import CLIENTS, SNIPPETS, snippet_command
-from .networks import own_network, run_in
-from .test_doctor import Case
-from .verdicts import check, finding_in, plain, run_repair
 
 # Dials from inside need root, as does what blocks a port there.
 pytestmark = [pytest.mark.servers, pytest.mark.docker, pytest.mark.root]

@@ -9,19 +9,17 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Coroutine
-from pathlib import Path
 from typing import Any
 
 import pytest
 from blockbuster import blockbuster_ctx
 
 import valkey_bootstrap
-
-from .conftest import Command
+from tests.support.commands.real import Command
+from tests.support.paths import PROJECT
 
 pytestmark = pytest.mark.servers
 
-PROJECT = Path(__file__).parents[2]
 LOOPS = ("asyncio", "uvloop")
 
 

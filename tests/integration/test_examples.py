@@ -6,7 +6,7 @@ import re
 import subprocess
 import sys
 import urllib.request
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -15,12 +15,14 @@ import docker
 import pytest
 import yaml
 
+from tests.support.asking import nodes_known_to
+from tests.support.doc_reader import EXAMPLES, PROJECT, Reader, run_suite
+from tests.support.engine.containers import image_of
+from tests.support.needs import PROGRAMS, program, skip_or_fail
+from tests.support.network.free_ports import free_block
+from tests.support.waiting import until
 from valkey_bootstrap import blocking
 from valkey_bootstrap.runtimes.engine.connection import endpoint
-
-from .conftest import PROGRAMS, free_block, nodes_known_to, program, skip_or_fail, until
-from .containers import image_of
-from .reader import EXAMPLES, PROJECT, Reader
 
 pytestmark = pytest.mark.servers
 
@@ -102,18 +104,6 @@ def test_the_tests_in_the_documentation(reader: Reader) -> None:
     done = run_suite(reader, reader.folder, "-o", "asyncio_default_fixture_loop_scope=function")
     assert done.returncode == 0, done.stdout + done.stderr
     assert "5 passed" in done.stdout
-
-
-def run_suite(
-    reader: Reader, folder: Path, *args: str, more: Mapping[str, str] | None = None
-) -> subprocess.CompletedProcess[str]:
-    # The plugins by name: the project may not be installed, and what else is installed is not part of the example.
-    plugins = ("valkey_bootstrap.pytest_plugin", "anyio.pytest_plugin", "pytest_asyncio.plugin", "xdist")
-    named = [word for plugin in plugins for word in ("-p", plugin)]
-    return reader.run(
-        sys.executable, "-m", "pytest", "-W", "error", *named, *args, cwd=folder,
-        more={"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", **(more or {})},
-    )  # fmt: skip
 
 
 # The script.

@@ -12,13 +12,13 @@ from typing import Any
 import pytest
 
 import valkey_bootstrap
+from tests.support.clients.libraries import CLIENTS, SNIPPETS, node_program, printed_by, snippet_command
+from tests.support.commands.real import Command, end_servers
+from tests.support.commands.rigs import opened
+from tests.support.engine.containers import Containers, run_inside
+from tests.support.needs import find_server
 from valkey_bootstrap import Address, ClientAccess, Credentials
 from valkey_bootstrap.exports.clients import CLIENTS as ALL
-
-from .conftest import Command, end_servers, find_server
-from .containers import Containers, run_inside
-from .libraries import CLIENTS, SNIPPETS, node_program, printed_by, snippet_command
-from .rigs import opened
 
 pytestmark = pytest.mark.servers
 

@@ -18,11 +18,14 @@ from pathlib import Path
 import pytest
 
 import valkey_bootstrap.blocking
-
-from .conftest import VERSIONS, Command, ask, errors_until, find_server, free_block, nodes_known_to, setting, until
-from .libraries import LIBRARIES, keys_through, printed_by
-from .relay import Relay
-from .servers import Announce, Server, Servers
+from tests.support.asking import ask, nodes_known_to, setting
+from tests.support.clients.libraries import LIBRARIES, keys_through, printed_by
+from tests.support.commands.real import Command
+from tests.support.external_servers import Announce, Server, Servers
+from tests.support.needs import VERSIONS, find_server
+from tests.support.network.free_ports import free_block
+from tests.support.network.relay import Relay
+from tests.support.waiting import errors_until, until
 
 pytestmark = pytest.mark.servers
 

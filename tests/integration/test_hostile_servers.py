@@ -14,12 +14,11 @@ import anyio
 import pytest
 from anyio.abc import SocketAttribute, SocketStream
 
+from tests.support.commands.real import Command
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.reconcile.client import connector
 from valkey_bootstrap.reconcile.nodes import Credentials
 from valkey_bootstrap.reconcile.rules.views import Silent
-
-from .conftest import Command
 
 pytestmark = pytest.mark.servers
 

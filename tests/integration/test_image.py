@@ -18,12 +18,14 @@ import pytest
 import redis
 from redis.asyncio.cluster import RedisCluster as AsyncRedisCluster
 
+from tests.support.asking import ask
+from tests.support.clients.libraries import LIBRARIES, keys_through, printed_by, snippet_command
+from tests.support.engine.containers import MOUNTS, PROJECT, docker_cli
+from tests.support.engine.image import BASE, IMAGE, build_image
+from tests.support.needs import program
+from tests.support.network.free_ports import free_block
+from tests.support.waiting import until
 from valkey_bootstrap.planning.spec import TOOL_IMAGE as TAG
-
-from .conftest import ask, free_block, program, until
-from .containers import MOUNTS, PROJECT, docker_cli
-from .image import BASE, IMAGE, build_image
-from .libraries import LIBRARIES, keys_through, printed_by, snippet_command
 
 pytestmark = [
     pytest.mark.servers,

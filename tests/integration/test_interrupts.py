@@ -6,8 +6,8 @@ import signal
 
 import pytest
 
-from .conftest import errors_until, until
-from .rigs import fields, nth
+from tests.support.commands.rigs import fields, nth
+from tests.support.waiting import errors_until, until
 
 pytestmark = pytest.mark.servers
 

@@ -7,10 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from .conftest import ask, find_server, nodes_known_to, until
-from .judge import ExpectedCluster, judge
-from .scenarios import calm
-from .worlds import Created
+from tests.support.asking import ask, nodes_known_to
+from tests.support.needs import find_server
+from tests.support.soak.judge import ExpectedCluster, judge
+from tests.support.soak.scenarios import calm
+from tests.support.soak.worlds import Created
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.servers
 

@@ -12,15 +12,14 @@ import sys
 import time
 from contextlib import contextmanager
 from itertools import dropwhile, takewhile
-from pathlib import Path
 
 import pytest
 
-from tests.certificates import CLIENT, SERVER, Owner
-
-from .conftest import until
-from .image import BASE, IMAGE, build_image
-from .kubernetes import ZONES, Kubernetes, kubernetes
+from tests.support.certificates import CLIENT, SERVER, Owner
+from tests.support.engine.image import BASE, IMAGE, build_image
+from tests.support.engine.kubernetes import ZONES, Kubernetes, kubernetes
+from tests.support.paths import PROJECT
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.servers, pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -96,7 +95,7 @@ class Deployed:
     def writing(self, event: str, nodes: int):
         """Write to all shards during the block, and until the cluster has settled. No write may be lost."""
         password = self.ok(f"kubectl get secret {self.name} -o jsonpath={{.data.password}} | base64 -d")
-        script, host = Path(__file__).with_name("shard_writer.py"), f"{self.name}.{self.namespace}.svc"
+        script, host = PROJECT / "tests/support/clients/shard_writer.py", f"{self.name}.{self.namespace}.svc"
         command = self.engine.inside(sys.executable, str(script), host)
         with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as writer:
             try:

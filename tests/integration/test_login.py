@@ -16,11 +16,13 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 import valkey_bootstrap
-
-from .conftest import VERSIONS, Command, ask, find_server, until
-from .containers import CLUSTER, kinds, run_inside
-from .libraries import LIBRARIES, keys_through, printed_by
-from .rigs import KEYS, opened, port_of
+from tests.support.asking import ask
+from tests.support.clients.libraries import LIBRARIES, keys_through, printed_by
+from tests.support.commands.real import Command
+from tests.support.commands.rigs import KEYS, opened, port_of
+from tests.support.engine.containers import CLUSTER, kinds, run_inside
+from tests.support.needs import VERSIONS, find_server
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.servers
 

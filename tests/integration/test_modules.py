@@ -12,10 +12,11 @@ from typing import Any
 
 import pytest
 
-from .conftest import Command, ask
-from .containers import Containers, image_of
-from .modules import build_module
-from .registries import forget
+from tests.support.asking import ask
+from tests.support.commands.real import Command
+from tests.support.engine.containers import Containers, image_of
+from tests.support.engine.registries import forget
+from tests.support.server_module import build_module
 
 pytestmark = pytest.mark.servers
 

@@ -16,12 +16,14 @@ from pathlib import Path
 
 import pytest
 
-from .conftest import Command, ask, find_server, until
-from .containers import image_of
+from tests.support.asking import ask
+from tests.support.commands.real import Command
+from tests.support.engine.containers import image_of
+from tests.support.needs import find_server
+from tests.support.paths import PROJECT
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.servers
-
-ROOT = Path(__file__).parents[2]
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,7 +69,7 @@ class Suite:
         temporary = self.folder.parent / "tmp"
         temporary.mkdir(exist_ok=True)
         own = {
-            "PYTHONPATH": str(ROOT), "TMPDIR": str(temporary),
+            "PYTHONPATH": str(PROJECT), "TMPDIR": str(temporary),
             "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "" if self.installed else "1",
         }  # fmt: skip
         return {**clean, **own, **self.environment}
@@ -375,7 +377,7 @@ def test_an_application_has_a_bootstrap_of_its_own(suite: Suite) -> None:
             assert isinstance(valkey_cluster, valkey_bootstrap.blocking.Cluster)
         """,
     )
-    suite = Suite(suite.folder, suite.command, {"PYTHONPATH": f"{suite.folder}:{ROOT}"})
+    suite = Suite(suite.folder, suite.command, {"PYTHONPATH": f"{suite.folder}:{PROJECT}"})
     assert "1 passed" in suite()
 
 

@@ -13,13 +13,12 @@ from redis.exceptions import TimeoutError  # noqa: A004 - the client raises it
 from redis.retry import Retry
 
 import valkey_bootstrap
+from tests.support.asking import ask
+from tests.support.commands.rigs import opened
+from tests.support.engine.containers import kinds
 from valkey_bootstrap import Cluster, Status
 from valkey_bootstrap.reconcile.loop import run_steps
 from valkey_bootstrap.runtimes.base import Action
-
-from .conftest import ask
-from .containers import kinds
-from .rigs import opened
 
 pytestmark = pytest.mark.servers
 

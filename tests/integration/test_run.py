@@ -16,14 +16,16 @@ from typing import Any
 import psutil
 import pytest
 
-from .conftest import Command, await_end, errors_until, find_server
-from .containers import image_of
+from tests.support.commands.real import Command
+from tests.support.engine.containers import image_of
+from tests.support.needs import find_server
+from tests.support.paths import PROJECT
+from tests.support.waiting import await_end, errors_until
 
 pytestmark = pytest.mark.servers
 
 THREE = ("--nodes", 3, "--replicas", 0)
 """The smallest cluster for which no warning is printed."""
-PROJECT = Path(__file__).parents[2]
 
 CLIENT = """
 import json, os, pathlib, redis

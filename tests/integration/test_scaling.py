@@ -15,15 +15,27 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 import valkey_bootstrap
-from valkey_bootstrap.operations.certificates import hosts_of
+from tests.support.asking import ask, nodes_known_to
+from tests.support.clients.libraries import keys_through
+from tests.support.commands.rigs import (
+    assert_knows,
+    fields,
+    has_keys,
+    opened,
+    port_of,
+    replicas,
+    roles,
+    slots,
+    write_keys,
+)
+from tests.support.engine.containers import kinds, run_inside, slots_listed
+from tests.support.external_servers import Servers
+from tests.support.needs import VERSIONS, find_server
 
 # A module, since tests that are imported by name would be collected here as well.
-from . import test_tls as encrypted
-from .conftest import VERSIONS, ask, await_end, find_server, nodes_known_to
-from .containers import kinds, run_inside, slots_listed
-from .libraries import keys_through
-from .rigs import assert_knows, fields, has_keys, opened, port_of, replicas, roles, slots, write_keys
-from .servers import Servers
+from tests.support.tls import Tls, assert_only_tls, main_server, server_with_tls
+from tests.support.waiting import await_end
+from valkey_bootstrap.operations.certificates import hosts_of
 
 pytestmark = pytest.mark.servers
 
@@ -228,13 +240,13 @@ def test_keys_go_one_by_one_from_container_to_container(tmp_path, version, strat
 # TLS and a password.
 
 
-@encrypted.main_server
+@main_server
 @pytest.mark.slow
 @pytest.mark.parametrize("version", VERSIONS)
 def test_nodes_that_join_speak_tls_alone_and_want_the_password(command, version):
-    server = encrypted.server_with_tls(version)
+    server = server_with_tls(version)
     command.ok("--nodes", 2, "--replicas", 1, "--tls", "--generate-password", "--base-port", "auto", "--server", server)
-    before = encrypted.Tls(command)
+    before = Tls(command)
     secrets, shown = (before.password, before.authority), [before.shown(port) for port in before.ports]
     access = {"host": "127.0.0.1", "ssl": True, "ssl_ca_certs": str(before.secrets / "ca.crt")}
 
@@ -244,12 +256,12 @@ def test_nodes_that_join_speak_tls_alone_and_want_the_password(command, version)
     write_keys(client())
     done = command("scale", "--nodes", 4, "--progress", "json", "-vv")
     assert done.returncode == 0, done.stderr
-    grown = encrypted.Tls(command)
+    grown = Tls(command)
     assert (grown.password, grown.authority) == secrets
     assert [grown.shown(port) for port in before.ports] == shown, "a certificate that holds is kept"
     assert sorted(map(slots, grown.document["nodes"])) == [0, 0, 8192, 8192]
     assert grown.causes() == set()
-    encrypted.test_nothing_is_spoken_plainly(grown)
+    assert_only_tls(grown)
     for port in grown.ports[2:]:
         assert hosts_of(grown.shown(port)) == {"127.0.0.1", "::1", "localhost"}
         for guess in None, "guessed":
@@ -267,7 +279,7 @@ def test_nodes_that_join_speak_tls_alone_and_want_the_password(command, version)
         assert_hidden(grown.password, done.stdout + done.stderr, each)
 
     command.ok("scale", "--nodes", 2)
-    shrunk = encrypted.Tls(command)
+    shrunk = Tls(command)
     assert (shrunk.ports, shrunk.document["health"]) == (before.ports, "ok")
     assert has_keys(client())
     await_end(servers)

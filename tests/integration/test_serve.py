@@ -13,7 +13,11 @@ import psutil
 import pytest
 import redis
 
-from .conftest import Command, ask, find_server, free_block, require_root, until
+from tests.support.asking import ask
+from tests.support.commands.real import Command
+from tests.support.needs import find_server, require_root
+from tests.support.network.free_ports import free_block
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.servers
 

@@ -11,11 +11,11 @@ import re
 import pytest
 
 import valkey_bootstrap
+from tests.support.asking import Line, nodes_known_to
+from tests.support.commands.real import Command
+from tests.support.engine.containers import Containers, image_of
+from tests.support.server_logs import TROUBLE
 from valkey_bootstrap.planning.slots import format_ranges
-
-from .conftest import Command, Line, nodes_known_to
-from .containers import Containers, image_of
-from .test_cluster import TROUBLE
 
 pytestmark = [pytest.mark.servers, pytest.mark.slow]
 

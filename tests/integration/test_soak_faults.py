@@ -7,9 +7,9 @@ from typing import get_args
 
 import pytest
 
-from .conftest import VERSIONS, find_server
-from .scenarios import Kind, Scenario, Start, draw
-from .soaking import soak
+from tests.support.needs import VERSIONS, find_server
+from tests.support.soak.scenarios import Kind, Scenario, Start, draw
+from tests.support.soak.soaking import soak
 
 pytestmark = [pytest.mark.servers, pytest.mark.slow]
 

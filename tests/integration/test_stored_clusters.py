@@ -12,13 +12,14 @@ from pathlib import Path
 import pytest
 import redis
 
+from tests.support.asking import ask
+from tests.support.commands.real import Command
+from tests.support.commands.rigs import port_of
+from tests.support.engine.containers import Containers, ready_engine, remove
+from tests.support.needs import find_server
+from tests.support.stored_clusters import FOLDER, KEYS, NAME, NEW_PASSWORD, PASSWORD, READER, SAVED, UPGRADE, restore
 from valkey_bootstrap import blocking
 from valkey_bootstrap.planning.configuration import CA_FILE, CERTIFICATE_FILE, KEY_FILE
-
-from .conftest import Command, ask, find_server
-from .containers import Containers, ready_engine, remove
-from .rigs import port_of
-from .stored_clusters import FOLDER, KEYS, NAME, NEW_PASSWORD, PASSWORD, READER, SAVED, UPGRADE, restore
 
 pytestmark = pytest.mark.servers
 

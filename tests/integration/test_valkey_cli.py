@@ -12,13 +12,16 @@ from pathlib import Path
 import pytest
 import redis
 
-from .conftest import Command, Line, ask, nodes_known_to, setting, until
-from .servers import Server, Servers
+from tests.support.asking import Line, ask, nodes_known_to, setting
+from tests.support.commands.real import Command
+from tests.support.external_servers import Server, Servers
+from tests.support.paths import PROJECT
+from tests.support.waiting import until
 
 # One cluster, and the rows in their order.
 pytestmark = [pytest.mark.servers, pytest.mark.xdist_group("valkey-cli")]
 
-PAGE = Path(__file__).parents[2] / "docs" / "valkey-cli.md"
+PAGE = PROJECT / "docs" / "valkey-cli.md"
 PROGRAM = "valkey-bootstrap "
 KEYS = 200
 

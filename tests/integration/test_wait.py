@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from .conftest import ask, errors_until
-from .rigs import port_of
+from tests.support.asking import ask
+from tests.support.commands.rigs import port_of
+from tests.support.waiting import errors_until
 
 pytestmark = pytest.mark.servers
 

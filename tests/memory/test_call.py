@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.memory.conftest import Memory
+from tests.support.commands.in_memory import Memory
 
 
 def test_the_node_that_has_the_key_answers(command: Memory) -> None:

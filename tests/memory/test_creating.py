@@ -16,7 +16,7 @@ from typing import Any
 import anyio
 import pytest
 
-from tests.memory.conftest import Memory
+from tests.support.commands.in_memory import Memory
 from valkey_bootstrap.errors import PortTaken
 from valkey_bootstrap.operations.formation import Deadline, form_and_prove
 from valkey_bootstrap.planning.plan import Facts, Plan, PlannedNode

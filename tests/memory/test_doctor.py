@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from tests.memory.conftest import Memory
+from tests.support.commands.in_memory import Memory
 from valkey_bootstrap.planning.addressing import Address
 
 pytestmark = pytest.mark.usefixtures("no_pause")

@@ -5,16 +5,16 @@ from __future__ import annotations
 import re
 import shlex
 import shutil
-from pathlib import Path
 
 import pytest
 
-from tests.memory.conftest import Memory
+from tests.support.commands.in_memory import Memory
+from tests.support.paths import PROJECT
 from valkey_bootstrap import runtimes
 from valkey_bootstrap.errors import RuntimeUnavailable
 from valkey_bootstrap.planning.addressing import Address
 
-PAGES = sorted((Path(__file__).parents[2] / "docs").glob("*.md"))
+PAGES = sorted((PROJECT / "docs").glob("*.md"))
 BLOCK = re.compile(r"^(?:<!-- after: (.+) -->\n)?```\n\$ (valkey-bootstrap (?:.*\n)+?)```$", re.MULTILINE)
 """Commands with their output. The comment above them, which readers do not see, has the commands to run before."""
 TIME = re.compile(r"\d+\.\ds|\d{4}-\d\d-\d\d \d\d:\d\d")

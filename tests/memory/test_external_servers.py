@@ -9,7 +9,7 @@ from typing import Any
 import anyio
 import pytest
 
-from tests.memory.conftest import Memory
+from tests.support.commands.in_memory import Memory
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.site import ServerInfo
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 import valkey_bootstrap
-from tests.memory.conftest import Memory
+from tests.support.commands.in_memory import Memory
 from valkey_bootstrap import Cluster, Conflict, Event, Status, UsageError
 
 START = "to bring shop0 back, run `valkey-bootstrap start shop`"

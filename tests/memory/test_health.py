@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 import valkey_bootstrap
-from tests.memory.conftest import Memory
+from tests.support.commands.in_memory import Memory
 from valkey_bootstrap import Event, Finding
 from valkey_bootstrap.reconcile.rules.views import NodeView, View
 from valkey_bootstrap.testing import FakeClient

@@ -8,7 +8,7 @@ import shlex
 import pytest
 import yaml
 
-from tests.memory.conftest import Memory
+from tests.support.commands.in_memory import Memory
 
 EXPORT = ("export", "--format", "kubernetes")
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
-from tests.memory.conftest import Memory
+from tests.support.commands.in_memory import Memory
 from valkey_bootstrap.planning.site import ServerInfo
 from valkey_bootstrap.testing import FAKE_SERVER
 from valkey_bootstrap.testing.simulation import slot_of

@@ -12,7 +12,7 @@ from unittest import mock
 import pytest
 
 import valkey_bootstrap
-from tests.memory.conftest import Memory
+from tests.support.commands.in_memory import Memory
 from valkey_bootstrap import api, blocking
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.reconcile.rules.views import Peer

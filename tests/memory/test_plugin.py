@@ -12,7 +12,7 @@ from typing import Any, cast
 import pytest
 from filelock import FileLock, Timeout
 
-from tests.memory.conftest import Memory
+from tests.support.commands.in_memory import Memory
 from valkey_bootstrap import BootstrapError, ClusterSpec, Login, NodeFailed, RuntimeUnavailable, blocking
 from valkey_bootstrap.pytest_plugin import Pool, Run, _error_text, _pool, _run, pytest_sessionfinish
 

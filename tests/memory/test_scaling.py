@@ -8,7 +8,7 @@ from itertools import count
 
 import pytest
 
-from tests.memory.conftest import Memory
+from tests.support.commands.in_memory import Memory
 from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.plan import Plan

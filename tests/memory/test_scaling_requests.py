@@ -6,7 +6,7 @@ import anyio
 import pytest
 
 import valkey_bootstrap
-from tests.memory.conftest import Memory
+from tests.support.commands.in_memory import Memory
 from valkey_bootstrap import Address, Change, SlotMove, blocking
 
 FOUR = ("--nodes", 4, "--replicas", 1, "--name", "shop")

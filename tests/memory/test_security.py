@@ -9,7 +9,7 @@ import pytest
 from cryptography.hazmat.primitives import serialization
 
 import valkey_bootstrap
-from tests.memory.conftest import Memory
+from tests.support.commands.in_memory import Memory
 from valkey_bootstrap import UsageError
 from valkey_bootstrap.operations.certificates import hosts_of, make_authority, make_certificate
 from valkey_bootstrap.planning.addressing import Address

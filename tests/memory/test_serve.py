@@ -11,7 +11,7 @@ import anyio.lowlevel
 import pytest
 
 import valkey_bootstrap
-from tests.memory.conftest import Memory
+from tests.support.commands.in_memory import Memory
 from valkey_bootstrap import ClusterSpec, Conflict, NodeFailed
 from valkey_bootstrap.api import access_with
 from valkey_bootstrap.cli.options import OutputOptions

@@ -7,7 +7,7 @@ import socket
 import anyio
 import pytest
 
-from tests.memory.conftest import Memory
+from tests.support.commands.in_memory import Memory
 from valkey_bootstrap.planning.addressing import Address
 
 HOSTS = {f"{copy}{shard}.test": f"10.0.{shard}.{ord(copy)}" for copy in "abc" for shard in range(4)}

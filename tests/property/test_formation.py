@@ -6,7 +6,7 @@ import pytest
 from hypothesis import assume, example, given
 from hypothesis import strategies as st
 
-from tests.examples import examples
+from tests.support.hypothesis_examples import examples
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.site import Host, Site

@@ -12,7 +12,7 @@ import pytest
 from hypothesis import assume, given
 from hypothesis import strategies as st
 
-from tests.examples import examples
+from tests.support.hypothesis_examples import examples
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.layout import Layout, Shard, make_layout
 from valkey_bootstrap.planning.moves import rebalance

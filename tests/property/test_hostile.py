@@ -7,18 +7,16 @@ import json
 import os
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.examples import examples
+from tests.support import hostile_input as hostile
+from tests.support.hypothesis_examples import examples
+from tests.support.paths import PROJECT
 from valkey_bootstrap.reconcile.nodes import ServerError
 
-from . import hostile
-
-PROJECT = Path(__file__).parents[2]
 quick = examples(150)
 
 ID = st.sampled_from(["a" * 40, "b" * 40, "-", "", "é" * 40])

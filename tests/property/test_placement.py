@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.examples import examples
+from tests.support.hypothesis_examples import examples
 from valkey_bootstrap.planning.placement import Place, Placement, attach, place
 
 Shards = tuple[tuple[Place, ...], ...]

@@ -9,7 +9,7 @@ from fractions import Fraction
 from hypothesis import assume, given
 from hypothesis import strategies as st
 
-from tests.examples import examples
+from tests.support.hypothesis_examples import examples
 from valkey_bootstrap.errors import Conflict
 from valkey_bootstrap.operations.reshape_requests import RequestContext, Scale, decide
 from valkey_bootstrap.planning.build import build_plan

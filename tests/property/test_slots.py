@@ -7,7 +7,7 @@ from itertools import pairwise
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from tests.examples import examples
+from tests.support.hypothesis_examples import examples
 from valkey_bootstrap.planning.slots import (
     SLOTS,
     SlotRange,

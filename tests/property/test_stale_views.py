@@ -8,7 +8,7 @@ from dataclasses import replace
 from hypothesis import assume, given
 from hypothesis import strategies as st
 
-from tests.examples import examples
+from tests.support.hypothesis_examples import examples
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.site import Site

@@ -26,20 +26,12 @@ import docker
 import redis
 from cryptography.hazmat.primitives.serialization import BestAvailableEncryption
 
-from tests.certificates import CLIENT, SERVER, Owner
-from tests.integration.conftest import Command, await_end, find_server, until
-from tests.integration.modules import build_module
-from tests.integration.stored_clusters import (
-    FOLDER,
-    KEYS,
-    MADE_IN,
-    NAME,
-    NEW_PASSWORD,
-    PASSWORD,
-    READER,
-    SAVED,
-    UPGRADE,
-)
+from tests.support.certificates import CLIENT, SERVER, Owner
+from tests.support.commands.real import Command
+from tests.support.needs import find_server
+from tests.support.server_module import build_module
+from tests.support.stored_clusters import FOLDER, KEYS, MADE_IN, NAME, NEW_PASSWORD, PASSWORD, READER, SAVED, UPGRADE
+from tests.support.waiting import await_end, until
 
 ROOT = MADE_IN / "state"
 

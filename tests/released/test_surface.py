@@ -9,11 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.conftest import find_server, require_root
-from tests.integration.containers import ready_engine
-
-from .surface import PARTS
-from .surface.words import Surface, breaks, collect, parse
+from tests.released.surface import PARTS
+from tests.released.surface.words import Surface, breaks, collect, parse
+from tests.support.engine.containers import ready_engine
+from tests.support.needs import find_server, require_root
 
 HERE = Path(__file__).parent
 RELEASES = sorted(path.name for path in (HERE / "offered").iterdir())

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from cryptography.hazmat.primitives import serialization
 
-from tests.certificates import CLIENT, MIDDLE, NODE, REFUSED, ROOT, SERVER, Owner
+from tests.support.certificates import CLIENT, MIDDLE, NODE, REFUSED, ROOT, SERVER, Owner
 from valkey_bootstrap import UsageError
 from valkey_bootstrap.operations.certificates import check_dates, check_trust, unlocked
 from valkey_bootstrap.reconcile.nodes import Credentials

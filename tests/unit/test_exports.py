@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass, field, replace
-from pathlib import Path
 from typing import Any, get_args
 
 import pytest
@@ -13,6 +12,7 @@ import yaml
 from tree_sitter import Language, Parser
 
 import valkey_bootstrap
+from tests.support.paths import PROJECT
 from valkey_bootstrap import ClusterSpec, Plan, Site, UsageError
 from valkey_bootstrap.cli.render import created_text, environment_text
 from valkey_bootstrap.exports.client_access import FIRST_NODES, ClientAccess, make_client_access
@@ -156,7 +156,7 @@ def test_java_has_no_syntax_error_and_imports_what_it_uses(client: Client, kind:
 
 
 def test_java_in_the_documentation_has_no_syntax_error() -> None:
-    text = (Path(__file__).parents[2] / "docs" / "image.md").read_text()
+    text = (PROJECT / "docs" / "image.md").read_text()
     (shown,) = re.findall(r"```java\n(.*?)```", text, re.DOTALL)
     assert not Parser(Language(tree_sitter_java.language())).parse(shown.encode()).root_node.has_error
 
@@ -173,7 +173,7 @@ EACH: dict[str, Any] = {"name": "shop", "nodes": 4, "replicas": 1, "base_port": 
 
 
 def test_the_documentation_shows_the_usual_compose_file() -> None:
-    text = (Path(__file__).parents[2] / "docs" / "image.md").read_text()
+    text = (PROJECT / "docs" / "image.md").read_text()
     (shown,) = re.findall(r"```yaml\n(services:.*?)```", text, re.DOTALL)
     assert compose_file(ClusterSpec()).partition("services:")[1:] == shown.partition("services:")[1:]
 

@@ -16,7 +16,7 @@ from urllib.parse import parse_qs, urlsplit
 
 import pytest
 
-from tests.integration.conftest import find_server
+from tests.support.needs import find_server
 from valkey_bootstrap import blocking
 from valkey_bootstrap.errors import RuntimeUnavailable
 from valkey_bootstrap.planning.spec import ClusterSpec

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from tests.members import identity_of_nodes, member
+from tests.support.planned_nodes import identity_of_nodes, member
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.members import counted_spec
 from valkey_bootstrap.planning.plan import Plan

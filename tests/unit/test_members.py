@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.examples import examples
-from tests.members import LINUX, PROCESSES, identity_of_nodes, member
+from tests.support.hypothesis_examples import examples
+from tests.support.planned_nodes import LINUX, PROCESSES, identity_of_nodes, member
 from valkey_bootstrap.errors import Conflict
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.members import counted_spec

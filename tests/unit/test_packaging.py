@@ -11,7 +11,7 @@ from zipfile import ZipFile
 import pytest
 from hatchling import build
 
-PROJECT = Path(__file__).parents[2]
+from tests.support.paths import PROJECT
 
 
 def test_a_wheel_from_the_source_distribution_has_the_whole_package(

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.examples import examples
+from tests.support.hypothesis_examples import examples
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.layout import Shard, make_layout

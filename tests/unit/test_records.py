@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from tests.members import LINUX, PROCESSES, identity_of_nodes, member
+from tests.support.planned_nodes import LINUX, PROCESSES, identity_of_nodes, member
 from valkey_bootstrap.errors import Conflict
 from valkey_bootstrap.operations.plans import refuse_differences
 from valkey_bootstrap.planning.build import build_plan

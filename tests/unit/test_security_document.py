@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import re
-from pathlib import Path
 
-PROJECT = Path(__file__).parents[2]
+from tests.support.paths import PROJECT
+
 NAMED = re.compile(r"`(test_\w+\.py)(?:::(\w+))?`")
 
 

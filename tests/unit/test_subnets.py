@@ -9,7 +9,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from tests.examples import examples
+from tests.support.hypothesis_examples import examples
 from valkey_bootstrap.errors import Conflict
 from valkey_bootstrap.planning.subnets import POOL, SECOND_POOL, Network, choose_network
 

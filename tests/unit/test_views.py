@@ -10,8 +10,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.examples import examples
-from tests.property.hostile import judged
+from tests.support.hostile_input import judged
+from tests.support.hypothesis_examples import examples
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.site import Version, parse_version
 from valkey_bootstrap.reconcile.nodes import ServerError, read_poll

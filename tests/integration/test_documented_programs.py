@@ -1,0 +1,66 @@
+"""The programs in docs/api.md run, and print what is shown."""
+
+from __future__ import annotations
+
+import re
+import sys
+from dataclasses import dataclass
+
+import pytest
+
+from tests.support.doc_reader import PROJECT, Reader
+from tests.support.external_servers import Servers
+from tests.support.needs import find_server
+from tests.support.tls import server_with_tls
+
+pytestmark = pytest.mark.servers
+
+DOCUMENTS = ("docs/api.md",)
+BLOCK = re.compile(r"^```python\n(.*?)^```\n(?:\n^```\n(.*?)^```\n)?", re.DOTALL | re.MULTILINE)
+
+
+@dataclass(frozen=True, slots=True)
+class Snippet:
+    """A block of Python, and the output below it."""
+
+    document: str
+    line: int
+    code: str
+    output: str
+
+    def __str__(self) -> str:
+        return f"{self.document}:{self.line}"
+
+
+def snippets(document: str) -> list[Snippet]:
+    text = (PROJECT / document).read_text()
+    return [
+        Snippet(document, text.count("\n", 0, found.start()) + 1, found[1], found[2] or "")
+        for found in BLOCK.finditer(text)
+    ]
+
+
+ALL = [snippet for document in DOCUMENTS for snippet in snippets(document)]
+
+
+def test_there_are_some() -> None:
+    assert len(ALL) == 7
+
+
+@pytest.mark.parametrize("snippet", ALL, ids=str)
+def test_it_runs_and_prints_what_is_shown(reader: Reader, snippet: Snippet) -> None:
+    code = snippet.code
+    servers = Servers(reader.folder)
+    if "tls=True" in code:
+        (reader.folder / "bin" / "valkey-server").symlink_to(server_with_tls("redis-7.0"))
+    try:
+        for port in sorted(set(re.findall(r"\b700\d\b", code))):
+            code = code.replace(port, str(servers.start(binary=find_server("valkey-9.1")).port))
+        done = reader.run(sys.executable, "-W", "error", "-c", code)
+    finally:
+        servers.close()
+    assert (done.returncode, done.stderr) == (0, "")
+    shown, printed = snippet.output.splitlines(), done.stdout.splitlines()
+    if shown[-1:] == ["..."]:
+        del shown[-1], printed[len(shown) :]
+    assert printed == shown or not shown

@@ -1,0 +1,29 @@
+"""Pages with `console` blocks tell a story. Its commands run in a shell on real servers, and print what is shown."""
+
+import re
+
+import pytest
+
+from tests.support.doc_reader import PROJECT
+from tests.support.needs import find_server
+
+BLOCK = re.compile(r"^```console\n(.*?)^```$", re.MULTILINE | re.DOTALL)
+PAGES = [page for page in sorted((PROJECT / "docs").glob("*.md")) if BLOCK.search(page.read_text())]
+TIME = re.compile(r" *\d+\.\d ?s\b")
+HEARTBEAT = re.compile(r"^ • .*\n", re.MULTILINE)
+VARIABLES = {"BASE_PORT": "auto", "RUNTIME": "process", "PROGRAM": "valkey-bootstrap"}
+
+pytestmark = [pytest.mark.servers, pytest.mark.slow]
+
+
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
+def test_the_story(reader, page):
+    for example in re.split(r"^\$ ", "".join(BLOCK.findall(page.read_text())), flags=re.MULTILINE)[1:]:
+        line, _, shown = example.partition("\n")
+        line = re.sub(r"/opt/(valkey-\d\.\d)/bin/valkey-server", lambda found: find_server(found[1]), line)
+        more = {f"VALKEY_BOOTSTRAP_{name}": value for name, value in VARIABLES.items()}
+        printed = HEARTBEAT.sub("", reader.run("bash", "-c", f"exec 2>&1; {line}", more=more).stdout)
+        # Times may differ, and `...` stands for any text.
+        pattern = re.escape(TIME.sub("TIME", shown)).replace(re.escape("..."), ".*")
+        assert re.fullmatch(pattern, TIME.sub("TIME", printed), re.DOTALL), f"$ {line}\n{printed}"
+        assert "error:" in shown or "error:" not in printed, f"$ {line}\n{printed}"

@@ -1,0 +1,125 @@
+"""A cluster is healthy if it serves clients: each reason to refuse writes is caused, reported and repaired."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import socket
+import subprocess
+import sys
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.support.asking import ask
+from tests.support.commands.real import Command
+from tests.support.golden_findings import check, finding_in, plain
+from tests.support.needs import VERSIONS, find_server
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.servers
+
+CAUSES = {
+    # Each primary has another problem, so that one command reports all of them.
+    "valkey0": ("too-few-in-sync", "a primary has too few replicas for a write", "NOREPLICAS"),
+    "valkey1": ("memory-full", "the memory is full", "OOM"),
+    "valkey2": ("writes-paused", "writes are paused", "no answer in time"),
+    "valkey3": ("acl-no-writes", "a user may not write", "NOPERM"),
+    "valkey4": ("cannot-save", "a snapshot fails", "MISCONF"),
+    "valkey5": ("busy", "a script does not end", "BUSY"),
+}
+
+
+def paste(command: Command, printed: str) -> list[str]:
+    """Run every command of the doctor's repairs in a shell, all at the same time; what they printed."""
+    where = {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+    lines = re.findall(r"^    repair .*`(.*)`$", printed, re.MULTILINE)
+    shells = [
+        subprocess.Popen(["bash", "-c", line], env=command.env() | where, stdout=subprocess.PIPE, text=True)
+        for line in lines
+    ]
+    told = [shell.communicate(timeout=60)[0] for shell in shells]
+    assert [shell.returncode for shell in shells] == [0] * len(lines), told
+    return told
+
+
+def found_by_doctor(command: Command) -> set[tuple[str, str, str]]:
+    """Node, cause and level of each finding."""
+    found: list[dict[str, Any]] = json.loads(command("doctor", "--output", "json").stdout)["findings"]
+    return {(each["node"], each["cause"], each["level"]) for each in found}
+
+
+def snapshot_failed(port: int) -> bool:
+    """Whether the last snapshot of a server failed."""
+    found: dict[str, str] = ask(port, "INFO", "persistence")
+    return found["rdb_last_bgsave_status"] == "err"
+
+
+@pytest.mark.sampled("valkey-9.1", "redis-7.0")
+@pytest.mark.parametrize("version", VERSIONS)
+def test_refused_writes_are_told_and_the_printed_commands_cure_them(command: Command, version: str) -> None:
+    command.ok("--nodes", 7, "--replicas", 0, "--base-port", "auto", "--server", find_server(version),
+               "--set", "busy-reply-threshold=50")  # fmt: skip
+    assert command.ok("doctor") == 'Cluster "valkey" is healthy: 7 nodes\n'
+    ports = [int(node["addresses"]["host"].rpartition(":")[2]) for node in command.json("status")["nodes"]]
+    ask(ports[0], "CONFIG", "SET", "min-replicas-to-write", 3)
+    ask(ports[1], "CONFIG", "SET", "maxmemory", "1mb")
+    ask(ports[2], "CLIENT", "PAUSE", 60000, "WRITE")
+    ask(ports[3], "ACL", "SETUSER", "default", "-@write")
+    for index in (4, 6):
+        snapshot = command.root / "valkey" / f"valkey{index}" / "dump.rdb"
+        snapshot.unlink(missing_ok=True)
+        snapshot.mkdir()
+        ask(ports[index], "BGSAVE")
+        until(partial(snapshot_failed, ports[index]))
+    ask(ports[6], "CONFIG", "SET", "stop-writes-on-bgsave-error", "no")
+    with socket.create_connection(("127.0.0.1", ports[5])) as client:
+        # The script would take half of the machine from other tests.
+        command.server("valkey5").nice(10)
+        client.sendall(b'EVAL "while true do end" 0\r\n')
+        until(lambda: "BUSY" in command("status").stdout)
+        done = command("status", "--exit-code")
+        assert done.returncode == 7
+        for node, (_, _, words) in CAUSES.items():
+            assert re.search(rf"• {node}: .*{words}", done.stdout), done.stdout
+        done = command("doctor")
+        assert done.returncode == 7
+        assert done.stdout.endswith("is not healthy: 7 nodes, 6 errors, 1 warning\n"), done.stdout
+        if version == VERSIONS[0]:
+            for cause, title, _ in CAUSES.values():
+                text = plain(finding_in(done.stdout, cause), {}, ports)
+                check(cause, title, re.sub(r"\d+mb", "8mb", text))
+        paste(command, done.stdout)
+    command.ok("status", "--exit-code")
+    # Snapshots still fail, and no client notices.
+    assert found_by_doctor(command) == {(node, "cannot-save", "warning") for node in ("valkey4", "valkey6")}
+
+
+@pytest.mark.sampled("valkey-9.1")
+@pytest.mark.parametrize("version", VERSIONS)
+def test_lost_replicas_are_a_warning_and_the_printed_command_brings_them_back(command: Command, version: str) -> None:
+    command.ok("--nodes", 6, "--replicas", 1, "--base-port", "auto", "--server", find_server(version),
+               "--set", "repl-diskless-sync-delay=0", "--set", "cluster-node-timeout=1000")  # fmt: skip
+    nodes = {node["name"]: node for node in command.json("status")["nodes"]}
+    port = {name: int(node["addresses"]["host"].rpartition(":")[2]) for name, node in nodes.items()}
+    one, other = (next(each for each in nodes if nodes[each]["primary"] == f"valkey{index}") for index in (0, 1))
+    # One replica follows another primary, and comes back. Another one is reset, and returns as a primary without slots.
+    ask(port[one], "CLUSTER", "REPLICATE", nodes["valkey2"]["id"])
+    until(lambda: found_by_doctor(command) == {("valkey0", "redundancy", "warning")})
+    assert "warning: valkey0 has no replica, unlike other primaries" in command.ok("status", "--exit-code")
+    paste(command, command.ok("doctor"))
+    until(lambda: found_by_doctor(command) == set())
+    ask(port[other], "CLUSTER", "RESET", "SOFT")
+    ask(port[other], "CLUSTER", "MEET", "127.0.0.1", port["valkey0"])
+    until(lambda: found_by_doctor(command) == {(other, "redundancy", "warning")})
+    told = command.ok("status", "--exit-code")
+    assert f"warning: {other} is a primary without slots, and valkey1 has no replica" in told
+    printed = command.ok("doctor")
+    if version == VERSIONS[0]:
+        text = plain(finding_in(printed, "redundancy"), {}, list(port.values()))
+        check("redundancy", "a shard has lost its replica", text)
+    paste(command, printed)
+    until(lambda: found_by_doctor(command) == set())

@@ -1,0 +1,244 @@
+"""`save`, `load` and `--from` on real servers: data arrives as it was, or nothing is loaded."""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+
+import pytest
+import redis
+
+from tests.support.asking import ask
+from tests.support.commands.rigs import begins, opened
+from tests.support.needs import VERSIONS, find_server
+from tests.support.network.free_ports import free_block
+from tests.support.waiting import until
+from valkey_bootstrap import NodeFailed, blocking
+
+pytestmark = pytest.mark.servers
+
+LIBRARY = "#!lua name=shop\nredis.register_function('answer', function() return 42 end)"
+LATER = 4_000_000_000_123
+
+
+@pytest.fixture
+def standalone(tmp_path):
+    """A function that starts a server without cluster mode, and returns its client. It saves to `tmp_path`."""
+    started = []
+
+    def start(version="valkey-9.1", *settings, password=None):
+        port = free_block(1)
+        own = ["--bind", "127.0.0.1", "--port", str(port), "--dir", tmp_path, "--save", "", "--logfile", "log"]
+        own += ["--repl-diskless-sync-delay", "0", *(["--requirepass", password] if password else [])]
+        process = subprocess.Popen([find_server(version), *own, *settings])
+        started.append((process, client := redis.Redis("127.0.0.1", port, password=password, protocol=2)))
+        until(lambda: (tmp_path / "log").exists() and "Ready to accept" in (tmp_path / "log").read_text())
+        return client
+
+    yield start
+    for process, client in started:
+        client.close()
+        process.kill()
+        process.wait()
+
+
+def address(client):
+    return f"127.0.0.1:{client.get_connection_kwargs()['port']}"
+
+
+def write_every_kind(client, *, expiring_fields):
+    """Write each type in its small and its large encoding, under names of every form."""
+    with client.pipeline(transaction=False) as pipe:
+        for name in (b"", b"-7", b"300", b"70000", b"\xff\x00\r\n", b"long" * 100, os.urandom(20_000), b"{tag}x"):
+            pipe.set(name, name * 3)
+        pipe.set("number", 12345).set("later", "x", pxat=LATER).set("large", os.urandom(9 << 20))
+        for size in (2, 700):
+            words = [f"member {number}" * (size // 100 + 1) for number in range(size)]
+            pipe.rpush(f"list{size}", *words).sadd(f"set{size}", *words).sadd(f"integers{size}", *range(size))
+            pipe.hset(f"hash{size}", mapping=dict.fromkeys(words, 1))
+            pipe.zadd(f"zset{size}", {**{word: len(word) / 8 for word in words}, "last": float("inf")})
+            for number in range(size):
+                pipe.xadd(f"stream{size}", {"number": number})
+            pipe.xgroup_create(f"stream{size}", "group", 0).xreadgroup("group", "worker", {f"stream{size}": ">"}, 1)
+        if expiring_fields:
+            pipe.hset("fields", mapping={"a": 1, "b": 2}).execute_command(
+                "HPEXPIREAT", "fields", LATER, "FIELDS", 1, "a"
+            )
+        pipe.function_load(LIBRARY)
+        pipe.execute()
+
+
+READ = {
+    b"string": ("GET",), b"list": ("LRANGE", 0, -1), b"set": ("SMEMBERS",), b"hash": ("HGETALL",),
+    b"zset": ("ZRANGE", 0, -1, "WITHSCORES"), b"stream": ("XRANGE", "-", "+"),
+}  # fmt: skip
+
+
+def contents(client):
+    """Every key with its type, expiry time and value, as a client reads them."""
+    found = {}
+    for key in client.scan_iter(count=1000):
+        command, *more = READ[kind := client.type(key)]
+        groups = client.xpending(key, "group") if kind == b"stream" else None
+        found[key] = kind, client.pexpiretime(key), client.execute_command(command, key, *more), groups
+    return found
+
+
+def assert_has(rig, wanted, *, expiring_fields=False):
+    with redis.RedisCluster("127.0.0.1", rig.ports()[0], protocol=2) as client:
+        assert contents(client) == wanted
+        assert client.fcall("answer", 1, "any") == 42
+        assert not expiring_fields or client.hpexpiretime("fields", "a", "b") == [LATER, -1]
+
+
+@pytest.mark.parametrize("version", VERSIONS)
+def test_a_running_server_arrives_as_it_was_and_stays(version, standalone, processes, tmp_path):
+    source, fields = standalone(version, password="secret"), version == "valkey-9.1"
+    write_every_kind(source, expiring_fields=fields)
+    wanted = contents(source)
+    (tmp_path / "password").write_text("secret")
+    assert "--from-password-file" in processes.error(5, "login-failed", "--nodes", 3, "--from", address(source))
+    processes.ok("--nodes", 3, "--from", address(source), "--from-password-file", tmp_path / "password")
+    assert_has(processes, wanted, expiring_fields=fields)
+    assert (contents(source), (tmp_path / "dump.rdb").exists()) == (wanted, False)
+
+
+@pytest.mark.slow
+def test_saved_data_fits_another_number_of_shards(rig, standalone, tmp_path):
+    source, folder = standalone(), tmp_path / "saved"
+    write_every_kind(source, expiring_fields=True)
+    wanted = contents(source)
+    source.set("soon", 1, px=1000)
+    source.hset("soon gone", "a", 1)
+    source.execute_command("HPEXPIRE", "soon gone", 1000, "FIELDS", 1, "a")
+    source.save()
+    rig.ok("--nodes", 2, "--tls", "--generate-password")
+    until(lambda: not source.exists("soon"))
+    loaded = rig.json("load", tmp_path / "dump.rdb")
+    assert (loaded["keys"] + loaded["expired"], loaded["expired"] > 0) == (len(wanted) + 2, True)
+    saved = rig.json("save", folder, "--same-moment")
+    assert (len(saved["files"]), saved["paused"] < 5) == (2, True)
+    assert {file.stat().st_mode & 0o777 for file in folder.glob("*.rdb")} == {0o600}
+    rig.error(4, "folder-taken", "save", folder)
+    assert rig.json("set")["by_hand"] == {}
+    with opened("process", tmp_path / "other") as other:
+        other.ok("--nodes", 6, "--from", folder)
+        assert_has(other, wanted, expiring_fields=True)
+        other.assert_well()
+        with opened("process", tmp_path / "third") as third:
+            other.ok("set", "repl-diskless-sync=no")
+            third.ok("--nodes", 1, "--from", f"127.0.0.1:{other.ports()[-1]}")
+            assert_has(third, wanted, expiring_fields=True)
+
+
+def test_sources_that_do_not_fit_are_refused_before_a_cluster_exists(standalone, processes, tmp_path):
+    source = standalone("valkey-9.1")
+    source.mset({f"key{number}": number for number in range(1000)})
+    source.save()
+    whole = (tmp_path / "dump.rdb").read_bytes()
+    # Keys are in a random order. A file that ends between two of them would be valid.
+    within = whole.index(b"key500") + 1
+    source.move("key1", 3)
+    source.save()
+    files = {
+        "whole.rdb": whole, "copy.rdb": whole, "cut.rdb": whole[:-100], "empty.rdb": b"",
+        "changed.rdb": whole.replace(b"key500", b"kez500"),
+        "unchecked.rdb": whole[:within] + b"\xff" + bytes(8), "redis8.rdb": b"REDIS0012\xff" + bytes(8),
+        "quotes.txt": b'SET a 1\nSET b {"c":1}\n', "multi.txt": b"MULTI\n", "log.aof": b"*1\r\n$4\r\nPING\r\n",
+        "killed/a.part": whole, "old/appendonly.aof.manifest": b"",
+        "lacking/saved.json": json.dumps({"files": {"a.rdb": 1, "b.rdb": 1}}).encode(), "lacking/a.rdb": whole,
+    }  # fmt: skip
+    for name, content in files.items():
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).write_bytes(content)
+    for names, reason in {
+        "cut.rdb": "cut off", "changed.rdb": "damaged", "unchecked.rdb": "damaged at byte", "empty.rdb": "is empty",
+        "dump.rdb": "cluster-databases=4", "redis8.rdb": "format 12", "whole.rdb copy.rdb": "copy.rdb` both have keys",
+        "quotes.txt": "line 2", "multi.txt": "MULTI in line 1", "log.aof": "line 1 is no command",
+        "none": "No such file", "killed": "did not finish", "old": "append-only", "lacking": "b.rdb",
+    }.items():  # fmt: skip
+        sources = [word for name in names.split() for word in ("--from", tmp_path / name)]
+        assert reason in processes.error(2, "bad-source", "--nodes", 1, *sources)
+    older = ("--server", find_server("valkey-8.1"))
+    assert "format 80" in processes.error(2, "bad-source", "--nodes", 1, *older, "--from", tmp_path / "whole.rdb")
+    processes.assert_nothing_left()
+
+    processes.ok("--nodes", 1, "--set", "cluster-databases=4", "--from", tmp_path / "dump.rdb")
+    assert set(processes.ask("valkey0", "INFO", "keyspace")) == {"db0", "db3"}
+
+
+def test_a_killed_creation_goes_on_and_keys_that_exist_stay(standalone, processes, tmp_path):
+    source, keys = standalone(), 60_000
+    source.mset({f"key{number}": number for number in range(keys)})
+    source.save()
+    create = ("--nodes", 1, "--from", tmp_path / "dump.rdb")
+    processes.disturbed(*create, when=begins("fill", 1), then=lambda process: process.send_signal(signal.SIGKILL))
+    (port,) = processes.ports()
+    assert 0 < ask(port, "DBSIZE") < keys
+    assert "not loaded completely" in processes.json("status")["unfinished"]
+    assert "not loaded completely" in processes.fails(6, "wait", "--timeout", 0.3)
+    processes.ok(*create)
+    processes.assert_well()
+    assert ask(port, "DBSIZE") == keys
+
+    ask(port, "SET", "key1", "new")
+    ask(port, "DEL", "key2")
+    assert "keeps its data" in processes.stderr(*create)
+    loaded = processes.json("load", tmp_path / "dump.rdb")
+    assert (loaded["keys"], loaded["existing"], ask(port, "GET", "key1")) == (1, keys - 1, "new")
+    assert (processes.json("load", tmp_path / "dump.rdb", "--replace")["keys"], ask(port, "GET", "key1")) == (keys, "1")
+
+    ask(port, "FLUSHALL", "SYNC")  # Without SYNC, the keys still count as used memory for a moment.
+    processes.ok("set", f"maxmemory={ask(port, 'INFO')['used_memory'] + 500_000}", "appendonly=no")
+    assert "OOM" in processes.error(5, "refused", "load", tmp_path / "dump.rdb")
+    processes.ok("set", "maxmemory-policy=allkeys-random")
+    processes.error(5, "keys-missing", "load", tmp_path / "dump.rdb")
+
+
+def test_commands_run_until_the_first_error_and_a_reset_restores_them(processes, tmp_path):
+    lines = ["# seed", "", 'SET "a b" "\\x41\\n"', """hset user:1 json '{"a": 1}'""", "INCR n", "INCR n"]
+    lines += [f"RPUSH list{number % 7} {number}" for number in range(3000)]
+    lines += [f"FUNCTION LOAD {json.dumps(LIBRARY)}", "EVAL \"redis.call('DEL', KEYS[1])\" 1 list0", "SADD list0 x"]
+    (tmp_path / "seed.txt").write_bytes("\r\n".join(lines).encode("utf-16"))
+    with (
+        blocking.cluster(**processes.spec(nodes=3), from_=tmp_path / "seed.txt") as cluster,
+        cluster.client() as client,
+    ):
+        first = contents(client)
+        assert (client.get("a b"), client.hget("user:1", "json"), client.get("n")) == (b"A\n", b'{"a": 1}', b"2")
+        assert client.lrange("list1", 0, -1) == [b"%d" % number for number in range(1, 3000, 7)]
+        for wrong in ("RPUSH before x", "RPUSH n x", "INCR user:1", "NOTHING", "SET x", "MSET x 1 y 2"):
+            after = "".join(f"SET after{number} 1\n" for number in range(20))
+            (tmp_path / "wrong.txt").write_text(f"SET before 1\n\n{wrong}\n{after}")
+            with pytest.raises(NodeFailed, match=r"line 3 failed: .*; the last confirmed line is 1$"):
+                cluster.load(tmp_path / "wrong.txt")
+            assert contents(client).keys() == {*first, b"before"}
+        client.function_flush()
+        cluster.reset()
+        assert (contents(client), client.fcall("answer", 1, "any")) == (first, 42)
+
+
+def test_each_test_begins_with_the_data(reader):
+    (reader.folder / "seed.txt").write_text("SET order:1 paid\n")
+    (reader.folder / "test_shop.py").write_text("""
+import pytest
+
+@pytest.fixture(scope="session")
+def valkey_cluster_spec():
+    return {"nodes": 2, "from_": "seed.txt"}
+
+@pytest.mark.parametrize("turn", range(2))
+def test_orders(valkey_cluster_client, turn):
+    assert valkey_cluster_client.getdel("order:1") == b"paid"
+    assert valkey_cluster_client.incr("n") == 1
+""")
+    done = reader.run(sys.executable, "-m", "pytest", "-q", "-p", "no:valkey", "--valkey-runtime", "process")
+    assert "2 passed" in done.stdout, done.stdout
+
+
+def test_a_pause_that_runs_out_is_an_error(processes, tmp_path, monkeypatch):
+    monkeypatch.setattr("valkey_bootstrap.operations.save.PAUSE_SECONDS", 1e-6)
+    with blocking.cluster(**processes.spec(nodes=1)) as cluster, pytest.raises(TimeoutError, match="ran out"):
+        cluster.save(tmp_path / "saved", same_moment=True)
+    assert list((tmp_path / "saved").iterdir()) == []

@@ -1,0 +1,277 @@
+"""`set` and `upgrade` on real servers: what they change stays, and clients lose nothing."""
+
+import os
+import random
+import shutil
+import signal
+import subprocess
+from contextlib import contextmanager
+from functools import partial
+
+import pytest
+import redis
+
+from tests.support.asking import ask, setting
+from tests.support.clients.checker import Checker
+from tests.support.commands.rigs import begins, nth, opened
+from tests.support.engine.containers import image_of
+from tests.support.needs import find_server
+from tests.support.waiting import until
+from valkey_bootstrap import blocking
+
+pytestmark = pytest.mark.servers
+
+RUNTIMES = ["process", pytest.param("docker", marks=pytest.mark.docker)]
+ROUNDS = int(os.environ.get("VALKEY_BOOTSTRAP_TESTS_ROUNDS", "2"))
+
+
+def values(rig, key, password=None):
+    return {setting(port, key, password) for port in rig.ports()}
+
+
+def versions(rig):
+    return {(info := ask(port, "INFO")).get("valkey_version", info["redis_version"])[:3] for port in rig.ports()}
+
+
+def to(rig, version):
+    return ("--image", image_of(version)) if rig.runtime == "docker" else ("--server", find_server(version))
+
+
+def test_settings_stay_and_are_taken_back(rig):
+    rig.ok("--nodes", 2, "--replicas", 1, "--set", "maxmemory=100m", "--set", "notify-keyspace-events=KEA")
+    rig.fill()
+    servers = rig.running()
+    changed = rig.json("set", "hz=20", "slave-read-only=YES", "client-output-buffer-limit=pubsub 64mb 16mb 60")
+    assert (changed["settings"]["hz"], changed["by_hand"]) == ("20", {})
+    rig.error(2, "bad-setting", "set", "hz=30", "maxmemory-policy=none")
+    assert (values(rig, "hz"), rig.running()) == ({"20"}, servers)
+
+    told = rig.error(5, "server-bad-setting", "set", "hz=30", "tcp-backlog=many")
+    assert f"{rig.node(1)} runs as before" in told
+    assert (values(rig, "hz"), rig.running()[rig.node(0)]) == ({"20"}, servers[rig.node(0)])
+
+    rig.ask(rig.node(0), "CONFIG", "SET", "timeout", 300)
+    assert rig.json("set")["by_hand"] == {rig.node(0): {"timeout": "300"}}
+    assert rig.json("set", "--unset", "maxmemory", "--unset", "timeout")["by_hand"] == {}
+    assert (values(rig, "maxmemory"), values(rig, "timeout")) == ({"0"}, {"0"})
+
+    rig.ok("stop")
+    rig.ok("set", "tcp-backlog=100")
+    assert rig.running() == {}
+    rig.ok("start")
+    assert (values(rig, "hz"), values(rig, "tcp-backlog"), values(rig, "maxmemory")) == ({"20"}, {"100"}, {"0"})
+    rig.assert_well()
+    assert rig.kept()
+
+
+def test_keys_outlive_changes_of_the_append_only_file(processes):
+    rig = processes
+    rig.ok("--nodes", 1, "--set", "appendonly=no", "--set", "save=")
+    rig.fill()
+    rig.error(4, "data-loss", "set", "tcp-backlog=100")
+    rig.error(2, "bad-setting", "set", "tcp-backlog=100", "appendonly=yes")
+    rig.error(2, "bad-setting", "set", "dbfilename=other.rdb")
+    rig.ask(rig.node(0), "CONFIG", "SET", "rdb-key-save-delay", 3000)
+    rig.ok("set", "appendonly=yes")
+    rig.kill()
+    rig.error(4, "not-running", "set", "appendonly=no")
+    rig.ok("start")
+    assert rig.kept()
+
+    rig.ask(rig.node(0), "CONFIG", "SET", "appendonly", "no")
+    rig.ask(rig.node(0), "SET", "later", "1")
+    assert " set valkey appendonly=no`" in rig.stderr("stop")
+    rig.ok("start")
+    assert rig.ask(rig.node(0), "GET", "later") == "1"
+
+
+def test_what_would_lose_the_keys_of_one_node_is_refused(processes):
+    processes.ok("--nodes", 2, "--replicas", 1, "--set", "cluster-databases=2")
+    processes.kill(processes.node(1))
+    processes.error(4, "not-running", "set", "appendonly=no")
+    with redis.Redis(port=processes.ports()[0], db=1) as client:
+        client.set("key", 1)
+    assert "db1" in processes.error(4, "data-loss", "set", "--unset", "cluster-databases")
+
+
+def accepts(rig, user, password):
+    def one(port):
+        with redis.Redis(port=port, username=user, password=password, retry=None) as client:
+            try:
+                return client.ping()
+            except redis.AuthenticationError:
+                return False
+
+    return set(map(one, rig.ports()))
+
+
+@pytest.mark.parametrize("login", ["none", "default", "named", "acl"])
+@pytest.mark.sampled("process", "none")
+def test_a_new_password_stands_beside_the_old_one(rig, login, tmp_path):
+    user = "app" if login in ("named", "acl") else "default"
+    old, new, third = (tmp_path / name for name in ("old", "new", "third"))
+    for file in (old, new, third):
+        file.write_text(f'{file.name} "secret"' if login != "acl" else f"{file.name}-secret")
+    (tmp_path / "acl").write_text("user default off\nuser app on >old-secret ~* &* +@all\nuser other on >x +ping\n")
+    flags = {"none": (), "acl": ("--acl-file", tmp_path / "acl")}.get(login, ())
+    rig.ok(
+        "--nodes", 2, "--replicas", 1, *flags, *(() if login == "none" else ("--user", user, "--password-file", old))
+    )
+    if login == "none":
+        rig.ok("set", "--password-file", old)
+        assert accepts(rig, None, None) == {False}
+    works = partial(accepts, rig, user)
+
+    assert "secret" not in rig.stderr("set", "--password-file", new, "-vv").replace("secrets", "")
+    rig.ok("set", "--password-file", new)
+    rig.error(4, "two-passwords", "set", "--password-file", third)
+    rig.ok("restart", "--node", 0)
+    assert (works(old.read_text()), works(new.read_text())) == ({True}, {True})
+
+    rig.ok("set", "--retire-old")
+    # The replica has to log in again, and a new server gets only the new password.
+    rig.ok("call", "--primaries", "CLIENT", "KILL", "TYPE", "replica")
+    rig.ok("wait")
+    rig.ok("add-node")
+    assert (works(old.read_text()), works(new.read_text())) == ({False}, {True})
+    assert login != "acl" or accepts(rig, "other", "x") == {True}
+
+
+def test_a_first_password_that_only_some_servers_got(processes):
+    processes.ok("--nodes", 2, "--replicas", 1)
+    ports = processes.ports()
+    (processes.folder / "secrets").mkdir()
+    (processes.folder / "secrets" / "password").write_text("begun")
+    ask(ports[0], "CONFIG", "SET", "requirepass", "begun")
+    processes.ok("set", "--generate-password")
+    assert accepts(processes, None, "begun") == {True}
+
+
+def test_a_handle_keeps_its_changes_at_a_reset(processes):
+    with blocking.cluster(**processes.spec(nodes=2, replicas=1, server=find_server("valkey-8.1"))) as cluster:
+        cluster.configure({"hz": "20"})
+        cluster.change_password("new")
+        assert cluster.upgrade(server=find_server("valkey-9.1")).status.healthy
+        cluster.add_node()
+        processes.kill(processes.node(0))
+        cluster.reset()
+        assert [answer.reply for answer in cluster.call("CONFIG", "GET", "hz")] == [["hz", "20"]] * 2
+        assert all("valkey_version:9.1" in answer.reply for answer in cluster.call("INFO", "server"))
+        assert (cluster.connection_kwargs()["password"], cluster.settings().by_hand) == ("new", {})
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("turn", [pytest.param(n, marks=[pytest.mark.thorough] * (n > 0)) for n in range(ROUNDS)])
+@pytest.mark.parametrize("runtime", RUNTIMES)
+def test_clients_lose_nothing_also_if_the_command_is_killed(runtime, turn, tmp_path, record_property):
+    """Even turns kill each command once. To see how long clients waited, add `--junitxml FILE`."""
+    chance = random.Random(turn)
+    with opened(runtime, tmp_path / "state", "valkey-8.1") as rig:
+        rig.ok("--nodes", 6 if turn or runtime == "process" else 2, "--replicas", 1)
+        with Checker(rig.ports(), keys=300, threads=2) as checker:
+            for command in (("upgrade", *to(rig, "valkey-9.1")), ("set", "tcp-backlog=100")):
+                if turn % 2 == 0:
+                    when = nth(chance.randint(2, 25)) if turn else begins("restart", 3 * (runtime == "process"))
+                    assert rig.disturbed(*command, when=when, then=lambda process: process.kill())[0] == -9
+                    if command[0] == "upgrade":
+                        rig.error(4, "unfinished", "scale", "--nodes", 8)
+                rig.ok(*command)
+            verdict = checker.verdict()
+        record_property("verdict", str(verdict))
+        assert verdict.clean, verdict
+        rig.assert_well()
+        rig.ok("restart", "--node", 0)
+        assert (versions(rig), values(rig, "tcp-backlog")) == ({"9.1"}, {"100"})
+
+
+@contextmanager
+def broken_server(rig, folder):
+    """Flags for a Valkey 9.1 that cannot replicate, or for an image without a server."""
+    if rig.runtime == "process":
+        (folder / "server").write_text(f'#!/bin/sh\nexec {find_server("valkey-9.1")} "$@" --masterauth wrong\n')
+        (folder / "server").chmod(0o755)
+        yield "--server", folder / "server", "--timeout", 5
+        return
+    container = rig.engine.containers.create(image_of("valkey-9.1"), ["nothing"])
+    image = container.commit(f"{rig.name}-broken", changes="ENV PATH=/nowhere VALKEY_VERSION=9.1.5")
+    container.remove()
+    try:
+        yield "--image", f"{rig.name}-broken"
+    finally:
+        image.remove(force=True)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("runtime", RUNTIMES)
+def test_a_first_node_that_does_not_come_up_is_put_back(runtime, tmp_path):
+    with opened(runtime, tmp_path / "state", "valkey-8.1") as rig, broken_server(rig, tmp_path) as broken:
+        rig.ok("--nodes", 2, "--replicas", 1, "--zones", "a,b")
+        rig.fill()
+        servers = rig.running()
+        rig.error(4, "older-server", "upgrade", *to(rig, "redis-7.0"))
+        assert rig.running() == servers
+        assert f"{rig.node(1)} runs as before" in rig("upgrade", *broken).stderr
+        rig.assert_well()
+        assert (versions(rig), rig.running()[rig.node(0)], rig.kept()) == ({"8.1"}, servers[rig.node(0)], True)
+
+
+@pytest.mark.slow
+@pytest.mark.docker
+def test_an_upgrade_from_a_server_that_announces_its_address_as_a_name(tmp_path):
+    with opened("docker", tmp_path / "state", "redis-7.0") as rig:
+        rig.ok("--nodes", 2, "--replicas", 1, "--announce", "client-address")
+        rig.fill()
+        assert values(rig, "cluster-preferred-endpoint-type") == {"hostname"}
+        rig.ok("upgrade", *to(rig, "valkey-9.1"))
+        assert values(rig, "cluster-preferred-endpoint-type") == {"ip"}
+        assert "warning" not in rig.stderr("restart", "--node", 1)
+        rig.assert_well()
+        assert (versions(rig), rig.kept()) == ({"9.1"}, True)
+
+
+@pytest.mark.slow
+def test_from_redis_and_without_replicas(tmp_path):
+    with opened("process", tmp_path / "state", "redis-7.0") as rig:
+        rig.ok("--nodes", 3, "--replicas", 0)
+        rig.ok("add-node")
+        rig.fill()
+        told = rig.stderr("upgrade", *to(rig, "valkey-9.1"))
+        assert told.index("cannot be undone") < told.index("the slots of valkey1 were not available for")
+        assert "the slots of valkey0" not in told
+        rig.assert_well()
+        assert (versions(rig), rig.kept()) == ({"9.1"}, True)
+        servers = rig.running()
+        assert (rig.json("upgrade", *to(rig, "valkey-9.1"))["steps"], rig.running()) == ([], servers)
+
+
+def test_the_screen_tells_of_a_failover_and_of_moves(processes, tmp_path):
+    processes.ok("--nodes", 6, "--set", "cluster-node-timeout=1000")
+    with (tmp_path / "screen").open("w") as file, processes.command.start("top", stdout=file) as process:
+        try:
+            shown = (tmp_path / "screen").read_text
+            until(lambda: "  valkey4  replica" in shown())
+            processes.ok("reshard", "--from", 1, "--to", 2, "--count", 10)
+            until(lambda: "10 slots moved from valkey1 to valkey2" in shown())
+            processes.kill("valkey0")
+            until(lambda: "valkey0 stopped answering; valkey4 took over after" in shown())
+        finally:
+            process.send_signal(signal.SIGINT)
+        assert process.wait(60) == 0
+
+
+def test_a_shell_completes_names(processes, tmp_path):
+    processes.ok("--nodes", 2)
+    environment = {**processes.command.env(), "HOME": str(tmp_path)}
+    environment.pop("XDG_CONFIG_HOME", None)
+    script = """
+        valkey-bootstrap completion bash; valkey-bootstrap completion bash; . ~/.bashrc; grep -c completion ~/.bashrc
+        function=$(complete -p valkey-bootstrap | sed -E 's/.* -F ([^ ]+) .*/\\1/')
+        for line in "upg" "stop val" "failover val"; do
+            COMP_WORDS=(valkey-bootstrap $line) COMPREPLY=(); COMP_CWORD=$((${#COMP_WORDS[@]} - 1))
+            $function valkey-bootstrap; echo "${COMPREPLY[@]}"
+        done
+    """
+    done = subprocess.run(
+        [shutil.which("bash"), "-c", script], env=environment, capture_output=True, text=True, check=True
+    )
+    assert done.stdout.splitlines() == ["1", "upgrade", "valkey", "valkey0 valkey1"]

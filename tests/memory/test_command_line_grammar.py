@@ -1,0 +1,359 @@
+"""How clusters and nodes are named, which is the same in every command, and the answers to typing mistakes."""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from tests.support.commands.in_memory import Memory
+from valkey_bootstrap.cli.verbs.serve import serve
+from valkey_bootstrap.errors import Conflict, RuntimeUnavailable
+from valkey_bootstrap.planning.addressing import Address
+from valkey_bootstrap.runtimes.base import Record
+from valkey_bootstrap.runtimes.dialling import LocalVantage
+from valkey_bootstrap.runtimes.servers import Contact, Outcome
+
+THEIRS = [f"10.0.0.{number}:7001" for number in (1, 2, 3)]
+
+LINES = [
+    # What is typed, and how its output begins.
+    ("--nodes 5 --replicas 1", "NODE     ROLE     ADDRESS         SLOTS / PRIMARY\nvalkey0  primary"),
+    ("status", 'Cluster "valkey" is healthy: 5 of 5 nodes answered'),
+    ("create shop --nodes 6", "NODE   ROLE     ADDRESS         SLOTS / PRIMARY\nshop0  primary"),
+    ("failover shop3", 'Cluster "shop" is healthy: 6 of 6 nodes answered'),
+    ("logs 3 -c shop --tail 1", "* shop3 is ready to accept connections"),
+    ("scale shop --nodes 9", 'Cluster "shop" is healthy: 9 of 9 nodes answered'),
+    ("call -c shop --primaries DBSIZE", "shop0  primary  0\nshop1  primary  0\nshop3  primary  0\nshop6  primary  0\n"),
+    ("doctor 10.0.0.1:7001 --quick", 'Cluster "10.0.0.1:7001" is healthy: 3 nodes'),
+    ("rm shop", ""),
+    ("ls -q", "valkey\n"),
+]
+
+
+def test_clusters_and_nodes_are_named_alike_in_every_command(command: Memory) -> None:
+    for server in THEIRS:
+        command.servers.add(server, Address.parse(server))
+    command.ok("form", *THEIRS)
+    for line, begins in LINES:
+        done = command(*shlex.split(line))
+        assert (done.returncode, done.stdout[: len(begins)]) == (0, begins), (line, done.stdout, done.stderr)
+    # The logs of external servers cannot be read here.
+    assert "CONFIG GET logfile" in command.fails(2, "logs", THEIRS[1])
+
+
+SHOP = "127.0.0.1:6379"
+"""The first node of "shop"."""
+
+
+def test_a_stopped_cluster_is_found_by_its_address_if_no_other_server_answers_there(
+    command: Memory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def answer(outcome: Outcome) -> None:
+        async def dial(*_: object, **__: object) -> Contact:
+            return Contact(outcome)
+
+        monkeypatch.setattr(LocalVantage, "dial", dial)
+
+    command.ok("create", "shop", "--nodes", 1)
+    command.ok("stop")
+    answer("open")
+    # The command does not connect to the other server, which may need a login.
+    assert "this tool did not start these servers" in command.fails(2, "start", SHOP)
+    answer("refused")
+    assert "no cluster that this tool created runs at 127.0.0.1:6379" in command.fails(2, "rm", SHOP)
+    assert 'Cluster "shop" is healthy' in command.ok("start", SHOP)
+
+
+@pytest.fixture
+def two(command: Memory) -> Memory:
+    """Two clusters: shop and blog."""
+    command.ok("create", "shop", "--nodes", 4, "--replicas", 1)
+    command.ok("create", "blog", "--nodes", 1, "--replicas", 0)
+    return command
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "status shop", "status -c shop", "status --name shop", f"status {SHOP}", "status localhost:6379",
+        "wait shop", "doctor shop", "export shop", "scale shop --nodes 4", "rebalance shop",
+        "reshard --to shop0 --slots 0", "failover shop2", "failover 127.0.0.1:6381", "failover 2 -c shop",
+        "logs shop2", f"logs {SHOP}", "logs -c shop",
+        "call --node shop1 -- PING", "call --node 127.0.0.1:6380 PING", f"call -c {SHOP} PING",
+        "add-node --replica-of shop0 --dry-run", "remove-node shop3 --fewer-replicas --dry-run",
+        "rebalance --weight shop0=2 --dry-run", "delete shop", f"rm {SHOP}", "run -c shop true",
+    ],
+)  # fmt: skip
+def test_the_cluster_is_named_in_any_way(two: Memory, line: str) -> None:
+    two.ok(*shlex.split(line))
+    assert two.servers.running("blog0")
+
+
+MISTAKES = {
+    # What is typed -> the error and the hint.
+    "--replicas 1 create": (
+        "`create` comes before its flags (usage)", "use `valkey-bootstrap create --replicas 1`",
+    ),
+    "-c shop status": (
+        "`status` comes before its flags (usage)", "use `valkey-bootstrap status -c shop`",
+    ),
+    "--timeout 90 stats": (
+        "there is no command 'stats' (usage)", "for a new cluster use `valkey-bootstrap create --timeout 90 stats`",
+    ),
+    "statsu shop": (
+        "there is no command 'statsu' (usage)", "did you mean `valkey-bootstrap status shop`?",
+    ),
+    "shop status": (
+        "there is no command 'shop' (usage)", "use `valkey-bootstrap status -c shop`",
+    ),
+    "shop": (
+        "there is no command 'shop' (usage)", "see `valkey-bootstrap --help`",
+    ),
+    "create 6": (
+        "a number of nodes needs its flag: --nodes 6 (usage)", "use `valkey-bootstrap create --nodes 6`",
+    ),
+    "scale shop 6": (
+        "a number of nodes needs its flag: --nodes 6 (usage)", "use `valkey-bootstrap scale shop --nodes 6`",
+    ),
+    "scale --name shop 6": (
+        "a number of nodes needs its flag: --nodes 6 (usage)", "use `valkey-bootstrap scale --name shop --nodes 6`",
+    ),
+    "scale shop": (
+        "--nodes is missing (usage)", "give the new number of nodes: `valkey-bootstrap scale shop --nodes N`",
+    ),
+    "create hu_x": (
+        "--name: 'hu_x' is not a name (invalid-spec)",
+        "use 1 to 40 lower-case letters, digits and hyphens, such as `valkey`",
+    ),
+    "status": (
+        "there are 2 clusters: blog, shop (which-cluster)", "say which one: `valkey-bootstrap status -c NAME`",
+    ),
+    "logs 3 -f": (
+        "there are 2 clusters: blog, shop (which-cluster)", "say which one: `valkey-bootstrap logs 3 -f -c NAME`",
+    ),
+    "call --primaries DBSIZE": (
+        "there are 2 clusters: blog, shop (which-cluster)",
+        "say which one: `valkey-bootstrap call -c NAME --primaries DBSIZE`",
+    ),
+    "rm": (
+        "there are 2 clusters: blog, shop (which-cluster)", "say which one: `valkey-bootstrap rm -c NAME`",
+    ),
+    "call PING --name shop": (
+        "--name belongs before the command that is sent (usage)",
+        "use `valkey-bootstrap call --name shop PING`, or put `--` before the command to send it as it is",
+    ),
+    "status shpo": (
+        'there is no cluster "shpo" (no-such-cluster)', "did you mean `valkey-bootstrap status shop`?",
+    ),
+    "status news": (
+        'there is no cluster "news" (no-such-cluster)', "existing clusters: blog, shop",
+    ),
+    "status shop3": (
+        'there is no cluster "shop3" (no-such-cluster)', 'it is a node of "shop": use `valkey-bootstrap status shop`',
+    ),
+    "call shop DBSIZE": (
+        'the cluster "shop" needs its flag: -c shop (usage)', "use `valkey-bootstrap call -c shop DBSIZE`",
+    ),
+    "status shop blog": (
+        "one cluster is expected, and 2 are named: shop, blog (usage)", "name one",
+    ),
+    "status shop -c blog": (
+        "one cluster is expected, and 2 are named: shop, blog (usage)", "name one",
+    ),
+    "delete ''": (
+        "the name of the cluster is empty (usage)", "leave it out, or check the variable that holds it",
+    ),
+    "delete shpo": (
+        'there is no cluster "shpo" (no-such-cluster)', "did you mean `valkey-bootstrap delete shop`?",
+    ),
+    "delete 10.0.0.1:7001": (
+        "no cluster that this tool created runs at 10.0.0.1:7001 (not-ours)",
+        "only clusters that this tool created can be deleted: see `valkey-bootstrap list`",
+    ),
+    "failover -c shop": (
+        "no node is given (usage)", "nodes: shop0, shop1, shop2, shop3",
+    ),
+    "remove-node -c shop": (
+        "no node is given (usage)", "nodes: shop0, shop1, shop2, shop3",
+    ),
+    "reshard shop --count 1": (
+        "--to is missing (usage)", "nodes: shop0, shop1, shop2, shop3",
+    ),
+    "logs shop9": (
+        "no node 'shop9' (no-such-node)", "nodes: shop0, shop1, shop2, shop3",
+    ),
+    "logs shop": (
+        '"shop" is a cluster, not a node (no-such-node)', "for the cluster use `valkey-bootstrap logs -c shop`",
+    ),
+    "call --node shop PING": (
+        '"shop" is a cluster, not a node (no-such-node)', "for the cluster use `valkey-bootstrap call -c shop PING`",
+    ),
+    "failover shop": (
+        '"shop" is a cluster, not a node (no-such-node)', "name a node: `valkey-bootstrap status shop` lists them",
+    ),
+    "add-node shop": (
+        "'shop' is not HOST:PORT (bad-address)", "if you mean the cluster, use `valkey-bootstrap add-node -c shop`",
+    ),
+    "add-node 10.0.0.4:1 10.0.0.1:1": (
+        "the cluster is not given (usage)",
+        "if 10.0.0.1:1 belongs to it, use `valkey-bootstrap add-node -c 10.0.0.1:1 10.0.0.4:1`",
+    ),
+    "remove-node shop3 blog0": (
+        "these are nodes of different clusters: shop3, blog0 (usage)", "name nodes of one cluster",
+    ),
+}  # fmt: skip
+
+
+def test_mistakes_are_answered_with_the_right_command(two: Memory) -> None:
+    sent = len(two.changed())
+    told = {line: two.fails(2, *shlex.split(line)) for line in MISTAKES}
+    assert told == {line: f"error: {message}\n\nhint: {hint}\n" for line, (message, hint) in MISTAKES.items()}
+    assert len(two.changed()) == sent
+
+
+def test_the_commands_in_the_hints_work(two: Memory) -> None:
+    for _, hint in MISTAKES.values():
+        for command in re.findall(r"`valkey-bootstrap ([^`]*)`", hint):
+            line = command.replace("NAME", "shop").replace("--nodes N", "--nodes 4").replace(" -f", "")
+            if not line.startswith(("create", "rm", "delete", "remove-node", "add-node -c 10")):
+                assert two(*shlex.split(line)).returncode == 0, line
+
+
+def test_a_cluster_that_is_gone_is_no_error(two: Memory) -> None:
+    done = two("delete", "news")
+    assert (done.returncode, done.stdout) == (0, "")
+    assert done.stderr == 'There is no cluster "news": nothing to delete (existing clusters: blog, shop)\n'
+    done = two("delete", "shop3")
+    assert done.returncode == 0
+    assert 'it is a node of "shop": use `valkey-bootstrap remove-node shop3`' in done.stderr
+    two.ok("rm", "shop")
+    assert two("rm", "shop").returncode == 0
+
+
+@pytest.mark.parametrize("line", ["delete --all", "rm blog shop"])
+def test_the_other_clusters_are_deleted_if_one_cannot_be(two: Memory, line: str) -> None:
+    two.runtime.leftovers = ["volume blog0-data"]
+    told = two.fails(5, *line.split())
+    assert 'Deleted cluster "shop"' in told
+    assert 'parts of "blog" could not be removed: volume blog0-data (left-behind)' in told
+    assert two.ok("ls", "-q") == "blog\n"
+
+
+def test_a_runtime_that_cannot_be_asked_may_have_clusters(command: Memory, monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(*_: object, **__: object) -> None:
+        raise RuntimeUnavailable("the state folder cannot be read")
+
+    monkeypatch.setattr("valkey_bootstrap.runtimes.runtime_for", refuse)
+    done = command("list", "--runtime", "auto")
+    warning = "warning: the state folder cannot be read: some clusters are not listed\n"
+    assert (done.returncode, done.stdout, done.stderr) == (0, "", warning * 2)
+
+
+def test_a_cluster_whose_record_cannot_be_read_is_still_one(two: Memory, monkeypatch: pytest.MonkeyPatch) -> None:
+    inventory = two.runtime.inventory
+
+    async def damaged(name: str | None = None) -> list[Record]:
+        errors = {"blog": Conflict("the record is damaged")}
+        return [replace(record, error=errors.get(record.name)) for record in await inventory(name)]
+
+    monkeypatch.setattr(two.runtime, "inventory", damaged)
+    done = two("list", "-q")
+    assert (done.stdout, done.stderr) == ("shop\n", "warning: the record is damaged\n")
+    # Otherwise this would delete the only other one.
+    assert "there are 2 clusters: blog, shop" in two.fails(2, "delete")
+
+
+def test_json_progress_has_no_other_lines(two: Memory, tmp_path: Path) -> None:
+    for line in (f"logs -c shop --export {tmp_path}", "delete shop blog news", "list"):
+        for told in two(*line.split(), "--progress", "json").stderr.splitlines():
+            assert json.loads(told), line
+
+
+def test_a_compose_file_is_also_printed_as_json(command: Memory) -> None:
+    export = ("export", "shop", "--format", "compose")
+    assert command.json(*export)["compose"] == command.ok(*export)
+
+
+def test_a_dry_run_knows_how_clients_will_connect(command: Memory) -> None:
+    variables = command.ok("--nodes", 3, "--tls", "--generate-password", "--dry-run", "-o", "env")
+    assert "VALKEY_URL=rediss://127.0.0.1:6379" in variables
+    assert "VALKEY_USERNAME=default" in variables
+
+
+def test_arguments_override_the_environment(two: Memory, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("VALKEY_BOOTSTRAP_NAME", "blog")
+    assert two.json("status")["name"] == "blog"
+    assert two.json("status", "shop")["name"] == "shop"
+    assert two.ok("logs", "0") == two.ok("logs", "blog0")
+    assert two.ok("logs", "shop0") == two.ok("logs", "0", "-c", "shop")
+
+
+def test_every_flag_of_a_cluster_has_a_variable(two: Memory, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert {each.name for each in serve.params if not each.envvar} == {"words", "quiet", "verbose"}
+    monkeypatch.setenv("VALKEY_BOOTSTRAP_TLS", "1")
+    assert two.json("status", "shop")["tls"] is None, "its record says that it has none"
+    two.servers.add(THEIRS[0], Address.parse(THEIRS[0]))
+    assert two.json("status", THEIRS[0])["tls"] is not None
+
+
+def test_aliases_are_no_commands_of_their_own(command: Memory) -> None:
+    commands = command.ok("--help").partition("Commands:\n")[2]
+    assert not re.search(r"^  (ls|rm) ", commands, re.MULTILINE)
+
+
+def test_the_list_fits_in_80_columns(command: Memory) -> None:
+    command.ok("create", "shopping-cart", "--nodes", 10, "--base-port", 21101)
+    heading, line = command.ok("list").splitlines()
+    assert heading.split() == ["NAME", "RUNTIME", "RUNNING", "PORTS", "SERVER", "CREATED"]
+    assert "  10 of 10  21101-21110  " in line
+    assert len(line) <= 80
+
+
+@pytest.mark.parametrize("flags", [(), ("--zones", "a,b")])
+def test_the_status_fits_in_80_columns(command: Memory, flags: tuple[str, ...]) -> None:
+    command.ok("--nodes", 6, *flags)
+    command.servers.simulation.set_up("valkey4", up=False)
+    text = command.ok("status")
+    first, table, advice = text.split("\n\n")
+    assert first.startswith("All slots are served. valkey4 is stopped.\n")
+    # A node that reports another one as failing is healthy itself.
+    assert [line[18:29].rstrip() for line in table.splitlines()] == [
+        "HEALTH", "✓ ok", "✓ ok", "✓ ok", "✓ ok", "✗ stopped", "✓ ok"
+    ]  # fmt: skip
+    assert advice == "Start what is stopped: `valkey-bootstrap start valkey`\n"
+    assert max(map(len, text.splitlines())) <= 80
+    more = command.ok("status", "-v").split("\n\n")[1].splitlines()
+    assert [line[: len(short)] for line, short in zip(more, table.splitlines(), strict=True)] == table.splitlines()
+    assert more[0].endswith("  ID")
+
+
+@pytest.mark.parametrize(
+    "line", ["create --image=valkey/valkey:9.1", "create --set=logfile-name=a:b", "--cluster backup --image redis:8"]
+)
+def test_a_valid_line_is_not_taken_for_one_of_valkey_cli(command: Memory, line: str) -> None:
+    assert "Nothing was changed" in command.ok(*line.split(), "--runtime", "docker", "--dry-run")
+
+
+def test_call_sends_words_that_look_like_options_of_valkey_cli(command: Memory) -> None:
+    command.ok("--nodes", 1)
+    command("call", "--", "ECHO", "--cluster-enabled")
+    assert ("valkey0", ("ECHO", "--cluster-enabled")) in command.servers.journal
+
+
+@pytest.mark.parametrize(
+    ("line", "right"),
+    [
+        ("create A:1 B:2 C:3", "form A:1 B:2 C:3"),
+        ("--cluster create A:1 B:2 --cluster-replicas 1", "form A:1 B:2 --replicas 1"),
+        ("--cluster check A:1", "doctor A:1"),
+        ("--cluster call A:1 DBSIZE", "call -c A:1 DBSIZE"),
+        ("call A:1 DBSIZE --cluster-only-masters", "call -c A:1 --primaries DBSIZE"),
+    ],
+)
+def test_a_line_for_valkey_cli_is_answered_with_the_one_that_works(command: Memory, line: str, right: str) -> None:
+    assert f"here use `valkey-bootstrap {right}`" in command.fails(2, *line.split())

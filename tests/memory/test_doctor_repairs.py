@@ -1,0 +1,197 @@
+"""Several faults at once: if the doctor's repairs are pasted in their order, the cluster heals and keeps its keys."""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+from collections.abc import Callable
+from itertools import combinations
+from typing import Any
+
+import pytest
+
+from tests.support.commands.in_memory import Memory
+from valkey_bootstrap.testing.simulation import slot_of
+
+pytestmark = pytest.mark.usefixtures("no_pause")
+
+
+@pytest.fixture
+def shop(command: Memory) -> Memory:
+    """A cluster with keys. Its primaries are shop0 to shop2, and their replicas shop4, shop5 and shop3."""
+    command.ok("create", "shop", "--nodes", 6, "--replicas", 1)
+    command.fill()
+    return command
+
+
+def errors(command: Memory) -> list[dict[str, Any]]:
+    findings = json.loads(command("doctor", "shop", "--output", "json").stdout)["findings"]
+    return [each for each in findings if each["level"] == "error"]
+
+
+def causes(command: Memory) -> list[tuple[str | None, str]]:
+    return [(each["node"], each["cause"]) for each in errors(command)]
+
+
+def heal(command: Memory) -> None:
+    """Do what the doctor says first, again and again, until it finds no error."""
+    simulation = command.servers.simulation
+    for _ in range(10):
+        if not (found := errors(command)):
+            break
+        for each in simulation.nodes.values():
+            each.banned.clear()  # After a minute, servers accept forgotten nodes again.
+        simulation.note_change()
+        node = found[0]["node"]
+        match found[0]["cause"]:
+            case "bus-port-blocked":
+                simulation.set_bus(node, opened=True)
+            case "server-paused":
+                command.servers[node].paused = False
+            case "memory-full":
+                command.servers[node].refusals.clear()
+            case _:
+                first, *_ = found[0]["repair"].split("; ")
+                lines = re.findall("`valkey-bootstrap (.*?)`", first)
+                assert lines, found
+                for line in lines:
+                    command(*shlex.split(line))
+    assert errors(command) == []
+    assert command.kept()
+
+
+def stop(command: Memory, node: str) -> None:
+    command.ok("stop", "shop", "--node", node)
+
+
+def forget(command: Memory, node: str, *by: str) -> None:
+    """Make other nodes forget a node: all of them by default. A replica refuses to forget its primary."""
+    nodes = command.servers.simulation.nodes
+    for name in by or nodes.keys() - {node}:
+        if nodes[name].up and nodes[name].primary != nodes[node].id:
+            command.servers.simulation.forget(name, nodes[node].id)
+
+
+def cut_off(command: Memory, primary: str, replica: str) -> None:
+    """Block the bus port of a primary, so that its replica takes over."""
+    command.servers.simulation.set_bus(primary, opened=False)
+    command.servers.simulation.fail_over(replica)
+
+
+def drop_slot(command: Memory, node: str) -> int:
+    """Take a slot with keys from its owner on all nodes."""
+    owner = command.servers.simulation.nodes[node]
+    slot = next(slot_of(key) for key in owner.data["db0"])
+    owner.slots &= ~(1 << slot)
+    command.servers.simulation.note_change()
+    return slot
+
+
+def leave(command: Memory, replica: str) -> None:
+    """Make a replica a primary without slots, as `CLUSTER RESET SOFT` does."""
+    node = command.servers.simulation.nodes[replica]
+    node.primary, node.data = None, {}
+    command.servers.simulation.raise_epoch(node)
+
+
+def fill_memory(command: Memory, node: str) -> None:
+    command.servers[node].refuse(("SETRANGE",), "OOM command not allowed when used memory > 'maxmemory'.")
+
+
+def lose(command: Memory, node: str) -> None:
+    """Restart a server without its files."""
+    command.servers.simulation.views()
+    command.servers.simulation.lose(node)
+
+
+FAULTS: dict[str, Callable[[Memory], object]] = {
+    "stopped": lambda shop: stop(shop, "shop0"),
+    "frozen": lambda shop: setattr(shop.servers["shop4"], "paused", True),
+    "password": lambda shop: shop.servers["shop5"].settings.update(requirepass="other"),
+    "cut-off": lambda shop: cut_off(shop, "shop2", "shop3"),
+    "forgotten": lambda shop: forget(shop, "shop1"),
+    "slot": lambda shop: drop_slot(shop, "shop1"),
+    "memory": lambda shop: fill_memory(shop, "shop1"),
+    "left": lambda shop: leave(shop, "shop4"),
+    "lost": lambda shop: lose(shop, "shop1"),
+}
+
+
+@pytest.mark.sampled("stopped")
+@pytest.mark.parametrize("faults", list(combinations(FAULTS, 2)), ids="+".join)
+def test_any_two_faults(shop: Memory, faults: tuple[str, str]) -> None:
+    for fault in faults:
+        FAULTS[fault](shop)
+    heal(shop)
+
+
+def test_a_primary_that_was_cut_off_gives_way_to_its_replica(shop: Memory) -> None:
+    cut_off(shop, "shop1", "shop5")
+    assert causes(shop) == [("shop1", "bus-port-blocked")], "both claim its slots until it is connected again"
+
+
+def test_a_dead_primary_that_was_forgotten_and_returns(shop: Memory) -> None:
+    stop(shop, "shop1")
+    shop.servers.simulation.fail_over("shop5")
+    forget(shop, "shop1")
+    shop.servers.simulation.set_up("shop1", up=True)
+    (found,) = errors(shop)
+    assert (found["node"], found["cause"]) == ("shop1", "unknown")
+    assert re.search("can take 60 seconds.*`valkey-bootstrap start shop --timeout 120`", found["repair"])
+    heal(shop)
+
+
+def test_slots_of_a_dead_primary_that_all_nodes_have_forgotten(command: Memory) -> None:
+    command.ok("create", "shop", "--nodes", 3, "--replicas", 0)
+    command.fill()
+    stop(command, "shop1")
+    forget(command, "shop1")
+    assert causes(command) == [("shop1", "server-stopped")], "its slots get no other owner"
+    heal(command)
+
+
+def test_a_slot_returns_to_the_primary_that_has_its_keys(shop: Memory) -> None:
+    shop.ok("rebalance", "shop", "--weight", "shop1=0")
+    slot = drop_slot(shop, "shop2")
+    assert causes(shop) == [(None, "slots-uncovered")]
+    heal(shop)
+    assert shop.servers.simulation.nodes["shop2"].slots >> slot & 1, "planned for another one"
+
+
+def test_a_forgotten_primary_with_another_fault(shop: Memory) -> None:
+    forget(shop, "shop1", "shop0")
+    fill_memory(shop, "shop1")
+    assert causes(shop) == [("shop1", "memory-full"), ("shop1", "unknown")], "`wait` needs the memory first"
+
+
+@pytest.mark.parametrize("fault", [stop, leave])
+def test_a_primary_that_lacks_replicas_keeps_its_safeguard(shop: Memory, fault: Callable[[Memory, str], None]) -> None:
+    shop.servers["shop0"].refuse(("SETRANGE",), "NOREPLICAS Not enough good replicas to write.")
+    fault(shop, "shop4")
+    found = {each["cause"]: each["repair"] for each in errors(shop)}
+    assert found["too-few-in-sync"] == "it takes writes again when these replicas are in sync: shop4"
+
+
+def test_a_stopped_server_is_started_after_all_others_answer(shop: Memory) -> None:
+    """`valkey-bootstrap start` waits until all nodes agree."""
+    stop(shop, "shop0")
+    shop.servers["shop4"].settings["requirepass"] = "other"
+    assert causes(shop) == [("shop4", "password-differs"), ("shop0", "server-stopped")]
+    shop.ok("stop", "shop", "--node", "shop4")
+    shop.ok("start", "shop", "--node", "shop4")
+
+
+def test_a_restart_that_deletes_keys_is_not_advised_silently(command: Memory) -> None:
+    command.ok("create", "shop", "--nodes", 3, "--replicas", 0, "--set", "appendonly=no", "--set", "save=")
+    command.servers["shop1"].settings["requirepass"] = "other"
+    (found,) = errors(command)
+    words = "restart it, which restores its password, but deletes the keys that no running replica has: `"
+    assert found["repair"].startswith(words)
+
+
+def test_the_plan_and_the_doctor_agree_about_failover(command: Memory) -> None:
+    told = command("create", "shop", "--nodes", 2).stderr
+    assert "--nodes 6 --replicas 1" in told
+    (found,) = command.json("doctor", "shop")["findings"]
+    assert found["repair"].endswith("`valkey-bootstrap scale shop --nodes 6 --replicas 1`")

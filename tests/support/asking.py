@@ -1,0 +1,48 @@
+"""Asks a server directly, without the code of the package."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+import redis
+
+if TYPE_CHECKING:
+    pass
+
+
+def ask(port: int, *command: str | int, password: str | None = None) -> Any:
+    """A server's reply to one command, over a connection of its own."""
+    with redis.Redis(host="127.0.0.1", port=port, password=password, decode_responses=True, protocol=2) as client:
+        return client.execute_command(*command)
+
+
+def setting(port: int, name: str, password: str | None = None) -> str | None:
+    """The value of a server's setting, None if the server does not know the setting."""
+    reply = ask(port, "CONFIG", "GET", name, password=password)
+    return reply[1] if reply else None
+
+
+@dataclass(frozen=True, slots=True)
+class Line:
+    """A line of CLUSTER NODES, parsed without the code of the package."""
+
+    id: str
+    port: int
+    bus_port: int
+    flags: frozenset[str]
+    primary: str
+    epoch: int
+    slots: tuple[str, ...]
+
+
+def nodes_known_to(port: int, password: str | None = None) -> dict[str, Line]:
+    """CLUSTER NODES of one server, by id."""
+    found = {}
+    for text in ask(port, "CLUSTER", "NODES", password=password).splitlines():
+        node_id, where, flags, primary, _, _, epoch, _, *slots = text.split()
+        data, bus = where.partition(",")[0].rpartition(":")[2].split("@")
+        found[node_id] = Line(
+            node_id, int(data), int(bus), frozenset(flags.split(",")), primary, int(epoch), tuple(slots)
+        )
+    return found

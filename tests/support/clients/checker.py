@@ -1,0 +1,264 @@
+"""A client that writes and reads during a test, and counts the acknowledged writes that the cluster has lost.
+
+    with Checker(ports) as checker:
+        ...                                  # change or disturb the cluster
+        verdict = checker.verdict()
+    assert (verdict.lost, verdict.stale, verdict.errors) == (0, 0, 0)
+
+The client runs in its own process, so that it does not share Python's interpreter lock with the test. Each of its
+threads has its own keys, and writes every value only once. So it knows which values a read may return. A write that was
+not acknowledged may take effect at any time or never. So reads may return its value, but do not have to.
+"""
+
+from __future__ import annotations
+
+import json
+import random
+import subprocess
+import sys
+import threading
+import time
+from collections import deque
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import asdict, dataclass, field
+from typing import Any, Self
+
+from redis.cluster import RedisCluster
+from redis.exceptions import RedisError
+
+from tests.support.paths import PROJECT
+
+END_SECONDS = 90
+"""Seconds that the client may take to end."""
+
+# redis-py's cluster client raises an AttributeError if it has just removed the node from its list.
+_FAILED = (RedisError, OSError, AttributeError)
+
+PAUSE_SECONDS = 0.002
+"""Seconds between two requests of a thread. A client that uses a whole core would slow down the servers."""
+
+READ_AGAIN_SECONDS = 30
+"""Seconds for which keys are read at the end. Those that could not be read by then are reported."""
+
+REPLY_SECONDS = 2
+"""Seconds until a request is repeated. redis-py repeats it ten times, which must fit into `END_SECONDS`."""
+
+
+@dataclass(frozen=True)
+class Verdict:
+    """What the client has counted.
+
+    Args:
+        writes: acknowledged ones, except for the first write of each key, which precedes the block.
+        reads: answered ones.
+        lost: keys whose last acknowledged write was missing at the end.
+        stale: reads that returned an older value than the last acknowledged one.
+        errors: requests that failed in spite of the client library's own retries.
+        unread: keys that could not be read at the end.
+        p50, p99, slowest: milliseconds of a request.
+        examples: messages about some of the errors and wrong values.
+    """
+
+    writes: int
+    reads: int
+    lost: int
+    stale: int
+    errors: int
+    unread: int
+    p50: float
+    p99: float
+    slowest: float
+    examples: tuple[str, ...] = ()
+
+    @property
+    def clean(self) -> bool:
+        """Whether every key could be read, and no acknowledged write was lost. Requests may have failed."""
+        return not (self.lost or self.stale or self.unread)
+
+
+class Checker:
+    """Runs the client as a process while the `with` block runs.
+
+    Args:
+        ports: of nodes on 127.0.0.1. The client connects to the first one, and finds the others.
+        keys: how many in all, spread over the slots.
+        threads: how many threads use them.
+        options: of redis-py's cluster client, such as ``password``, ``ssl`` and ``ssl_ca_certs``.
+    """
+
+    def __init__(self, ports: Sequence[int], *, keys: int = 2000, threads: int = 3, **options: Any) -> None:
+        asked = {"ports": list(ports), "keys": keys, "threads": threads, "options": options}
+        self._asked = json.dumps(asked) + "\n"
+        self._verdict: Verdict | None = None
+
+    def __enter__(self) -> Self:
+        root = PROJECT
+        argv = [sys.executable, "-m", "tests.support.clients.checker"]
+        self._process = subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, cwd=root)
+        assert self._process.stdin
+        assert self._process.stdout
+        self._process.stdin.write(self._asked)
+        self._process.stdin.flush()
+        assert self._process.stdout.readline() == "ready\n", "the checker could not write its keys"
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._process.kill()
+        self._process.communicate()
+
+    def verdict(self) -> Verdict:
+        """Stop the client, and return its counts."""
+        if self._verdict is None:
+            told, _ = self._process.communicate("stop\n", timeout=END_SECONDS)
+            found = json.loads(told.splitlines()[-1])
+            self._verdict = Verdict(**{**found, "examples": tuple(found["examples"])})
+        return self._verdict
+
+
+@dataclass
+class _Known:
+    """The values that a key may have: the last acknowledged one, and all whose writes were not acknowledged."""
+
+    acknowledged: int = 0
+    unacknowledged: set[int] = field(default_factory=set)
+
+
+@dataclass
+class _User:
+    """One thread of the client, with its keys and its counts."""
+
+    client: Any
+    names: list[str]
+    seed: int
+    stop: threading.Event
+    known: dict[str, _Known] = field(default_factory=dict)
+    counts: dict[str, int] = field(default_factory=lambda: dict.fromkeys(("writes", "reads", "stale", "errors"), 0))
+    taken: list[float] = field(default_factory=list)
+    examples: list[str] = field(default_factory=list)
+    number: int = 0
+
+    def begin(self) -> None:
+        """Write every key once."""
+        for name in self.names:
+            self.known[name] = _Known()
+            self.write(name)
+        self.counts["writes"] = 0
+
+    def run(self) -> None:
+        """Write and read random keys until `stop` is set."""
+        draw = random.Random(self.seed)
+        while not self.stop.is_set():
+            name = draw.choice(self.names)
+            if draw.random() < 0.5:
+                self.write(name)
+            else:
+                self.read(name)
+            time.sleep(PAUSE_SECONDS)
+
+    def write(self, name: str) -> None:
+        """Write a new value."""
+        self.number += 1
+        known = self.known[name]
+        began = time.perf_counter()
+        try:
+            self.client.set(name, self.number)
+        except _FAILED as error:
+            known.unacknowledged.add(self.number)
+            self._failed(f"SET {name}: {error!r}")
+        else:
+            known.acknowledged = self.number
+            self.counts["writes"] += 1
+        self.taken.append(time.perf_counter() - began)
+
+    def read(self, name: str) -> None:
+        """Read a key, and check its value."""
+        began = time.perf_counter()
+        try:
+            found = self.client.get(name)
+        except _FAILED as error:
+            self._failed(f"GET {name}: {error!r}")
+        else:
+            self.counts["reads"] += 1
+            if not self.right(name, found):
+                self.counts["stale"] += 1
+                self._example(f"GET {name} gave {found!r} after {self.known[name].acknowledged} was acknowledged")
+        self.taken.append(time.perf_counter() - began)
+
+    def right(self, name: str, found: bytes | None) -> bool:
+        """Whether a read may return this value."""
+        known = self.known[name]
+        value = int(found or 0)
+        return value == known.acknowledged or value in known.unacknowledged
+
+    def last(self) -> tuple[int, int]:
+        """Read every key at the end. Return how many are lost, and how many cannot be read."""
+        lost = 0
+        reason = ""
+        unread = deque(self.names)
+        end = time.monotonic() + READ_AGAIN_SECONDS
+        while unread and time.monotonic() < end:
+            name = unread.popleft()
+            try:
+                found = self.client.get(name)
+            except _FAILED as error:
+                unread.append(name)
+                reason = repr(error)
+                time.sleep(0.1)
+                continue
+            if not self.right(name, found):
+                lost += 1
+                self._example(f"{name} is {found!r}, and {self.known[name].acknowledged} was acknowledged")
+        if unread:
+            self._example(f"{unread[0]} cannot be read: {reason}")
+        return lost, len(unread)
+
+    def _failed(self, words: str) -> None:
+        self.counts["errors"] += 1
+        self._example(words)
+
+    def _example(self, words: str) -> None:
+        if len(self.examples) < 5:
+            self.examples.append(words)
+
+
+def main() -> None:
+    """Run the client. The first line of stdin is its task, and the second line stops it."""
+    asked = json.loads(sys.stdin.readline())
+    stop = threading.Event()
+    users = [
+        _User(
+            RedisCluster(host="127.0.0.1", port=asked["ports"][0], socket_timeout=REPLY_SECONDS, **asked["options"]),
+            [f"checker-{thread}-{number}" for number in range(asked["keys"] // asked["threads"])],
+            thread,
+            stop,
+        )
+        for thread in range(asked["threads"])
+    ]
+    for user in users:
+        user.begin()
+    threads = [threading.Thread(target=user.run) for user in users]
+    for thread in threads:
+        thread.start()
+    print("ready", flush=True)  # noqa: T201 - this is how it talks
+    sys.stdin.readline()
+    stop.set()
+    for thread in threads:
+        thread.join()
+    with ThreadPoolExecutor(len(users)) as pool:
+        ends = list(pool.map(_User.last, users))
+    taken = sorted(1000 * each for user in users for each in user.taken)
+    verdict = Verdict(
+        **{key: sum(user.counts[key] for user in users) for key in ("writes", "reads", "stale", "errors")},
+        lost=sum(lost for lost, _ in ends),
+        unread=sum(unread for _, unread in ends),
+        p50=round(taken[len(taken) // 2], 2),
+        p99=round(taken[len(taken) * 99 // 100], 2),
+        slowest=round(taken[-1], 2),
+        examples=tuple(example for user in users for example in user.examples),
+    )
+    print(json.dumps(asdict(verdict)))  # noqa: T201 - this is how it talks
+
+
+if __name__ == "__main__":
+    main()

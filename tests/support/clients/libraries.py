@@ -1,0 +1,59 @@
+"""Programs that write and read keys through third-party client libraries."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from functools import cache
+from pathlib import Path
+
+from packaging.version import Version
+
+from tests.support.needs import program, skip_or_fail
+
+LIBRARIES = ("redis-py", "valkey-py", "valkey-glide", "ioredis", "iovalkey")
+CLIENTS = Path(__file__).parent
+
+
+@cache
+def node_program() -> str:
+    """The path of a Node.js that the client libraries in `CLIENTS` accept. They must be installed."""
+    path = program("node", "clients")
+    needed = json.loads((CLIENTS / "package.json").read_text())["engines"]["node"].removeprefix(">=")
+    version = subprocess.run([path, "--version"], capture_output=True, text=True, timeout=30, check=True).stdout
+    if Version(version) < Version(needed):
+        skip_or_fail("clients", f"no Node.js {needed} or newer")
+    if not (CLIENTS / "node_modules" / "installed").exists():
+        skip_or_fail("clients", "no ioredis and iovalkey, since `npm ci` failed")
+    return path
+
+
+def keys_through(library: str, address: tuple[str, int], prefix: str, keys: int) -> list[str]:
+    """The command that writes `prefix:0` and so on through a library, reads them, and prints how many were right."""
+    if library in ("ioredis", "iovalkey"):
+        program = [node_program(), str(CLIENTS / "keys.cjs")]
+    else:
+        program = [os.path.realpath(sys.executable), str(CLIENTS / "keys.py")]
+    return [*program, library, address[0], str(address[1]), prefix, str(keys)]
+
+
+SNIPPETS = ("redis-py", "valkey-py", "glide", "ioredis", "iovalkey")
+"""The installed libraries, by their names in `export`."""
+
+
+def snippet_command(library: str, text: str, python: str = os.path.realpath(sys.executable)) -> list[str]:
+    """The command that runs a snippet unchanged. For Node.js, its working folder must be `CLIENTS`."""
+    if library in ("ioredis", "iovalkey"):
+        return [node_program(), "-e", text]
+    return [python, "-W", "error", "-c", text]
+
+
+def printed_by(argv: list[str], **variables: str) -> str:
+    """Run a program with further environment variables, and return its output. It must end with exit code 0."""
+    path = os.pathsep.join(each for each in sys.path if each)
+    env = {**os.environ, "PYTHONPATH": path, **variables}
+    done = subprocess.run(argv, capture_output=True, text=True, timeout=90, check=False, env=env, cwd=CLIENTS)
+    assert done.returncode == 0, done.stderr
+    return done.stdout

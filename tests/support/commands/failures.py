@@ -1,0 +1,92 @@
+"""Helpers for tests of errors: check the error of a command, or break something while a command runs."""
+
+from __future__ import annotations
+
+import json
+import signal
+import socket
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.support.commands.real import Command
+from tests.support.commands.rigs import Rig
+from valkey_bootstrap.operations.rollback import ROLLBACK_SECONDS
+from valkey_bootstrap.operations.timed_out import EVIDENCE_SECONDS
+from valkey_bootstrap.reconcile.tuning import RESTORE_SECONDS
+
+CLOSING_SECONDS = RESTORE_SECONDS + EVIDENCE_SECONDS + ROLLBACK_SECONDS
+"""Seconds that a command may take after its deadline to restore settings, find causes, and remove what it made."""
+
+
+def refused(command: Command | Rig, code: int, *args: str | float | Path) -> str:
+    """Run a command that must fail with this exit code, one error and a hint, and leave nothing. Return stderr."""
+    told = command.fails(code, *args)
+    assert sum(line.startswith("error: ") for line in told.splitlines()) == 1, told
+    assert "\nhint: " in told, told
+    command.assert_nothing_left()
+    return told
+
+
+@contextmanager
+def listening(port: int) -> Iterator[None]:
+    """Hold a port of 127.0.0.1 while the `with` block runs."""
+    with socket.create_server(("127.0.0.1", port)):
+        yield
+
+
+@dataclass(frozen=True, slots=True)
+class Outcome:
+    """How a command ended: its exit code, and its events and seconds after the moment."""
+
+    code: int
+    events: tuple[dict[str, Any], ...]
+    seconds: float
+
+    def of(self, name: str) -> list[dict[str, Any]]:
+        """The events with this name."""
+        return [event for event in self.events if event["event"] == name]
+
+    @property
+    def messages(self) -> str:
+        """Notes and warnings."""
+        return "\n".join(event["message"] for event in (*self.of("note.made"), *self.of("warning.raised")))
+
+    @property
+    def error(self) -> dict[str, Any]:
+        """The only error, which must be the last event."""
+        (error,) = self.of("error")
+        assert error is self.events[-1]
+        assert error["exit_code"] == self.code
+        assert error["hint"]
+        return error
+
+
+def at_moment(rig: Rig, moment: dict[str, Any], act: Callable[[], object], *args: str | float | Path) -> Outcome:
+    """Run a command, and act at the first event with these fields. The command is stopped meanwhile."""
+    with rig.start(*args, "--progress", "json") as process:
+        assert process.stderr is not None
+        assert process.stdout is not None
+        try:
+            for line in process.stderr:
+                event = json.loads(line)
+                if moment.items() <= event.items():
+                    break
+            else:
+                pytest.fail(f"it ended before {moment}")
+            process.send_signal(signal.SIGSTOP)
+            act()
+            began = time.monotonic()
+            process.send_signal(signal.SIGCONT)
+            # Lines that are not JSON, such as a traceback, raise an error here.
+            rest = tuple(json.loads(line) for line in process.stderr)
+            output, code = process.stdout.read(), process.wait(60)
+        finally:
+            process.kill()
+    assert code == 0 or not output, output
+    return Outcome(code, rest, time.monotonic() - began)

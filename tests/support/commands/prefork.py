@@ -1,0 +1,300 @@
+"""Runs the command line in processes that have imported it already.
+
+The imports take half a second of processor time, more than most commands need for their work, and the tests run
+thousands of commands. Each worker of a test run therefore keeps one process that has imported everything, and that
+process forks once for each command. The new process is like any other, with its own environment, folder, output,
+signals and exit code.
+
+Run as a module, this file is that process.
+"""
+
+from __future__ import annotations
+
+import array
+import atexit
+import gc
+import importlib
+import json
+import os
+import pkgutil
+import select
+import selectors
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from functools import cache
+from pathlib import Path
+from typing import IO, Any, NoReturn, Protocol, Self
+
+from tests.support.paths import PROJECT
+
+COMMAND = (sys.executable, "-m", "valkey_bootstrap")
+"""How the command line is started."""
+
+_NUMBERS = "i"
+"""The type code of the numbers that are sent about a process: its id when it starts, and its status when it ends."""
+
+
+class Forked:
+    """A running command, to be used like a `subprocess.Popen` in text mode.
+
+    Args:
+        argv: the command line; it begins with `COMMAND`.
+        env: its environment.
+        stdout: an open file for its output; None for a pipe.
+    """
+
+    def __init__(self, argv: Sequence[str], *, env: Mapping[str, str], stdout: IO[str] | None = None) -> None:
+        assert tuple(argv[: len(COMMAND)]) == COMMAND, argv
+        self.args = argv
+        self.returncode: int | Any = None
+        self.stdout: IO[str] | None = None
+        if stdout:
+            out = os.dup(stdout.fileno())
+        else:
+            self.stdout, out = _pipe()
+        self.stderr: IO[str] | None
+        self.stderr, err = _pipe()
+        self._status, status = os.pipe()
+        request = json.dumps({"args": list(argv[len(COMMAND) :]), "env": dict(env), "cwd": str(Path.cwd())})
+        nothing = os.open(os.devnull, os.O_RDONLY)
+        theirs = [nothing, out, err, status]
+        try:
+            socket.send_fds(_server(), [request.encode()], theirs)
+        finally:
+            for descriptor in theirs:
+                os.close(descriptor)
+        self.pid = self._read_number()
+
+    def poll(self) -> int | None:
+        """See `subprocess.Popen.poll`."""
+        if self.returncode is None and select.select([self._status], [], [], 0)[0]:
+            self._collect()
+        return self.returncode
+
+    def wait(self, timeout: float | None = None) -> int:
+        """See `subprocess.Popen.wait`."""
+        if self.returncode is None:
+            if not select.select([self._status], [], [], timeout)[0]:
+                raise subprocess.TimeoutExpired(list(self.args), timeout or 0)
+            self._collect()
+        assert self.returncode is not None
+        return self.returncode
+
+    def send_signal(self, signum: int) -> None:
+        """See `subprocess.Popen.send_signal`."""
+        if self.poll() is None:
+            with suppress(ProcessLookupError):  # it has just ended
+                os.kill(self.pid, signum)
+
+    def kill(self) -> None:
+        """See `subprocess.Popen.kill`."""
+        self.send_signal(signal.SIGKILL)
+
+    def communicate(self, timeout: float | None = None) -> tuple[str, str]:
+        """See `subprocess.Popen.communicate`: all output, once every process that could write some has closed it."""
+        end = None if timeout is None else time.monotonic() + timeout
+        streams = [stream for stream in (self.stdout, self.stderr) if stream]
+        texts = {stream.fileno(): b"" for stream in streams}
+        with selectors.DefaultSelector() as selector:
+            for stream in streams:
+                selector.register(stream, selectors.EVENT_READ)
+            while selector.get_map():
+                ready = selector.select(None if end is None else max(0.0, end - time.monotonic()))
+                if not ready:
+                    raise subprocess.TimeoutExpired(list(self.args), timeout or 0)
+                for key, _ in ready:
+                    new = os.read(key.fd, 1 << 16)
+                    texts[key.fd] += new
+                    if not new:
+                        selector.unregister(key.fileobj)
+        self.wait(None if end is None else max(0.0, end - time.monotonic()))
+        *out, err = (texts[stream.fileno()].decode() for stream in streams)
+        for stream in streams:
+            stream.close()
+        return "".join(out), err
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        """See `subprocess.Popen.__exit__`. If the block raised an error, the command is killed."""
+        if kind is not None:
+            self.kill()
+        for stream in (self.stdout, self.stderr):
+            if stream:
+                stream.close()
+        self.wait()
+
+    def _collect(self) -> None:
+        self.returncode = os.waitstatus_to_exitcode(self._read_number())
+        os.close(self._status)
+
+    def _read_number(self) -> int:
+        number = array.array(_NUMBERS, os.read(self._status, array.array(_NUMBERS).itemsize))
+        assert number, "the process that forks commands has ended"
+        return number[0]
+
+
+class Process(Protocol):
+    """What a `Forked` and a `subprocess.Popen` in text mode have in common."""
+
+    pid: int
+    returncode: int | Any
+    stdout: IO[str] | None
+    stderr: IO[str] | None
+
+    def poll(self) -> int | None: ...
+    def wait(self, timeout: float | None = None) -> int: ...
+    def send_signal(self, signum: int, /) -> None: ...
+    def kill(self) -> None: ...
+    def communicate(self, *, timeout: float | None = None) -> tuple[str, str]: ...
+    def __enter__(self) -> Self: ...
+    def __exit__(self, kind: Any, error: Any, trace: Any, /) -> None: ...  # noqa: PYI036 - what both take
+
+
+def start(argv: Sequence[str], *, env: Mapping[str, str], stdout: IO[str] | None = None) -> Process:
+    """Start a command line; its outputs are pipes, but for stdout where a file is given.
+
+    One that does not begin with `COMMAND`, or that sets something for Python itself, gets a new interpreter.
+    """
+    settings = {name for name, value in env.items() if name.startswith("PYTHON") and value != os.environ.get(name)}
+    if settings or tuple(argv[: len(COMMAND)]) != COMMAND:
+        return subprocess.Popen(argv, env=env, text=True, stdout=stdout or subprocess.PIPE, stderr=subprocess.PIPE)
+    return Forked(argv, env=env, stdout=stdout)
+
+
+def run(argv: Sequence[str], *, env: Mapping[str, str], timeout: float) -> subprocess.CompletedProcess[str]:
+    """Run a command line to its end, and give its output."""
+    with start(argv, env=env) as process:
+        try:
+            out, err = process.communicate(timeout=timeout)
+        except subprocess.TimeoutExpired:
+            process.kill()
+            raise
+    assert process.returncode is not None
+    return subprocess.CompletedProcess(argv, process.returncode, out, err)
+
+
+def _pipe() -> tuple[IO[str], int]:
+    reading, writing = os.pipe()
+    return os.fdopen(reading, encoding="utf-8", errors="surrogateescape"), writing
+
+
+@cache
+def _server() -> socket.socket:
+    """The connection to this worker's process that forks."""
+    ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    number = theirs.fileno()
+    # Commands measure their coverage themselves.
+    env = {name: value for name, value in os.environ.items() if not name.startswith("COVERAGE")}
+    argv = [sys.executable, "-m", __name__, str(number)]
+    process = subprocess.Popen(argv, cwd=PROJECT, env=env, pass_fds=[number])
+    theirs.close()
+    atexit.register(_end, process, ours)
+    return ours
+
+
+def _end(process: subprocess.Popen[bytes], connection: socket.socket) -> None:
+    connection.close()
+    process.wait(60)
+
+
+# What follows runs in the process that forks, and in its children.
+
+
+def _serve(connection: socket.socket) -> None:
+    """Fork for each request. Returns only in the new processes, which are then ready to run their commands."""
+    running: dict[int, int] = {}  # process id -> the pipe for its status
+    ended, noticed = os.pipe()
+    os.set_blocking(noticed, False)
+    signal.signal(signal.SIGCHLD, lambda *_: None)
+    signal.set_wakeup_fd(noticed)
+    while True:
+        ready, _, _ = select.select([connection.fileno(), ended], [], [])
+        if ended in ready:
+            os.read(ended, 4096)
+            _tell_ended(running)
+        if connection.fileno() not in ready:
+            continue
+        request, files, _, _ = socket.recv_fds(connection, 1 << 20, 4)
+        if not request:
+            os._exit(0)
+        *streams, status = files
+        pid = os.fork()
+        if pid == 0:
+            break
+        running[pid] = status
+        os.write(status, array.array(_NUMBERS, [pid]))
+        for descriptor in streams:
+            os.close(descriptor)
+    signal.set_wakeup_fd(-1)
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+    connection.close()
+    for descriptor in (ended, noticed, status, *running.values()):
+        os.close(descriptor)
+    for number, descriptor in enumerate(streams):
+        os.dup2(descriptor, number)
+        os.close(descriptor)
+    asked = json.loads(request)
+    os.environ.clear()
+    os.environ.update(asked["env"])
+    os.chdir(asked["cwd"])
+    tempfile.tempdir = None
+    sys.argv = [str(PROJECT / "valkey_bootstrap" / "__main__.py"), *asked["args"]]
+    if any(name.startswith("COVERAGE_PROCESS") for name in os.environ):
+        import coverage
+
+        coverage.process_startup()
+
+
+def _tell_ended(running: dict[int, int]) -> None:
+    """Send the status of every command that has ended."""
+    for pid in list(running):
+        found, status = os.waitpid(pid, os.WNOHANG)
+        if found:
+            descriptor = running.pop(pid)
+            with suppress(BrokenPipeError):  # the test has ended
+                os.write(descriptor, array.array(_NUMBERS, [status]))
+            os.close(descriptor)
+
+
+def _end_quickly(code: int) -> NoReturn:
+    """End as an interpreter does, but leave the memory to the system. Freeing it takes longer than most commands."""
+    threading._shutdown()  # type: ignore[attr-defined]
+    atexit._run_exitfuncs()
+    for stream in (sys.stdout, sys.stderr):
+        if stream and not stream.closed:
+            try:
+                stream.flush()
+            except OSError:
+                code = 120  # as the interpreter's own
+    os._exit(code)
+
+
+def _import_everything() -> None:
+    import valkey_bootstrap
+
+    for module in pkgutil.walk_packages(valkey_bootstrap.__path__, f"{valkey_bootstrap.__name__}."):
+        if not module.name.endswith("__main__"):
+            importlib.import_module(module.name)
+    importlib.import_module("anyio._backends._asyncio")  # imported only when an event loop starts
+    gc.collect()
+    gc.freeze()  # memory that is never looked at again stays shared
+
+
+if __name__ == "__main__":
+    _import_everything()
+    from tests.support.network.ports import keep_ports_apart
+
+    keep_ports_apart()
+    _serve(socket.socket(fileno=int(sys.argv[1])))
+    from valkey_bootstrap.cli import main
+
+    _end_quickly(main())

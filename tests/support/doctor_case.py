@@ -1,0 +1,53 @@
+"""Asks the doctor about one cluster, and tries the repairs that it prints."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+from tests.support.commands.real import Command
+from tests.support.engine.own_engine import Inside, into
+from tests.support.golden_findings import DECISIONS, Decision, check, finding_in, plain, run_repair
+from tests.support.waiting import until
+
+
+class Case:
+    """One cluster, and the doctor's findings about it."""
+
+    def __init__(self, command: Command, *where: str, ports: list[int]) -> None:
+        self.command, self.where, self.ports = command, where or ("valkey",), ports
+
+    def printed(self, *flags: str) -> str:
+        """The doctor's output as text."""
+        done = self.command("doctor", *self.where, *flags)
+        assert done.returncode in (0, 7), done.stderr
+        assert "Traceback" not in done.stderr
+        return done.stdout
+
+    def found(self, *flags: str) -> dict[tuple[str | None, str], dict[str, Any]]:
+        """The findings by node and cause. The exit code must fit them."""
+        done = self.command("doctor", *self.where, *flags, "--output", "json")
+        assert done.returncode in (0, 7), done.stderr
+        document = json.loads(done.stdout)
+        findings = {(each["node"], each["cause"]): each for each in document["findings"]}
+        errors = [each for each in findings.values() if each["level"] == "error"]
+        assert (done.returncode == 7, document["health"] == "not ok") == (bool(errors), bool(errors))
+        return findings
+
+    def errors(self, *flags: str) -> set[tuple[str | None, str]]:
+        """Node and cause of the errors."""
+        return {key for key, each in self.found(*flags).items() if each["level"] == "error"}
+
+    def document(self, cause: str, title: str, **names: str) -> None:
+        """Compare the finding with golden/findings.md, and run the repair that it advises."""
+        text = finding_in(self.printed(), cause)
+        check(cause, title, plain(text, {str(self.command.root): "/state", **names}, self.ports))
+        self.repaired(cause, text)
+
+    def repaired(self, cause: str, printed: str = "") -> None:
+        """Run the commands that the finding advises, while there is another cluster, and wait until it is gone."""
+        if not DECISIONS.get(cause, Decision()).by_hand:
+            self.command.ok("create", "other", "--nodes", 1, "--replicas", 0, "--base-port", "auto")
+            inside = into(self.command.pid) if isinstance(self.command, Inside) else ()
+            run_repair(printed or finding_in(self.printed(), cause), cause, self.command.env(), inside)
+            until(lambda: cause not in {found for _, found in self.found()})

@@ -1,0 +1,406 @@
+"""Containers for tests: an engine, an image of each server, and the command with a cluster name of its own."""
+
+from __future__ import annotations
+
+import itertools
+import json
+import os
+import pty
+import select
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from functools import cache, cached_property
+from pathlib import Path
+from typing import Any
+
+import docker
+import pytest
+from docker.errors import DockerException, NotFound
+from docker.models.containers import Container
+from filelock import FileLock
+
+from tests.support.asking import ask
+from tests.support.commands.real import Command
+from tests.support.commands.rigs import Rig
+from tests.support.needs import PROGRAMS, cli_path, find_server, program, skip_or_fail
+from tests.support.paths import PROJECT
+
+CLUSTER = "valkey-bootstrap.cluster"
+CLIENT = "valkey-bootstrap-test.client"
+"""Label of the containers in which clients run. Its value is the cluster's name."""
+HOSTS = Path("/etc/hosts")
+STRATEGIES = ("fixed-address", "gateway", "host-name")
+"""The announcing strategies with which clients in other containers can connect, too."""
+_numbers = itertools.count()
+
+
+@cache
+def image_of(version: str) -> str:
+    """The name of the image with a server of that version. The first call makes the image."""
+    image, cli = f"valkey-bootstrap-test:{version}", cli_path()
+    command = [str(PROJECT / "scripts" / "engine"), "image", image, find_server(version), *([cli] if cli else [])]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=170, check=False)
+    assert done.returncode == 0, done.stderr
+    return image
+
+
+@cache
+def ready_engine() -> docker.DockerClient:
+    """The machine's container engine."""
+    try:
+        client = docker.from_env()
+        client.ping()
+    except DockerException:
+        skip_or_fail("docker", "no container engine answers")
+    return client
+
+
+@dataclass(frozen=True)
+class Containers(Rig):
+    """A rig whose servers are containers."""
+
+    engine: docker.DockerClient
+    runtime = "docker"
+
+    def spec(self, **fields):
+        """The arguments with which the API creates the cluster."""
+        image = self.command.environment["VALKEY_BOOTSTRAP_IMAGE"]
+        return {"name": self.name, "base_port": "auto", "image": image, "pull": "never", **self.where, **fields}
+
+    @cached_property
+    def network_name(self) -> str:
+        """The name of the cluster's network."""
+        return f"{self.name}-net"
+
+    def containers(self) -> list[Container]:
+        """All containers of the cluster, by name."""
+        found = self.engine.containers.list(
+            all=True, ignore_removed=True, filters={"label": f"{CLUSTER}={self.name}"}
+        )  # fmt: skip
+        return sorted(found, key=lambda each: str(each.name))
+
+    def container(self, index: int) -> Container:
+        """The container of a node."""
+        return self.engine.containers.get(f"{self.name}{index}")
+
+    def running(self):
+        """Node -> the process id of its server."""
+        return {each.name: each.attrs["State"]["Pid"] for each in self.containers() if each.status == "running"}
+
+    def kill(self, *nodes, signum=signal.SIGKILL):
+        """Send servers a signal, and wait until they have ended. Without names, all servers get it."""
+        victims = [self.engine.containers.get(node) for node in nodes or self.running()]
+        for victim in victims:
+            victim.kill(int(signum))
+        for victim in victims:
+            victim.wait(timeout=60)
+
+    def wipe(self, node):
+        """Remove a container and its volume."""
+        self.engine.api.remove_container(node, force=True)
+        self.engine.api.remove_volume(f"{node}-data")
+
+    def log(self, node):
+        return self.engine.api.logs(node).decode()
+
+    def volumes(self):
+        found = self.engine.api.volumes(filters={"label": f"{CLUSTER}={self.name}"})["Volumes"]
+        return {each["Name"] for each in found or []}
+
+    def records(self):
+        """The volumes with a changed record. A cluster that was never changed has its record only in the network."""
+        return sorted(name for name in self.volumes() if name.startswith(f"valkey-bootstrap.record.{self.name}."))
+
+    def assert_only(self, nodes):
+        """Check that exactly these nodes have a running container on the network, and a volume."""
+        assert {each.name: each.status for each in self.containers()} == dict.fromkeys(nodes, "running")
+        assert self.volumes() == {*(f"{node}-data" for node in nodes), *self.records()[:1]}
+        assert self.locks() == []
+        guests = self.engine.api.inspect_network(self.network_name)["Containers"].values()
+        assert {guest["Name"] for guest in guests} == nodes
+
+    def locks(self) -> list[dict[str, Any]]:
+        """The volume that locks the cluster's name, if a command holds the lock."""
+        found: list[dict[str, Any]] = self.engine.api.volumes(filters={"label": "valkey-bootstrap.claim"})["Volumes"]
+        return [each for each in found or [] if each["Name"] == f"valkey-bootstrap.claim.{self.name}"]
+
+    def elsewhere(self) -> str:
+        """The name of another network than the cluster's. The first call creates it.
+
+        The engine's default network is not used. If the engine has not set the hardware address of docker0, it changes
+        whenever a container is added or removed. The other containers then receive nothing for half a minute.
+        """
+        name = f"{self.name}-elsewhere"
+        if not self.engine.api.networks(names=[name]):
+            self.engine.api.create_network(name, driver="bridge", labels={CLIENT: self.name})
+        return name
+
+    def left(self) -> list[str]:
+        """The names of the cluster's containers, networks and volumes, and of any network with the name of its own."""
+        api = self.engine.api
+        mine = {"label": f"{CLUSTER}={self.name}"}
+        networks = [*api.networks(filters=mine), *api.networks(names=[self.network_name])]
+        names = {each["Name"] for each in (*networks, *self.locks())}
+        return sorted({*names, *self.volumes(), *(str(each.name) for each in self.containers())})
+
+    def assert_nothing_left(self) -> None:
+        """No container, no network, no volume."""
+        assert self.left() == []
+
+
+def make(engine: docker.DockerClient, root: Path, version: str = "valkey-9.1", **environment: str) -> Containers:
+    """A command with a unique cluster name."""
+    worker = os.environ.get("PYTEST_XDIST_WORKER", "gw")
+    # The name ends with a letter, so that a node's name is the cluster's name followed by the index.
+    name = f"t{os.getpid()}-{worker}-{next(_numbers)}x"
+    own = {
+        "VALKEY_BOOTSTRAP_RUNTIME": "docker",
+        "VALKEY_BOOTSTRAP_NAME": name,
+        "VALKEY_BOOTSTRAP_IMAGE": image_of(version),
+        "VALKEY_BOOTSTRAP_PULL": "never",
+        "VALKEY_BOOTSTRAP_BASE_PORT": "auto",
+    }
+    return Containers(Command(root, {**own, **environment}), name, engine)
+
+
+def remove(containers: Containers) -> None:
+    """Remove everything that a failed test left, through the engine's API."""
+    api = containers.engine.api
+    mine = {"label": f"{CLUSTER}={containers.name}"}
+    clients = containers.engine.containers.list(
+        all=True, ignore_removed=True, filters={"label": f"{CLIENT}={containers.name}"}
+    )  # fmt: skip
+    for container in (*clients, *containers.containers()):
+        with suppress(NotFound):  # a client's container removes itself
+            container.remove(force=True, v=True)
+    for volume in [*(api.volumes(filters=mine)["Volumes"] or []), *containers.locks()]:
+        api.remove_volume(volume["Name"], force=True)
+    for network in (*api.networks(filters=mine), *api.networks(filters={"label": f"{CLIENT}={containers.name}"})):
+        for guest in api.inspect_network(network["Id"])["Containers"] or ():
+            with suppress(NotFound):
+                api.remove_container(guest, force=True, v=True)
+        api.remove_network(network["Id"])
+
+
+# The images contain only a server. Clients in containers use this machine's programs and libraries, which are mounted.
+# The folder of the programs may be a link, which several checkouts share.
+_SYSTEM = ("/usr", "/lib", "/lib64", "/bin", "/etc/alternatives", sys.prefix, sys.base_prefix)
+MOUNTS = [str(path) for path in (*_SYSTEM, PROJECT, PROGRAMS.resolve()) if Path(path).exists()]
+
+
+def run_inside(
+    containers: Containers,
+    argv: list[str],
+    *,
+    network: str | None = None,
+    hosts: dict[str, str] | None = None,
+    variables: Mapping[str, str] | None = None,
+    mounts: Iterable[str] = (),
+) -> str:
+    """Run a program of this machine in a new container, and return its output. It must end with exit code 0.
+
+    Args:
+        containers: whose image it runs in.
+        argv: the program, by its path.
+        network: the network, None for the engine's default one.
+        hosts: host name -> address, for the container's /etc/hosts.
+        variables: of its environment.
+        mounts: further folders of this machine to mount.
+    """
+    binds = {path: {"bind": path, "mode": "ro"} for path in (*MOUNTS, *mounts)}
+    output: bytes = containers.engine.containers.run(
+        containers.command.environment["VALKEY_BOOTSTRAP_IMAGE"],
+        entrypoint=argv[:1],
+        command=argv[1:],
+        network=network,
+        extra_hosts=hosts or {},
+        volumes=binds,
+        environment={
+            "PYTHONPATH": os.pathsep.join(each for each in sys.path if each),
+            "PYTHONDONTWRITEBYTECODE": "1",
+            **(variables or {}),
+        },
+        labels={CLIENT: containers.name},
+        remove=True,
+        stdout=True,
+        stderr=True,
+    )
+    return output.decode()
+
+
+def python_inside(containers: Containers, source: str, **where: Any) -> Any:
+    """Run a Python program with this machine's redis-py in a new container, and return its JSON output."""
+    return json.loads(run_inside(containers, [os.path.realpath(sys.executable), "-c", source], **where))
+
+
+def docker_cli(*args: str, lines: str | None = None, timeout: float = 120) -> str:
+    """Run the docker command, and return its output with stderr. It must end with exit code 0."""
+    done = subprocess.run(
+        [program("docker", "docker"), *args], input=lines, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
+        timeout=timeout, check=False,
+    )  # fmt: skip
+    assert done.returncode == 0, done.stdout
+    return done.stdout
+
+
+def cli_inside(
+    containers: Containers,
+    *words: str,
+    lines: str = "",
+    network: str | None = None,
+    hosts: Mapping[str, str] | None = None,
+) -> str:
+    """Run the command line client of the nodes' image in a new container, and return its output.
+
+    Args:
+        containers: whose image it is.
+        words: its arguments.
+        lines: its input.
+        network: the network, None for the engine's default one.
+        hosts: host name -> address, for the container's /etc/hosts.
+    """
+    image = containers.command.environment["VALKEY_BOOTSTRAP_IMAGE"]
+    where = ["--network", network] if network else []
+    where += [f"--add-host={name}:{address}" for name, address in (hosts or {}).items()]
+    label = f"--label={CLIENT}={containers.name}"
+    return docker_cli("run", "--rm", "-i", label, *where, image, cli_of(image), *words, lines=lines)
+
+
+def cli_of(version: str) -> str:
+    """The name of the command line client of a server, or of an image of it."""
+    return "redis-cli" if version.rpartition(":")[2].startswith("redis") else "valkey-cli"
+
+
+@dataclass(frozen=True, slots=True)
+class Announced:
+    """An announcing strategy: its flags, and the networks from which clients in containers can connect.
+
+    Args:
+        strategy: its name.
+        name: the name that is announced, with host-name.
+    """
+
+    strategy: str | None
+    name: str = ""
+
+    @property
+    def flags(self) -> tuple[str, ...]:
+        """The flags of `create`. Local processes have no strategy."""
+        if self.strategy is None:
+            return ()
+        return ("--announce-host", self.name) if self.strategy == "host-name" else ("--announce", self.strategy)
+
+    def inside(self, containers: Containers) -> dict[str, Any]:
+        """Options for a client's container: on the cluster's network, or with gateway on another one."""
+        if self.strategy == "gateway":
+            return {"network": containers.elsewhere()}
+        hosts = {self.name: "host-gateway"} if self.strategy == "host-name" else {}
+        return {"network": containers.network_name, "hosts": hosts}
+
+
+def announced_by(strategy: str | None, request: pytest.FixtureRequest) -> Announced:
+    """The strategy. If it announces a host name, this is a name of this machine."""
+    return Announced(strategy, request.getfixturevalue("host_name") if strategy == "host-name" else "")
+
+
+def kinds(group, *, processes=("valkey-9.1",), containers=("valkey-9.1",), strategies=("fixed-address",)):
+    """Parameters (runtime, version, strategy) for a fixture whose cluster the tests of a module share.
+
+    Their ids are like `process-redis-7.0` and `docker-gateway-valkey-9.1`. Tests with the same one run on one worker.
+    """
+    found = [("process", version, None) for version in processes]
+    found += [("docker", version, strategy) for strategy in strategies for version in containers]
+    params = []
+    for runtime, version, strategy in found:
+        name = "-".join(filter(None, (runtime, strategy, version)))
+        marks = [pytest.mark.xdist_group(f"{group}-{name}")]
+        marks += [pytest.mark.docker] * (runtime == "docker") + [pytest.mark.root] * (strategy == "host-name")
+        params.append(pytest.param((runtime, version, strategy), id=name, marks=marks))
+    return params
+
+
+@contextmanager
+def mapped_name(name: str, address: str = "127.0.0.1") -> Iterator[str]:
+    """Map a name to an address in /etc/hosts while the block runs."""
+    line = f"{address} {name}\n"
+    lock = FileLock(Path(tempfile.gettempdir()) / "valkey-bootstrap-tests-hosts.lock", timeout=60)
+    with lock, HOSTS.open("a") as file:
+        file.write(line)
+    try:
+        yield name
+    finally:
+        with lock:
+            rest = HOSTS.read_text().replace(line, "")
+            # The file may be a mount, so it is not replaced. Other processes read it, so it is never empty.
+            with HOSTS.open("r+") as file:
+                file.write(rest)
+                file.truncate()
+
+
+def slots_listed(port: int) -> dict[str, tuple[str, int]]:
+    """Node id -> the address to which one server's CLUSTER SLOTS sends clients for this node."""
+    entries = ask(port, "CLUSTER", "SLOTS")
+    return {node[2]: (node[0], node[1]) for _, _, *nodes in entries for node in nodes}
+
+
+def at_terminal(line: str, *conversation: tuple[str, str], env: Mapping[str, str], timeout: float = 120) -> str:
+    """Run a shell command at a terminal, and return its output.
+
+    Args:
+        line: the command.
+        conversation: pairs of the text to wait for, and the input to type then.
+        env: its environment.
+        timeout: how long each of these may take, in seconds.
+    """
+    ours, theirs = pty.openpty()
+    said, at = b"", 0
+    try:
+        with subprocess.Popen(
+            line, shell=True, stdin=theirs, stdout=theirs, stderr=theirs, env=env, start_new_session=True, cwd=PROJECT
+        ) as process:
+            os.close(theirs)
+            try:
+                for awaited, typed in conversation:
+                    end = time.monotonic() + timeout
+                    while (found := said.find(awaited.encode(), at)) < 0:
+                        new = _read_terminal(ours, end)
+                        assert new, f"{line}: no {awaited!r} in {said[at:]!r}"
+                        said += new
+                    at = found + len(awaited)
+                    os.write(ours, typed.encode())
+                end = time.monotonic() + timeout
+                while new := _read_terminal(ours, end):
+                    said += new
+                code = process.wait(timeout)
+            except BaseException:
+                # Ctrl-C and Ctrl-D: if only the docker command is killed, the client in the container runs on.
+                os.write(ours, b"\x03\x04")
+                with suppress(subprocess.TimeoutExpired):
+                    process.wait(5)
+                raise
+            finally:
+                process.kill()
+    finally:
+        os.close(ours)
+    assert code == 0, (line, said)
+    return said.decode(errors="replace")
+
+
+def _read_terminal(terminal: int, end: float) -> bytes:
+    """Read the next output. Return nothing if all programs at the terminal have ended, or at the deadline."""
+    ready, _, _ = select.select([terminal], [], [], max(0.0, end - time.monotonic()))
+    if not ready:
+        return b""
+    try:
+        new = os.read(terminal, 4096)
+    except OSError:
+        return b""
+    # Programs find out the width of a terminal by asking for the position of its cursor.
+    os.write(terminal, b"\x1b[24;80R" * new.count(b"\x1b[6n"))
+    return new

@@ -1,0 +1,245 @@
+"""A separate container engine for tests, which they may kill, and whose disk they may fill.
+
+The engine runs in its own namespaces: a second engine on this machine's network would delete the bridge and firewall
+rules of the first one. Killing the first process of the namespaces ends the engine and all of its containers.
+"""
+
+from __future__ import annotations
+
+import shutil
+import signal
+import socket
+import subprocess
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from ipaddress import ip_network
+from pathlib import Path
+
+import docker
+import psutil
+from docker.errors import DockerException
+from docker.models.networks import Network
+
+from tests.support.commands.real import Command
+from tests.support.engine.containers import Containers, image_of, make
+from tests.support.needs import program, require_root
+from tests.support.waiting import until
+
+_SETUP = """
+set -e
+ip link set lo up
+hostname "$3"
+mkdir -p /run/containerd
+mount -t tmpfs tmpfs /run/containerd
+mount -t tmpfs -o "size=$2" tmpfs "$1/data"
+echo ready
+# Wait for the end of the tests, also if they are killed. Meanwhile, the shell reaps orphaned processes.
+read -r _ || true
+"""
+
+
+PORT = 2375
+"""The TCP port of the engine's API."""
+HOSTNAME = "b1946ac92492"
+"""The engine's host name. With Docker in Docker, this is the id of the container."""
+
+
+def into(pid: int) -> tuple[str, ...]:
+    """The words before a command line that run it in the network of a process."""
+    return ("nsenter", "--target", str(pid), "--net")
+
+
+@dataclass(frozen=True, slots=True)
+class Inside(Command):
+    """The command in the network of a process."""
+
+    pid: int = 0
+
+    def argv(self, *args: str | float | Path) -> list[str]:
+        """The whole command line."""
+        return [*into(self.pid), *super(Inside, self).argv(*args)]
+
+
+class OwnEngine:
+    """An engine that keeps its data in memory.
+
+    Args:
+        folder: for its socket and its log; a short path.
+        pid: the first process of its namespaces.
+    """
+
+    def __init__(self, folder: Path, pid: int) -> None:
+        self.folder, self.pid = folder, pid
+        self.host = f"unix://{folder}/sock"
+        self.client = docker.DockerClient(self.host, version="1.41", timeout=60)
+        self._process: subprocess.Popen[bytes] | None = None
+
+    @property
+    def cgroup(self) -> str:
+        """The parent of its containers' control groups."""
+        return f"valkey-bootstrap-{self.folder.name}"
+
+    def start(self) -> None:
+        """Start the engine, after the previous process has ended, and wait until it answers."""
+        if self._process is not None:
+            self._process.wait(60)
+        # On this machine's network, it would delete the bridge and rules of the machine's own engine.
+        assert not Path(f"/proc/{self.pid}/ns/net").samefile("/proc/self/ns/net")
+        (self.folder / "daemon.json").write_text("{}")
+        argv = [
+            "dockerd",
+            *("--config-file", f"{self.folder}/daemon.json"),
+            *("--data-root", f"{self.folder}/data"),
+            *("--exec-root", f"{self.folder}/exec"),
+            *("--pidfile", f"{self.folder}/pid"),
+            *("--host", self.host),
+            # For clients on the network of `plugged`. Without that, only the loopback interface exists.
+            *("--host", f"tcp://0.0.0.0:{PORT}", "--tls=false"),
+            *("--cgroup-parent", f"/{self.cgroup}"),
+            # With the systemd driver, the parent would have to be a slice.
+            *("--exec-opt", "native.cgroupdriver=cgroupfs"),
+        ]
+        with (self.folder / "log").open("ab") as log:
+            # A session of its own: a Ctrl-C is meant for the tests.
+            self._process = subprocess.Popen(
+                ["nsenter", "--target", str(self.pid), "--net", "--uts", "--mount", "--pid", *argv],
+                stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True,
+            )  # fmt: skip
+        until(self._answers)
+
+    def _answers(self) -> bool:
+        assert self._process is not None
+        assert self._process.poll() is None, (self.folder / "log").read_text()[-2000:]
+        # The SDK leaves a socket open that it could not connect.
+        with socket.socket(socket.AF_UNIX) as probe:
+            if probe.connect_ex(f"{self.folder}/sock") != 0:
+                return False
+        with suppress(DockerException, OSError):
+            return self.client.ping()
+        return False
+
+    def set_hostname(self, name: str) -> None:
+        """Change the engine's host name."""
+        subprocess.run(["nsenter", "--target", str(self.pid), "--uts", "hostname", name], check=True, timeout=60)
+
+    def end(self, signum: signal.Signals = signal.SIGKILL) -> None:
+        """Send the engine a signal. By default it is killed, as in a crash: its containers run on."""
+        assert self._process is not None
+        (dockerd,) = psutil.Process(self._process.pid).children()
+        dockerd.send_signal(signum)
+
+    def ensure(self) -> None:
+        """Start it, if it has ended."""
+        assert self._process is not None
+        if self._process.poll() is not None:
+            self.start()
+
+    def fill(self, left: int) -> None:
+        """Fill the engine's file system, except for this many KiB."""
+        filler = f"{self.folder}/data/filler"
+        # dd stops when the file system is full.
+        script = f"dd if=/dev/zero of={filler} bs=64k 2>&-; truncate -s -{left}K {filler}"
+        self.in_its_mounts("sh", "-c", script)
+
+    def fill_up(self) -> None:
+        """Fill the engine's file system, and keep it full for a second.
+
+        A file that is replaced frees the pages of the old one. With a single free page, a server could save its
+        nodes.conf for ever.
+        """
+        self.fill(0)
+        again = f"cat /dev/zero 2>&- >>{self.folder}/data/filler"
+        self.in_its_mounts("sh", "-c", f"for _ in $(seq 100); do {again}; sleep 0.01; done")
+
+    def make_room(self) -> None:
+        """Free the space again."""
+        self.in_its_mounts("rm", "-f", f"{self.folder}/data/filler")
+
+    def close(self) -> None:
+        """Remove what is left of the engine after its namespaces have ended."""
+        self.client.close()
+        if self._process is not None:
+            self._process.kill()
+            self._process.wait()
+        # The control groups of its containers are empty, and would stay.
+        groups = Path("/sys/fs/cgroup")
+        # cgroup v2 has one hierarchy, and v1 has one for each controller.
+        for top in (groups / self.cgroup, *groups.glob(f"*/{self.cgroup}")):
+            for each in sorted((top, *(path for path in top.rglob("*") if path.is_dir())), reverse=True):
+                with suppress(FileNotFoundError):
+                    each.rmdir()
+
+    def in_its_mounts(self, *argv: str) -> str:
+        """Run a program that sees the files of the engine, and return its output."""
+        return subprocess.run(
+            ["nsenter", "--target", str(self.pid), "--mount", *argv], check=True, capture_output=True, text=True
+        ).stdout
+
+    def containers(self, root: Path) -> Containers:
+        """The command for a cluster of this engine, on the engine's own network."""
+        made = make(self.client, root, DOCKER_HOST=self.host)
+        return Containers(Inside(root, made.command.environment, self.pid), made.name, self.client)
+
+
+@contextmanager
+def own_engine(engine: docker.DockerClient, *, size: str = "300m") -> Iterator[OwnEngine]:
+    """An engine with the image of Valkey 9.1; root only.
+
+    Args:
+        engine: the machine's engine, from which the image is copied.
+        size: of the file system for its data, as mount takes it.
+    """
+    require_root()
+    for name in ("dockerd", "unshare", "nsenter"):
+        program(name, "docker")
+    # The path of a socket has at most 108 characters, and the engine makes some in subfolders.
+    folder = Path(tempfile.mkdtemp(prefix="vb", dir="/tmp"))
+    for name in ("data", "exec"):
+        (folder / name).mkdir()
+    namespaces = ["--net", "--uts", "--mount", "--pid", "--fork", "--mount-proc"]
+    with subprocess.Popen(
+        ["unshare", *namespaces, "bash", "-c", _SETUP, "own-engine", str(folder), size, HOSTNAME],
+        stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, start_new_session=True,
+    ) as first:  # fmt: skip
+        assert first.stdin is not None
+        assert first.stdout is not None
+        try:
+            assert first.stdout.readline() == b"ready\n"
+            (child,) = psutil.Process(first.pid).children()
+            own = OwnEngine(folder, child.pid)
+            try:
+                own.start()
+                saved = engine.images.get(image_of("valkey-9.1")).save(named=image_of("valkey-9.1"))
+                own.client.images.load(b"".join(saved))
+                yield own
+            finally:
+                child.kill()
+                # The first process of a namespace ends after all others. Until then, their control groups are busy.
+                first.wait(60)
+                own.close()
+        finally:
+            first.stdin.close()
+            shutil.rmtree(folder)
+
+
+@contextmanager
+def plugged(own: OwnEngine, network: Network) -> Iterator[str]:
+    """Connect the engine to a network of the machine's engine, as with Docker in Docker. Gives its address there."""
+    network.reload()
+    subnet = ip_network(network.attrs["IPAM"]["Config"][0]["Subnet"])
+    # The machine's engine gives its containers the lowest addresses.
+    address, here = str(subnet[-2]), f"vbe{own.pid}"
+    try:
+        for words in (
+            ("ip", "link", "add", here, "type", "veth", "peer", "name", "eth0", "netns", str(own.pid)),
+            ("ip", "link", "set", here, "master", f"br-{str(network.id)[:12]}", "up"),
+            (*into(own.pid), "ip", "address", "add", f"{address}/{subnet.prefixlen}", "dev", "eth0"),
+            (*into(own.pid), "ip", "link", "set", "eth0", "up"),
+            (*into(own.pid), "ip", "route", "add", "default", "via", str(subnet[1])),
+        ):
+            subprocess.run(words, check=True, capture_output=True, timeout=60)
+        yield address
+    finally:
+        subprocess.run(["ip", "link", "delete", here], check=False, capture_output=True, timeout=60)

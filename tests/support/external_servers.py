@@ -1,0 +1,100 @@
+"""External servers, for `form`: tests start, kill and restart them without the command line."""
+
+from __future__ import annotations
+
+import subprocess
+from collections.abc import Callable, Iterable
+from pathlib import Path
+
+import redis
+
+from tests.support.asking import ask
+from tests.support.needs import find_server
+from tests.support.network.free_ports import free_block
+from tests.support.waiting import until
+
+Announce = Callable[[int], Iterable[str]]
+"""Port of a server -> further settings for it: name, value, name, value."""
+
+
+class Server:
+    """One server on 127.0.0.1, in a folder of its own."""
+
+    def __init__(self, port: int, folder: Path, argv: list[str], password: str | None = None) -> None:
+        self.port, self.folder = port, folder
+        self._argv, self._password = argv, password
+        self.process = self._spawn()
+
+    @property
+    def address(self) -> str:
+        """The server's HOST:PORT."""
+        return f"127.0.0.1:{self.port}"
+
+    @property
+    def log(self) -> Path:
+        """The server's log file."""
+        return self.folder / "server.log"
+
+    def _spawn(self) -> subprocess.Popen[bytes]:
+        with self.log.open("ab") as log:
+            return subprocess.Popen(self._argv, stdout=log, stderr=log)
+
+    def await_start(self) -> bool:
+        """Wait until the server answers or has ended. Return whether it runs."""
+
+        def decided() -> bool:
+            try:
+                return self.process.poll() is not None or bool(ask(self.port, "PING", password=self._password))
+            except redis.ConnectionError:
+                return False
+
+        until(decided)
+        return self.process.poll() is None
+
+    def end(self) -> None:
+        """Kill the server, and keep its files."""
+        self.process.kill()
+        self.process.wait(60)
+
+    def restart(self) -> None:
+        """Start the server again with its files."""
+        self.process = self._spawn()
+
+    def move(self) -> None:
+        """Start the server again with its files, at another port."""
+        self.port = free_block(1)
+        self._argv[self._argv.index("--port") + 1] = str(self.port)
+        self.restart()
+        assert self.await_start()
+
+
+class Servers:
+    """Starts servers below a folder, and ends them all."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self.started: list[Server] = []
+
+    def start(
+        self, *settings: str, binary: str = "", cluster: bool = True, announce: Announce = lambda _: ()
+    ) -> Server:
+        """Start a server with settings given as words: name, value, name, value."""
+        password = settings[settings.index("requirepass") + 1] if "requirepass" in settings else None
+        while True:
+            port = free_block(1)
+            folder = self.folder / f"server{port}"
+            folder.mkdir(parents=True)
+            given = [*settings, *announce(port)]
+            words = [word for key, value in zip(given[::2], given[1::2], strict=True) for word in (f"--{key}", value)]
+            argv = [binary or find_server("valkey-9.1"), "--port", str(port), "--bind", "127.0.0.1", "--dir",
+                    str(folder), "--save", "", "--cluster-enabled", "yes" if cluster else "no", *words]  # fmt: skip
+            server = Server(port, folder, argv, password)
+            self.started.append(server)
+            # The server ends if another process has taken the port meanwhile. Then try another port.
+            if server.await_start():
+                return server
+
+    def close(self) -> None:
+        """End all of them."""
+        for server in self.started:
+            server.end()

@@ -1,0 +1,127 @@
+"""Compares the doctor's output with `golden/findings.md`, or writes it there.
+
+``VALKEY_BOOTSTRAP_WRITE_DOCS=1 pytest -n 0 tests/integration/test_doctor*.py`` writes the file.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sys
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from tests.support.paths import GOLDEN, PROJECT
+
+FINDINGS = GOLDEN / "findings.md"
+
+_SECTION = "### {cause}: {title}\n\n```\n{printed}\n```\n"
+
+_PORT = 6379
+
+
+def plain(printed: str, names: Mapping[str, str], ports: list[int]) -> str:
+    """Replace everything that differs from run to run: ports, addresses, ids, process ids, times, patch versions."""
+    text = printed.replace("python -m valkey_bootstrap", "valkey-bootstrap")
+    text = re.sub(r" --state-root \S+", "", text)
+    for index, port in enumerate(ports):
+        text = re.sub(rf"\b{port}\b", str(_PORT + index), text)
+        text = re.sub(rf"\b{port + 10000}\b", str(_PORT + index + 10000), text)
+    for name, instead in names.items():
+        text = text.replace(name, instead)
+    # The addresses of containers depend on the other containers of the network.
+    inside = list(dict.fromkeys(re.findall(r"\b172\.28\.0\.\d+\b", text)))
+    text = re.sub(r"\b172\.28\.0\.\d+\b", lambda match: f"172.28.0.{inside.index(match[0]) + 2}", text)
+    # The first characters of an id may all be digits.
+    for node_id in set(re.findall(r"\b[0-9a-f]{40}\b", text)):
+        text = re.sub(rf"\b{node_id[:8]}\b", "1f0c1f0c", text.replace(node_id, "1f0c" * 10))
+    text = re.sub(r"\bpid \d+|-(?:CONT|9) \d+", lambda match: match[0].split()[0] + " 4711", text)
+    text = re.sub(r"\d+:[MSC] \d+ \w+ \d{4} [\d:.]+ ", "4711:M 01 Jan 2026 12:00:00.000 ", text)
+    text = re.sub(r"\b(valkey|redis) (\d+\.\d+)\.\d+\b", r"\1 \2.0", text)
+    return re.sub(r"\b([0-9a-f]{8})\b(?=[ ,)]| at)", lambda m: m[1] if m[1].isdigit() else "1f0c1f0c", text)
+
+
+def finding_in(printed: str, cause: str) -> str:
+    """The lines of one finding, with only the first line of evidence: their number differs from run to run."""
+    blocks = [block for block in printed.split("\n\n") if f"({cause}" in block.splitlines()[0]]
+    assert blocks, f"{cause} is not among:\n{printed}"
+    return shortened(blocks[0].rstrip())
+
+
+def shortened(block: str) -> str:
+    """Remove all lines of evidence but the first."""
+    lines = block.splitlines()
+    seen = [line for line in lines if line.startswith("    seen ")]
+    return "\n".join(line for line in lines if line not in seen[1:])
+
+
+def check(cause: str, title: str, printed: str) -> None:
+    """Compare a printed finding with its section, or write the section."""
+    section = _SECTION.format(cause=cause, title=title, printed=printed)
+    text = FINDINGS.read_text()
+    pattern = re.compile(rf"^### {re.escape(cause)}: .*?^```\n.*?^```\n", re.MULTILINE | re.DOTALL)
+    if os.environ.get("VALKEY_BOOTSTRAP_WRITE_DOCS"):
+        text = pattern.sub(lambda _: section, text) if pattern.search(text) else f"{text.rstrip()}\n\n{section}"
+        FINDINGS.write_text(text)
+        return
+    found = pattern.search(text)
+    assert found is not None, f"golden/findings.md has nothing about {cause}"
+    assert found[0] == section
+
+
+@dataclass(frozen=True, slots=True)
+class Decision:
+    """What users have to add to an advice.
+
+    Args:
+        words: placeholders in the commands, and what stands for them in the tests.
+        first: run only this many of the commands, since the others are alternatives.
+        by_hand: why no command is enough. Then the commands are not run.
+    """
+
+    words: Mapping[str, str] = field(default_factory=dict)
+    first: int | None = None
+    by_hand: str = ""
+
+
+DECISIONS = {
+    "certificate-authority": Decision(first=2),
+    "certificate-expired": Decision(first=1),
+    "certificate-name": Decision(first=2),
+    "handshake": Decision(by_hand="no server is there"),
+    "mixed-versions": Decision(by_hand="servers have to be upgraded"),
+    "no-cluster-mode": Decision(by_hand="servers read it from their configuration when they start"),
+    "no-hostname": Decision(first=1),
+    "replica-login": Decision(words={"PASSWORD": "secret"}),
+    "replica-older": Decision(by_hand="servers have to be upgraded"),
+    "same-node-id": Decision(by_hand="the files belong to the user"),
+    "server-nodes-conf-unsaved": Decision(by_hand="the user knows which files are not needed"),
+    "slots-twice": Decision(first=1),
+}
+"""Causes whose repair asks the user to decide something. The commands of all others are run as they are printed."""
+
+
+def run_repair(printed: str, cause: str, env: Mapping[str, str], inside: Sequence[str] = ()) -> None:
+    """Run the commands of a printed finding in a shell, as they are printed.
+
+    Args:
+        printed: the finding as the doctor printed it.
+        cause: its cause.
+        env: the environment of the doctor.
+        inside: the command that runs others in the network of the doctor.
+    """
+    decision = DECISIONS.get(cause, Decision())
+    (repair,) = [line for line in printed.splitlines() if line.startswith("    repair ")]
+    commands = re.findall(r"`([^`]+)`", repair)[: decision.first]
+    assert commands, f"{repair} names no command, and `DECISIONS` does not say why"
+    for command in commands:
+        text = command
+        for word, instead in decision.words.items():
+            text = re.sub(rf"\b{word}\b", instead, text)
+        # `python` is that of the tests, in the folder with the package.
+        path = f"{Path(sys.executable).parent}{os.pathsep}{env.get('PATH', '')}"
+        done = subprocess.run([*inside, "sh", "-c", text], cwd=PROJECT, env={**env, "PATH": path},
+                              capture_output=True, text=True, timeout=60, check=False)  # fmt: skip
+        assert done.returncode == 0, f"{text}\n{done.stdout}\n{done.stderr}"

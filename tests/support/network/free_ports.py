@@ -1,0 +1,40 @@
+"""Finds free ports for servers that tests start themselves."""
+
+from __future__ import annotations
+
+import socket
+from typing import TYPE_CHECKING
+
+from tests.support.network.ports import own_share
+
+if TYPE_CHECKING:
+    pass
+
+
+_handed_out: set[int] = set()
+
+
+def free_block(count: int, low: int = 7400) -> int:
+    """Return the first of some free ports in a row. The bus ports, 10000 above them, are free, too.
+
+    Each worker of pytest-xdist has its own share of the 2400 ports from `low` on. By default, these ports are below
+    those that `--base-port auto` takes.
+    """
+    share = own_share(range(low, low + 2400))
+    for base in share[: len(share) - count + 1]:
+        ports = range(base, base + count)
+        if _handed_out.isdisjoint(ports) and all(_bindable(each) and _bindable(each + 10000) for each in ports):
+            _handed_out.update(ports)
+            return base
+    _handed_out.clear()
+    return free_block(count, low)
+
+
+def _bindable(port: int) -> bool:
+    with socket.socket() as probe:
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        try:
+            probe.bind(("127.0.0.1", port))
+        except OSError:
+            return False
+    return True

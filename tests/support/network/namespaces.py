@@ -1,0 +1,62 @@
+"""Separate networks for tests, in which packets can be lost or blocked."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+
+from tests.support.engine.own_engine import into
+from tests.support.needs import program, require_root, skip_or_fail
+from tests.support.soak import judge
+
+_SETUP = """
+set -e
+ip link set lo up
+eval "$1"
+echo ready
+# Wait for the end of the tests, also if they are killed.
+read -r _ || true
+"""
+
+
+@contextmanager
+def own_network(setup: str) -> Iterator[int]:
+    """Create a network namespace, and give the id of a process in it, for `into` and `Inside`. Root only.
+
+    Args:
+        setup: shell commands that prepare the network with firewall rules. If they fail, the test is skipped or fails.
+    """
+    require_root()
+    for name in ("unshare", "nsenter", "ip", "iptables"):
+        program(name, "root")
+    with subprocess.Popen(
+        ["unshare", "--net", "bash", "-c", _SETUP, "own-network", setup], text=True, start_new_session=True,
+        stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE,
+    ) as first:  # fmt: skip
+        assert first.stdout is not None
+        assert first.stderr is not None
+        try:
+            if first.stdout.readline() != "ready\n":
+                skip_or_fail("root", f"no such network can be made: {first.stderr.read().strip()}")
+            yield first.pid
+        finally:
+            first.kill()
+
+
+def run_in(pid: int, *argv: str, lines: str = "", cwd: Path | None = None) -> str:
+    """Run a program in the network of a process, and return its output. It must end with exit code 0."""
+    done = subprocess.run(
+        [*into(pid), *argv], input=lines, capture_output=True, text=True, timeout=120, check=False, cwd=cwd
+    )
+    assert done.returncode == 0, done.stderr
+    return done.stdout
+
+
+def judge_in(pid: int, cluster: judge.ExpectedCluster) -> Sequence[str]:
+    """Run the judge in the network of a process, and return what it finds."""
+    found: list[str] = json.loads(run_in(pid, sys.executable, judge.__file__, lines=cluster.to_json()))
+    return found

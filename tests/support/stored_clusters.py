@@ -1,0 +1,80 @@
+"""Puts back the clusters and folders that released versions stored. `tests/released/store.py` made them."""
+
+from __future__ import annotations
+
+import json
+import lzma
+import shutil
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import docker
+from docker.errors import APIError
+
+from tests.support.needs import find_server
+from tests.support.paths import PROJECT
+from tests.support.server_module import build_module
+from tests.support.waiting import until
+
+FOLDER = PROJECT / "tests" / "released" / "clusters"
+SAVED = FOLDER.with_name("saved")
+"""The folders of `save`."""
+
+MADE_IN = Path("/tmp/valkey-bootstrap")
+"""The folder in which the clusters were made. Their records have paths below it."""
+
+NAME = "stored"
+KEYS = {f"key{number}": b"%d" % number for number in range(20)}
+
+PASSWORD = "first"
+NEW_PASSWORD = "second"
+READER = ("reader", "third")
+"""A further user of the ACL file, and its password."""
+
+UPGRADE = ("valkey-8.1", "valkey-9.1")
+"""The servers before and after an upgrade. Each was at MADE_IN/VERSION/valkey-server."""
+
+
+def restore(stored: Path, root: Path, *, record_format: int = 1) -> None:
+    """Put a stored cluster back: below a state root, or into the engine.
+
+    Args:
+        record_format: the number that its record gets.
+    """
+    if ".tar" in stored.name:
+        _restore_folder(stored, root, record_format)
+    else:
+        _restore_containers(stored, record_format)
+
+
+def _restore_folder(stored: Path, root: Path, record_format: int) -> None:
+    shutil.unpack_archive(stored, root, filter="data")
+    record = root / NAME / "cluster.json"
+    text = record.read_text().replace('version": 1', f'version": {record_format}')
+    for version in UPGRADE:
+        if (path := str(MADE_IN / version / "valkey-server")) in text:
+            text = text.replace(path, find_server(version))
+    record.write_text(text)
+    build_module(root.parent)
+
+
+def _restore_containers(stored: Path, record_format: int) -> None:
+    api: Any = docker.from_env().api
+    text = lzma.decompress(stored.read_bytes()).decode().replace('version\\":1', f'version\\":{record_format}')
+    network = json.loads(text)["network"]
+
+    def create_network() -> dict[str, Any] | None:
+        with suppress(APIError):  # the cluster of another test has the subnet
+            return dict(api.create_network(network["Name"], ipam=network["IPAM"], labels=network["Labels"]))
+        return None
+
+    # Old versions named a container's network by its id.
+    found = json.loads(text.replace(network["Id"], until(create_network)["Id"]))
+    for volume in found["volumes"]:
+        api.create_volume(volume["Name"], labels=volume["Labels"])
+    for each in found["containers"]:
+        networks = {name: {"IPAMConfig": at["IPAMConfig"]} for name, at in each["NetworkSettings"]["Networks"].items()}
+        config = {**each["Config"], "HostConfig": each["HostConfig"], "NetworkingConfig": {"EndpointsConfig": networks}}
+        made = api.create_container_from_config(config, each["Name"].lstrip("/"))
+        api.put_archive(made["Id"], "/data", each["Data"].encode("latin-1"))

@@ -1,0 +1,47 @@
+"""Waits for conditions, each with a deadline."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import psutil
+
+from tests.support.commands import prefork
+
+if TYPE_CHECKING:
+    pass
+
+
+def until(holds: Callable[[], Any], seconds: float = 60) -> Any:
+    """Call a function until its result is true, and return the result. Fail after the given time."""
+    end = time.monotonic() + seconds
+    while True:
+        began = time.monotonic()
+        if answer := holds():
+            return answer
+        assert began < end, f"not within {seconds} s"
+        # Many calls run a command. A pause that is as long leaves processor time to what is awaited and to other tests.
+        time.sleep(min(max(0.05, time.monotonic() - began), 1))
+
+
+def errors_until(process: prefork.Process, word: str) -> None:
+    """Read a command's stderr up to the line that contains a word."""
+    assert process.stderr is not None
+    while word not in (line := process.stderr.readline()):
+        assert line, f"no {word!r} on stderr"
+
+
+def await_end(processes: Iterable[psutil.Process]) -> None:
+    """Wait until processes have ended. A zombie has ended, too."""
+    for process in processes:
+        until(partial(_ended, process))
+
+
+def _ended(process: psutil.Process) -> bool:
+    try:
+        return not process.is_running() or process.status() == psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return True
