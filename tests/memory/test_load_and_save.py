@@ -1,0 +1,115 @@
+"""What `load` and `save` refuse before data moves, and where the commands of a text file go."""
+
+import json
+
+import anyio
+import pytest
+
+from tests.support.snapshots import Entry, snapshot
+from valkey_bootstrap.reconcile.deployment import FILLING_FILE
+
+WHOLE = snapshot(Entry("a"), Entry("b"))
+BAD_SOURCES = {
+    "is empty": {"a.rdb": b""},
+    "cut off": {"a.rdb": WHOLE[:-1]},
+    "checksum is wrong": {"a.rdb": WHOLE[:-1] + b"\x01"},
+    "damaged at byte": {"a.rdb": WHOLE[: WHOLE.index(b"saved") + 1] + WHOLE[-9:]},
+    "has format 12": {"a.rdb": snapshot(version=12)},
+    "cluster-databases=2": {"a.rdb": snapshot(Entry("a", database=1))},
+    "proto-max-bulk-len=2mb": {"a.rdb": snapshot(Entry("a", "x" * 2**20))},
+    "has keys of modules": {"a.rdb": snapshot(Entry("a", of_module=True))},
+    "both have keys in slot 3300": {"a.rdb": WHOLE, "b.rdb": snapshot(Entry("{b}other"))},
+    "quotation mark in line 2": {"a.txt": b'SET a 1\nSET b {"c":1}\n'},
+    "MULTI in line 1": {"a.txt": b"MULTI\n"},
+    "line 1 is no command": {"a.txt": b"*1\r\n$4\r\nPING\r\n"},
+    "did not finish": {"a.rdb": WHOLE, "b.part": WHOLE},
+    "append-only": {"dump.rdb": WHOLE, "appendonly.aof.manifest": b""},
+    "has no files that end in": {"notes.md": b"SET a 1\n"},
+    "damaged saved.json": {"a.rdb": WHOLE, "saved.json": b"{"},
+    "b.rdb` cannot be read": {"a.rdb": WHOLE, "saved.json": json.dumps({"files": {"a.rdb": 1, "b.rdb": 1}}).encode()},
+}
+
+
+@pytest.fixture
+def seed(tmp_path):
+    """A text file with the keys of `Memory.fill(10)`."""
+    path = tmp_path / "seed.txt"
+    path.write_text("".join(f"SET key{number} {number}\n" for number in range(10)))
+    return path
+
+
+def folder_with(folder, files):
+    folder.mkdir()
+    for name, content in files.items():
+        (folder / name).write_bytes(content)
+    return folder
+
+
+@pytest.mark.parametrize("reason", BAD_SOURCES)
+def test_one_bad_source_keeps_all_from_being_loaded(command, seed, tmp_path, reason):
+    command.ok("--nodes", 1, "--set", "proto-max-bulk-len=1mb")
+    told = command.fails(2, "load", seed, folder_with(tmp_path / "source", BAD_SOURCES[reason]))
+    assert reason in told
+    assert "(bad-source)" in told
+    assert command.kept(0)
+
+
+def test_every_primary_must_be_able_to_take_a_snapshot(command, tmp_path):
+    command.ok("--nodes", 2)
+    command.servers["valkey0"].settings["cluster-databases"] = "2"
+    source = folder_with(tmp_path / "source", {"a.rdb": snapshot(Entry("a", database=1))})
+    assert "cluster-databases=2" in command.fails(2, "load", source)
+
+
+def test_a_folder_is_loaded_in_the_order_of_its_names_without_other_files(command, tmp_path):
+    command.ok("--nodes", 1)
+    files = {"2.valkey": b"SET key0 0", "1.redis": b"SET key0 first", ".3.txt": b"SET a 1", "4.md": b"SET b 1"}
+    assert command.json("load", folder_with(tmp_path / "source", files))["commands"] == 2
+    assert command.kept(1)
+
+
+def test_a_command_goes_to_the_primary_of_its_key_and_one_without_a_key_to_all(command, seed):
+    command.ok("--nodes", 4, "--replicas", 1)
+    seed.write_text(seed.read_text() + 'FUNCTION LOAD "#!lua name=shop"\n')
+    command.ok("load", seed)
+    assert command.kept(10)
+    assert {server.name for server in command.servers if "shop" in server.functions} == {"valkey0", "valkey1"}
+
+
+def test_a_dead_replica_does_not_keep_data_from_being_loaded(command, seed):
+    command.ok("--nodes", 2, "--replicas", 1)
+    command.servers.simulation.set_up("valkey1", up=False)
+    command.ok("load", seed)
+    assert command.kept(10)
+
+
+def test_only_a_load_that_succeeds_completes_an_interrupted_creation(command, seed):
+    command.ok("--nodes", 1)
+    anyio.run(command.runtime.store_secrets, "valkey", {FILLING_FILE: b"yes"})
+    command.servers["valkey0"].refuse(("SET", "key5"), "OOM command not allowed", times=1)
+    assert "the last confirmed line is 5" in command.fails(5, "load", seed)
+    assert "not loaded completely" in command.json("status")["unfinished"]
+    command.ok("load", seed)
+    assert command.json("status")["unfinished"] is None
+
+
+@pytest.mark.parametrize("verb", ["load", "save"])
+@pytest.mark.parametrize("fault", [("kill", 1, "--no-wait"), ("hold-slot", "--key", "a")], ids=lambda words: words[0])
+def test_each_slot_needs_exactly_one_primary(command, seed, tmp_path, verb, fault):
+    command.ok("--nodes", 2)
+    command.ok(*fault)
+    assert "(not-healthy)" in command.fails(4, verb, seed if verb == "load" else tmp_path / "saved")
+    assert command.kept(0)
+    assert not (tmp_path / "saved").exists()
+
+
+def test_save_leaves_a_folder_with_files_alone(command, tmp_path):
+    command.ok("--nodes", 1)
+    folder = folder_with(tmp_path / "saved", {"valkey0.rdb": b"older"})
+    assert "(folder-taken)" in command.fails(4, "save", folder)
+    assert [file.read_bytes() for file in folder.iterdir()] == [b"older"]
+
+
+def test_save_names_a_folder_that_cannot_be_created(command, seed):
+    command.ok("--nodes", 1)
+    assert "(bad-folder)" in command.fails(2, "save", seed / "saved")

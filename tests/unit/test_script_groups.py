@@ -1,0 +1,25 @@
+"""Which lines of a text file are sent together: no line may follow one that can fail."""
+
+import pytest
+
+from valkey_bootstrap.operations.run_script import _groups
+
+
+@pytest.mark.parametrize(
+    ("script", "groups"),
+    [
+        ("SET new 1; RPUSH list x; EXPIRE text 5; SET text 2", [[1, 2, 3, 4]]),
+        ("SET new 1; INCR text; SET new 2", [[1, 2], [3]]),
+        ("RPUSH text x; SET new 1", [[1], [2]]),
+        ("SET new 1; RPUSH new x; SET text 1", [[1, 2], [3]]),
+        ("EXPIRE text 5; RPUSH text x; SET new 1", [[1, 2], [3]]),
+        ("INCR new; RPUSH new x; RPUSH list x", [[1], [2], [3]]),
+        ("INCR new; RPUSH list x; SET text 1", [[1], [2, 3]]),
+        ("FLUSHALL; RPUSH list x; SET text 1", [[1], [2], [3]]),
+    ],
+)
+def test_a_group_ends_with_the_first_line_that_can_fail(script, groups):
+    lines = [(number, text.encode().split()) for number, text in enumerate(script.split(";"), 1)]
+    keys = {number: words[1:2] for number, words in lines}
+    types = {b"new": b"none", b"text": b"string", b"list": b"list"}
+    assert [[number for (number, _), _ in group] for group in _groups(lines, keys, types)] == groups
