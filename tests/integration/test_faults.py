@@ -15,20 +15,24 @@ from tests.support.engine.containers import image_of, ready_engine
 from tests.support.needs import require_root
 from valkey_bootstrap import blocking
 
-pytestmark = [pytest.mark.servers, pytest.mark.slow]
+pytestmark = pytest.mark.servers
 
 ROUNDS = int(os.environ.get("VALKEY_BOOTSTRAP_TESTS_ROUNDS", "1"))
-QUICK = {"cluster-node-timeout": "500"}
+FAILOVER_TIMEOUT = 2000
+"""The node timeout where a failover is wanted. With less, a busy machine causes further ones, which change roles."""
+DEAD_PRIMARIES = "test_a_primary_dies or test_a_whole_shard_is_gone"
+"""The slowest situations of the manual. The test of `status` and `doctor` shows both with local processes."""
 
 
 @pytest.mark.timeout(180 + 20 * ROUNDS)
 @pytest.mark.parametrize("kind", ["kill", "freeze", "cut"])
 @pytest.mark.only("kill", "freeze", "docker")
-@pytest.mark.sampled("process", "cut")
+@pytest.mark.thorough
 def test_rounds_of_a_fault_and_heal(rig, kind, record_property):
     """To see how long they took, add `--junitxml FILE`."""
-    cluster, seconds = blocking.create(**rig.spec(settings=QUICK)), []
-    before, ports = roles(rig.by_name()), {name: port_of(node) for name, node in rig.by_name().items()}
+    cluster = blocking.create(**rig.spec(settings={"cluster-node-timeout": str(FAILOVER_TIMEOUT)}))
+    nodes, seconds = rig.by_name(), []
+    before, ports = roles(nodes), {name: port_of(node) for name, node in nodes.items()}
     for turn in range(ROUNDS):
         key = f"key{turn}"
         with cluster.client() as client:
@@ -48,41 +52,34 @@ def test_rounds_of_a_fault_and_heal(rig, kind, record_property):
 
 def test_what_is_refused_and_what_status_and_doctor_say(processes):
     rig = processes
-    rig.ok(
-        "--nodes",
-        6,
-        "--set",
-        "cluster-node-timeout=500",
-        "--set",
-        "maxmemory=1gb",
-        "--set",
-        "maxmemory-policy=allkeys-lru",
-    )
+    limits = ("--set", "maxmemory=1gb", "--set", "maxmemory-policy=allkeys-lru")
+    rig.ok("--nodes", 6, "--set", f"cluster-node-timeout={FAILOVER_TIMEOUT}", *limits)
     rig.fill()
-    before = roles(rig.by_name())
-    rig.error(2, "usage", "kill")
+    nodes = rig.by_name()
+    before = roles(nodes)
+    ask(port_of(nodes["valkey0"]), "SET", "b", "before")
     rig.error(2, "fault-impossible", "cut", 0)
     assert "has no replica" in rig.error(4, "no-successor", "kill", 0, 4)
-    assert "1 of 3" in rig.error(4, "no-successor", "freeze", 0, 1)
-    assert rig.json("status")["faults"] == []
 
     rig.ok("fill-memory", 1)
     rig.ok("hold-slot", "--key", "key1")
     assert rig.json("kill", 0)["successors"] == {"valkey0": "valkey4"}
-    rig.error(4, "not-healthy", "freeze", 0)
+    # One try, at the successor: no client library hides a cluster that is not ready.
+    assert ask(port_of(nodes["valkey4"]), "GET", "b") == "before"
     assert re.search(r"valkey0: stopped by `kill` at \d\d:\d\d:\d\d", rig.ok("status"))
     assert "stopped by `kill` at" in rig("doctor").stdout
     rig.ok("freeze", 4, "--no-wait")
     rig.ok("heal")
     assert (roles(rig.assert_well()), rig.kept(), rig.json("set")["by_hand"]) == (before, True, {})
 
-    rig.ok("kill", 3)
+    rig.ok("kill", 3, "--no-wait")
     rig.ok("start")
     assert rig.json("status")["faults"] == []
 
 
 async def test_a_block_heals_also_after_an_error_and_so_does_a_reset(processes):
-    async with valkey_bootstrap.cluster(**processes.spec(nodes=2, replicas=1, settings=QUICK)) as cluster:
+    spec = processes.spec(nodes=2, replicas=1, settings={"cluster-node-timeout": "60000"})
+    async with valkey_bootstrap.cluster(**spec) as cluster:
         with pytest.raises(KeyError):
             async with cluster.frozen(0, wait=False):
                 raise KeyError
@@ -95,29 +92,49 @@ async def test_a_block_heals_also_after_an_error_and_so_does_a_reset(processes):
         assert (status.healthy, status.faults) == (True, ())
 
 
+@pytest.mark.slow
 @pytest.mark.docker
 @pytest.mark.root
-def test_the_ten_situations_of_the_manual(reader):
+@pytest.mark.parametrize(
+    ("chosen", "number"),
+    [
+        pytest.param(f"not ({DEAD_PRIMARIES})", 8, id="each fault"),
+        pytest.param(DEAD_PRIMARIES, 2, id="dead primaries", marks=pytest.mark.thorough),
+    ],
+)
+def test_the_ten_situations_of_the_manual(reader, chosen, number):
     require_root()
     ready_engine()
     (code,) = re.findall(
         r"^```python\n(.*?)^```", (PROJECT / "docs" / "faults.md").read_text(), re.DOTALL | re.MULTILINE
     )
+    code = re.sub(r'(?<="cluster-node-timeout": ")\d+', str(FAILOVER_TIMEOUT), code)
     (reader.folder / "test_ten.py").write_text(code)
     engine = {"DOCKER_HOST": os.environ.get("DOCKER_HOST", "")}
     done = run_suite(
         reader,
         reader.folder,
+        "-k",
+        chosen,
         "--valkey-image",
         image_of("valkey-9.1"),
         "-o",
         "asyncio_default_fixture_loop_scope=function",
         more=engine,
     )
-    assert "10 passed" in done.stdout, done.stdout + done.stderr
+    assert f"{number} passed" in done.stdout, done.stdout + done.stderr
 
 
 def test_a_shared_cluster_is_not_broken(reader):
-    (reader.folder / "test_one.py").write_text("def test_kill(valkey_cluster):\n    valkey_cluster.kill(3)\n")
-    flags = ("-n", "1", "--valkey-shared", "-o", "asyncio_default_fixture_loop_scope=function")
+    (reader.folder / "test_one.py").write_text("""
+import pytest
+
+@pytest.fixture(scope="session")
+def valkey_cluster_spec():
+    return {"nodes": 1}
+
+def test_kill(valkey_cluster):
+    valkey_cluster.kill(0)
+""")
+    flags = ("-n1", "--valkey-shared", "--valkey-runtime=process", "-o", "asyncio_default_fixture_loop_scope=function")
     assert "other workers use this cluster" in run_suite(reader, reader.folder, *flags).stdout

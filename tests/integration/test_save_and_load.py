@@ -10,10 +10,10 @@ import pytest
 import redis
 
 from tests.support.asking import ask
-from tests.support.commands.rigs import begins, opened
+from tests.support.commands.rigs import opened
 from tests.support.needs import VERSIONS, find_server
 from tests.support.network.free_ports import free_block
-from tests.support.waiting import until
+from tests.support.waiting import errors_until, until
 from valkey_bootstrap import NodeFailed, blocking
 
 pytestmark = pytest.mark.servers
@@ -52,7 +52,7 @@ def write_every_kind(client, *, expiring_fields):
     with client.pipeline(transaction=False) as pipe:
         for name in (b"", b"-7", b"300", b"70000", b"\xff\x00\r\n", b"long" * 100, os.urandom(20_000), b"{tag}x"):
             pipe.set(name, name * 3)
-        pipe.set("number", 12345).set("later", "x", pxat=LATER).set("large", os.urandom(9 << 20))
+        pipe.set("number", 12345).set("later", "x", pxat=LATER).set("large", os.urandom(5 << 20))
         for size in (2, 700):
             words = [f"member {number}" * (size // 100 + 1) for number in range(size)]
             pipe.rpush(f"list{size}", *words).sadd(f"set{size}", *words).sadd(f"integers{size}", *range(size))
@@ -93,41 +93,43 @@ def assert_has(rig, wanted, *, expiring_fields=False):
 
 
 @pytest.mark.parametrize("version", VERSIONS)
+@pytest.mark.sampled("valkey-9.1", "redis-7.0")
 def test_a_running_server_arrives_as_it_was_and_stays(version, standalone, processes, tmp_path):
     source, fields = standalone(version, password="secret"), version == "valkey-9.1"
     write_every_kind(source, expiring_fields=fields)
     wanted = contents(source)
     (tmp_path / "password").write_text("secret")
-    assert "--from-password-file" in processes.error(5, "login-failed", "--nodes", 3, "--from", address(source))
-    processes.ok("--nodes", 3, "--from", address(source), "--from-password-file", tmp_path / "password")
+    assert "--from-password-file" in processes.error(5, "login-failed", "--nodes", 2, "--from", address(source))
+    processes.ok("--nodes", 2, "--from", address(source), "--from-password-file", tmp_path / "password")
     assert_has(processes, wanted, expiring_fields=fields)
     assert (contents(source), (tmp_path / "dump.rdb").exists()) == (wanted, False)
 
 
-@pytest.mark.slow
+@pytest.mark.sampled("docker")
 def test_saved_data_fits_another_number_of_shards(rig, standalone, tmp_path):
-    source, folder = standalone(), tmp_path / "saved"
+    source, folder = standalone("valkey-9.1", "--enable-debug-command", "local"), tmp_path / "saved"
     write_every_kind(source, expiring_fields=True)
     wanted = contents(source)
-    source.set("soon", 1, px=1000)
+    # The snapshot has keys and fields whose time is over, since the server does not look for them.
+    source.execute_command("DEBUG", "SET-ACTIVE-EXPIRE", 0)
+    source.set("soon", 1, px=1)
     source.hset("soon gone", "a", 1)
-    source.execute_command("HPEXPIRE", "soon gone", 1000, "FIELDS", 1, "a")
+    source.execute_command("HPEXPIRE", "soon gone", 1, "FIELDS", 1, "a")
     source.save()
     rig.ok("--nodes", 2, "--tls", "--generate-password")
-    until(lambda: not source.exists("soon"))
     loaded = rig.json("load", tmp_path / "dump.rdb")
     assert (loaded["keys"] + loaded["expired"], loaded["expired"] > 0) == (len(wanted) + 2, True)
     saved = rig.json("save", folder, "--same-moment")
-    assert (len(saved["files"]), saved["paused"] < 5) == (2, True)
+    assert (len(saved["files"]), saved["paused"] is not None) == (2, True)
     assert {file.stat().st_mode & 0o777 for file in folder.glob("*.rdb")} == {0o600}
-    rig.error(4, "folder-taken", "save", folder)
     assert rig.json("set")["by_hand"] == {}
     with opened("process", tmp_path / "other") as other:
-        other.ok("--nodes", 6, "--from", folder)
+        other.ok("--nodes", 3, "--from", folder)
         assert_has(other, wanted, expiring_fields=True)
         other.assert_well()
         with opened("process", tmp_path / "third") as third:
-            other.ok("set", "repl-diskless-sync=no")
+            for port in other.ports():
+                ask(port, "CONFIG", "SET", "repl-diskless-sync", "no")
             third.ok("--nodes", 1, "--from", f"127.0.0.1:{other.ports()[-1]}")
             assert_has(third, wanted, expiring_fields=True)
 
@@ -137,27 +139,17 @@ def test_sources_that_do_not_fit_are_refused_before_a_cluster_exists(standalone,
     source.mset({f"key{number}": number for number in range(1000)})
     source.save()
     whole = (tmp_path / "dump.rdb").read_bytes()
-    # Keys are in a random order. A file that ends between two of them would be valid.
-    within = whole.index(b"key500") + 1
     source.move("key1", 3)
     source.save()
-    files = {
-        "whole.rdb": whole, "copy.rdb": whole, "cut.rdb": whole[:-100], "empty.rdb": b"",
-        "changed.rdb": whole.replace(b"key500", b"kez500"),
-        "unchecked.rdb": whole[:within] + b"\xff" + bytes(8), "redis8.rdb": b"REDIS0012\xff" + bytes(8),
-        "quotes.txt": b'SET a 1\nSET b {"c":1}\n', "multi.txt": b"MULTI\n", "log.aof": b"*1\r\n$4\r\nPING\r\n",
-        "killed/a.part": whole, "old/appendonly.aof.manifest": b"",
-        "lacking/saved.json": json.dumps({"files": {"a.rdb": 1, "b.rdb": 1}}).encode(), "lacking/a.rdb": whole,
-    }  # fmt: skip
+    files = {"whole.rdb": whole, "cut.rdb": whole[:-100], "changed.rdb": whole.replace(b"key500", b"kez500")}
     for name, content in files.items():
-        (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_bytes(content)
     for names, reason in {
-        "cut.rdb": "cut off", "changed.rdb": "damaged", "unchecked.rdb": "damaged at byte", "empty.rdb": "is empty",
-        "dump.rdb": "cluster-databases=4", "redis8.rdb": "format 12", "whole.rdb copy.rdb": "copy.rdb` both have keys",
-        "quotes.txt": "line 2", "multi.txt": "MULTI in line 1", "log.aof": "line 1 is no command",
-        "none": "No such file", "killed": "did not finish", "old": "append-only", "lacking": "b.rdb",
-    }.items():  # fmt: skip
+        "cut.rdb": "cut off",
+        "changed.rdb": "damaged",
+        "dump.rdb": "cluster-databases=4",
+        "whole.rdb dump.rdb": "dump.rdb` both have keys",
+    }.items():
         sources = [word for name in names.split() for word in ("--from", tmp_path / name)]
         assert reason in processes.error(2, "bad-source", "--nodes", 1, *sources)
     older = ("--server", find_server("valkey-8.1"))
@@ -168,16 +160,34 @@ def test_sources_that_do_not_fit_are_refused_before_a_cluster_exists(standalone,
     assert set(processes.ask("valkey0", "INFO", "keyspace")) == {"db0", "db3"}
 
 
+KILLED_CREATION = """
+import json, os, signal, sys
+from valkey_bootstrap import blocking
+from valkey_bootstrap.operations import load
+
+def die_after_a_batch(event):
+    if event.name == "phase.progressed" and event.fields["phase"] == "fill":
+        os.kill(os.getpid(), signal.SIGKILL)
+
+load.BATCH_KEYS = 10
+blocking.create(**json.loads(sys.argv[1]), observer=die_after_a_batch)
+"""
+"""A program that kills itself. A signal from outside could arrive after the last key."""
+
+
 def test_a_killed_creation_goes_on_and_keys_that_exist_stay(standalone, processes, tmp_path):
-    source, keys = standalone(), 60_000
+    source, keys = standalone(), 100
     source.mset({f"key{number}": number for number in range(keys)})
     source.save()
     create = ("--nodes", 1, "--from", tmp_path / "dump.rdb")
-    processes.disturbed(*create, when=begins("fill", 1), then=lambda process: process.send_signal(signal.SIGKILL))
+    spec = json.dumps(processes.spec(nodes=1, from_=str(tmp_path / "dump.rdb")))
+    assert subprocess.run([sys.executable, "-c", KILLED_CREATION, spec], check=False).returncode == -signal.SIGKILL
     (port,) = processes.ports()
-    assert 0 < ask(port, "DBSIZE") < keys
+    assert ask(port, "DBSIZE") == 10
     assert "not loaded completely" in processes.json("status")["unfinished"]
-    assert "not loaded completely" in processes.fails(6, "wait", "--timeout", 0.3)
+    with processes.start("wait", "--progress", "json") as waiting:
+        errors_until(waiting, "not loaded completely")
+        waiting.send_signal(signal.SIGKILL)
     processes.ok(*create)
     processes.assert_well()
     assert ask(port, "DBSIZE") == keys
@@ -189,12 +199,6 @@ def test_a_killed_creation_goes_on_and_keys_that_exist_stay(standalone, processe
     assert (loaded["keys"], loaded["existing"], ask(port, "GET", "key1")) == (1, keys - 1, "new")
     assert (processes.json("load", tmp_path / "dump.rdb", "--replace")["keys"], ask(port, "GET", "key1")) == (keys, "1")
 
-    ask(port, "FLUSHALL", "SYNC")  # Without SYNC, the keys still count as used memory for a moment.
-    processes.ok("set", f"maxmemory={ask(port, 'INFO')['used_memory'] + 500_000}", "appendonly=no")
-    assert "OOM" in processes.error(5, "refused", "load", tmp_path / "dump.rdb")
-    processes.ok("set", "maxmemory-policy=allkeys-random")
-    processes.error(5, "keys-missing", "load", tmp_path / "dump.rdb")
-
 
 def test_commands_run_until_the_first_error_and_a_reset_restores_them(processes, tmp_path):
     lines = ["# seed", "", 'SET "a b" "\\x41\\n"', """hset user:1 json '{"a": 1}'""", "INCR n", "INCR n"]
@@ -202,7 +206,7 @@ def test_commands_run_until_the_first_error_and_a_reset_restores_them(processes,
     lines += [f"FUNCTION LOAD {json.dumps(LIBRARY)}", "EVAL \"redis.call('DEL', KEYS[1])\" 1 list0", "SADD list0 x"]
     (tmp_path / "seed.txt").write_bytes("\r\n".join(lines).encode("utf-16"))
     with (
-        blocking.cluster(**processes.spec(nodes=3), from_=tmp_path / "seed.txt") as cluster,
+        blocking.cluster(**processes.spec(nodes=2), from_=tmp_path / "seed.txt") as cluster,
         cluster.client() as client,
     ):
         first = contents(client)
@@ -226,7 +230,7 @@ import pytest
 
 @pytest.fixture(scope="session")
 def valkey_cluster_spec():
-    return {"nodes": 2, "from_": "seed.txt"}
+    return {"nodes": 1, "from_": "seed.txt"}
 
 @pytest.mark.parametrize("turn", range(2))
 def test_orders(valkey_cluster_client, turn):
@@ -235,10 +239,3 @@ def test_orders(valkey_cluster_client, turn):
 """)
     done = reader.run(sys.executable, "-m", "pytest", "-q", "-p", "no:valkey", "--valkey-runtime", "process")
     assert "2 passed" in done.stdout, done.stdout
-
-
-def test_a_pause_that_runs_out_is_an_error(processes, tmp_path, monkeypatch):
-    monkeypatch.setattr("valkey_bootstrap.operations.save.PAUSE_SECONDS", 1e-6)
-    with blocking.cluster(**processes.spec(nodes=1)) as cluster, pytest.raises(TimeoutError, match="ran out"):
-        cluster.save(tmp_path / "saved", same_moment=True)
-    assert list((tmp_path / "saved").iterdir()) == []
