@@ -37,10 +37,13 @@ FAILOVER_SECONDS = 6.0
 Tell = Callable[[Agreement, Next, Sequence[Step]], None]
 """Called after a poll with what the nodes agree on, what is still to do, and the steps that run now."""
 
+FASTEST_POLL = 0.03
+"""The shortest pause between two polls, in seconds."""
+
 
 def poll_seconds(nodes: int) -> float:
     """Return the pause between two polls. The cost of a poll grows with the square of the number of nodes."""
-    return max(0.03, 0.0015 * nodes)
+    return max(FASTEST_POLL, 0.0015 * nodes)
 
 
 def look_seconds(nodes: int) -> float:

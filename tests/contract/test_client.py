@@ -23,7 +23,7 @@ from valkey_bootstrap.reconcile.rules.views import NodeView, Peer, Silent, View
 from valkey_bootstrap.testing import FakeRuntime
 
 # Containers differ in their addresses alone.
-pytestmark = pytest.mark.sampled("fake", "process", "blank_node", "nodes_meet", "looks_the_same")
+pytestmark = pytest.mark.sampled("fake", "process", "a_formed_cluster_looks")
 
 UNKNOWN_NODE = "f" * 40
 

@@ -15,7 +15,7 @@ from valkey_bootstrap.reconcile.rules.next_steps import Goal, next_steps
 from valkey_bootstrap.reconcile.rules.placeholder import follows_placeholder, hide_state, show_state
 from valkey_bootstrap.reconcile.rules.views import HIDDEN
 
-pytestmark = pytest.mark.sampled("fake", "process", "says_ok", "a_restart")
+pytestmark = pytest.mark.sampled("fake", "process", "is_ok_at_once")
 
 
 async def start_first(world: World, plan: Plan, index: int = 0) -> None:

@@ -23,6 +23,12 @@ from valkey_bootstrap.runtimes.base import Action
 from valkey_bootstrap.runtimes.records import differences
 from valkey_bootstrap.testing import FakeRuntime
 
+# Containers take seconds for each test. CI runs those that no test of a command covers.
+pytestmark = pytest.mark.sampled(
+    "[fake", "[process", "prepare_records", "saved_users_remain", "secrets_are_kept", "dies_at_its_start",
+    "a_claim_excludes", "other_clusters",
+)  # fmt: skip
+
 TIMEOUT = "cluster-node-timeout"
 ENDS: tuple[Action, ...] = ("stop", "kill")
 """The actions that end a server. Tests try them on one cluster, since containers take long to start."""

@@ -17,16 +17,23 @@ from tests.support.network.ports import own_bases
 
 if TYPE_CHECKING:
     from tests.support.doc_reader import Reader
+from tests.support.commands.pace import FASTEST_POLL
 from tests.support.commands.real import Command, end_servers
 from tests.support.needs import VERSIONS, cli_path, find_server, require_root, skip_or_fail
 
 
 @pytest.fixture(scope="module", autouse=True)
-def ports_of_this_worker() -> Iterator[None]:
-    """Keep the ports of clusters that tests create in this process apart from those of other workers."""
+def beside_other_workers() -> Iterator[None]:
+    """Let clusters that tests create in this process keep off the ports of other workers, and poll less often."""
     with pytest.MonkeyPatch.context() as patched:
         patched.setattr("valkey_bootstrap.planning.ports._random_bases", own_bases)
+        patched.setattr("valkey_bootstrap.reconcile.loop.FASTEST_POLL", FASTEST_POLL)
         yield
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """Every test of this folder starts servers or other programs. `scripts/test processes` finds it by this marker."""
+    item.add_marker(pytest.mark.servers)
 
 
 @pytest.hookimpl(trylast=True)

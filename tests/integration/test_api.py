@@ -134,6 +134,7 @@ async def test_several_clusters_at_once(rig):
         assert any("no automatic failover" in warning for warning in timeline.warnings)
 
 
+@pytest.mark.sampled("process")
 async def test_an_exception_in_the_block_removes_the_cluster(rig):
     with pytest.raises(ZeroDivisionError):
         async with valkey_bootstrap.cluster(**two(rig, nodes=1)):
@@ -151,7 +152,7 @@ async def test_an_observer_that_raises_ends_the_creation(command: Command, root:
     command.assert_nothing_left()
 
 
-@pytest.mark.sampled("process-0.", "docker-0.05", "docker-0.5", "2.5")
+@pytest.mark.sampled("process-0.", "docker-0.5")
 @pytest.mark.parametrize("delay", [0.0, 0.05, 0.15, 0.25, 0.5, 1.0, 2.5])
 async def test_cancellation_removes_the_cluster(rig, delay):
     with anyio.move_on_after(delay) as scope:
@@ -171,6 +172,7 @@ async def test_a_cluster_may_be_kept(processes):
 # The functions.
 
 
+@pytest.mark.sampled("process")
 async def test_create_stop_create_attach_delete(rig, blockbuster, tmp_path):
     made = await valkey_bootstrap.create(**two(rig))
     by_name = await valkey_bootstrap.attach(rig.name, **rig.where)

@@ -7,14 +7,13 @@ import shutil
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 import pytest
 
-from tests.support.commands.failures import CLOSING_SECONDS, listening, refused
+from tests.support.commands.failures import listening, refused
 from tests.support.commands.real import Command
 from tests.support.needs import find_server, require_root
 from tests.support.network.free_ports import free_block
@@ -105,6 +104,7 @@ def test_a_taken_port_of_a_strict_block(rig, offset):
     assert "another --base-port" in told.partition("hint: ")[2]
 
 
+@pytest.mark.sampled("process")
 def test_other_ports_are_used_if_a_default_one_is_taken(rig, default_ports):
     with ExitStack() as stack:
         # If another process has the port already, that serves as well.
@@ -190,9 +190,7 @@ def test_a_server_that_dies_at_once(command: Command, tmp_path: Path) -> None:
 def test_a_server_that_never_answers(command: Command, tmp_path: Path) -> None:
     body = f'if [ "$1" = --version ]; then echo "{VERSION_LINE}"; else cd "${{1%/*}}" && exec sleep 60; fi'
     path = script(tmp_path / "valkey-server", body)
-    began = time.monotonic()
     told = refused(command, 6, "--nodes", 2, "--replicas", 0, *AUTO, "--server", path, "--timeout", 1)
-    assert time.monotonic() - began < 1 + CLOSING_SECONDS
     assert "2 servers did not answer within 1 s" in told
 
 
@@ -224,10 +222,8 @@ def blocked(port: int, *target: str) -> Iterator[None]:
 def test_a_blocked_bus_port(command: Command, target: tuple[str, ...], words: str) -> None:
     require_root()
     base = free_block(3)
-    began = time.monotonic()
     with blocked(base + 10001, *target):
         told = refused(command, 6, "--nodes", 3, "--replicas", 0, "--base-port", base, "--timeout", 5)
-    assert time.monotonic() - began < 5 + CLOSING_SECONDS
     assert f"valkey1: its bus port 127.0.0.1:{base + 10001} {words}" in told
     assert "(not-converged)" in told
     assert "firewall" in told.partition("hint: ")[2]

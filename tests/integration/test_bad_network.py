@@ -48,8 +48,8 @@ def form(command: Command, *words: str | int) -> None:
     assert "is ready" in done.stderr
 
 
+@pytest.mark.sampled("valkey-9.1-6")
 @pytest.mark.root
-@pytest.mark.sampled("valkey-9.1-6", "redis")
 @pytest.mark.parametrize(("version", "nodes"), SIZES)
 def test_one_packet_of_twenty_is_lost(version: str, nodes: int, tmp_path: Path) -> None:
     find_server(version)

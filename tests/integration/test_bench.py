@@ -86,6 +86,7 @@ def test_measures_moves_of_slots(valkey_cli: str) -> None:
     assert [row.split("  ")[0] for row in rows[-2:]] == ["valkey-bootstrap reshard", "valkey-cli, atomic"]
 
 
+@pytest.mark.thorough
 def test_measures_imports() -> None:
     lines = bench("import", "--rounds", "1").splitlines()
     assert [line.rsplit(maxsplit=1)[1] for line in lines] == ["than", lines[1].split()[-1], "pass", "pass", "pass",

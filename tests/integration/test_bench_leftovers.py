@@ -35,6 +35,7 @@ def test_containers_and_processes_side_by_side(engine: docker.DockerClient) -> N
     assert [line.split()[:3] for line in printed.splitlines()[1:3]] == [["process", "3", "0"], ["docker", "3", "0"]]
 
 
+@pytest.mark.thorough
 def test_cancelling_leaves_nothing(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     find_server("valkey-9.1")
     monkeypatch.setenv("TMPDIR", str(tmp_path))

@@ -37,6 +37,7 @@ def follower(nodes: list[dict[str, Any]], primary: str) -> dict[str, Any]:
 # Call.
 
 
+@pytest.mark.sampled("valkey-9.1")
 def test_every_node_answers(made: Command) -> None:
     assert made.ok("call", "PING").splitlines() == [f"{node['name']}  {node['role']}  PONG" for node in status(made)]
     told = json.loads(made.ok("call", "-o", "json", "--replicas", "--", "CONFIG", "GET", "port"))
@@ -84,6 +85,7 @@ def test_a_slow_command_has_more_time_than_a_connection(made: Command) -> None:
 # Failover.
 
 
+@pytest.mark.sampled("valkey-9.1")
 def test_the_replica_that_is_named_leads(made: Command) -> None:
     before = status(made)
     ask(port_of(before[0]), "SET", "b", "value")
@@ -129,7 +131,7 @@ def test_it_is_refused_where_nodes_do_not_agree(made: Command) -> None:
         made.ok("restart", "--node", 6)
 
 
-@pytest.mark.sampled("valkey-9.1")
+@pytest.mark.sampled("4-valkey-9.1")
 @pytest.mark.parametrize("version", ["valkey-9.1", "redis-7.0"])
 @pytest.mark.parametrize("nodes", [4, 6])
 def test_a_replica_takes_over_from_a_dead_primary(tmp_path, version, nodes):

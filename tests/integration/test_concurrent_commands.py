@@ -57,6 +57,7 @@ def test_of_two_creators_of_one_name_one_wins(rig, tmp_path):
     rig.assert_nothing_left()
 
 
+@pytest.mark.sampled("process")
 def test_a_creation_is_left_alone_until_its_command_is_killed(rig, tmp_path):
     other = rival(rig, tmp_path / "home")
 
@@ -82,6 +83,7 @@ with valkey_bootstrap.blocking.cluster(**json.loads(sys.argv[1])):
 """
 
 
+@pytest.mark.sampled("process")
 def test_the_cluster_of_a_program_that_died_is_an_orphan(rig):
     argv = [sys.executable, "-c", OWNER, json.dumps(rig.spec(nodes=1, replicas=0))]
     with subprocess.Popen(argv, stdout=subprocess.PIPE, text=True, env=rig.command.env(), cwd=PROJECT) as owner:

@@ -8,7 +8,6 @@ import os
 import select
 import signal
 import tarfile
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -18,7 +17,7 @@ import anyio
 import docker
 import pytest
 
-from tests.support.commands.failures import refused
+from tests.support.commands.failures import PATIENT, refused
 from tests.support.engine.containers import Containers, make, remove
 from tests.support.engine.registries import Registry, forget, make_image, push_new, registry
 from valkey_bootstrap.errors import RuntimeUnavailable
@@ -34,8 +33,6 @@ from valkey_bootstrap.testing import FakeRuntime, FakeServers
 pytestmark = [pytest.mark.servers, pytest.mark.docker]
 
 SOME = ("--nodes", 2, "--replicas", 0)
-FEW_SECONDS = 30
-"""Less than it takes until a pull without any news is given up."""
 
 
 # Images that are missing.
@@ -52,9 +49,7 @@ FEW_SECONDS = 30
 def test_an_image_that_does_not_exist(containers: Containers, pull: str, words: str, advice: str) -> None:
     # Nothing listens there, whatever registries this machine reaches.
     image = "127.0.0.1:1/nothing/valkey:9.1"
-    began = time.monotonic()
-    told = refused(containers, 3, *SOME, "--image", image, "--pull", pull)
-    assert time.monotonic() - began < FEW_SECONDS
+    told = refused(containers, 3, *SOME, "--image", image, "--pull", pull, *PATIENT)
     assert image in told
     assert words in told
     assert "(no-image)" in told
@@ -91,6 +86,7 @@ def archive_of(name: str, content: bytes) -> bytes:
     return buffer.getvalue()
 
 
+@pytest.mark.sampled("asked")
 @pytest.mark.parametrize(
     "claimed", [(), ("ENV VALKEY_VERSION=9.1.0",), ("ENV REDIS_VERSION=7.2.1",)], ids=["asked", "valkey", "redis"]
 )
@@ -185,6 +181,7 @@ def test_the_progress_of_a_pull_is_reported(pulled: Containers, own_registry: Re
     pulled.assert_nothing_left()
 
 
+@pytest.mark.thorough
 def test_a_name_that_the_registry_does_not_have(pulled: Containers, own_registry: Registry) -> None:
     for image in (own_registry.image("other"), own_registry.image(tag="0.1")):
         told = refused(pulled, 3, *SOME, "--image", image)
@@ -198,6 +195,7 @@ def read_until_quiet(stream: IO[str]) -> None:
         assert os.read(stream.fileno(), 65536)
 
 
+@pytest.mark.sampled("2-amid a layer", "15-before")
 @pytest.mark.parametrize("after", [0, 2_000_000], ids=["before the first word", "amid a layer"])
 @pytest.mark.parametrize("signum", [signal.SIGINT, signal.SIGTERM])
 def test_a_pull_that_stalls_is_interrupted_at_once(
@@ -211,13 +209,11 @@ def test_a_pull_that_stalls_is_interrupted_at_once(
         try:
             stalled()
             read_until_quiet(process.stderr)
-            began = time.monotonic()
             process.send_signal(signum)
             rest = process.stderr.read()
             assert process.wait(60) == 128 + signum, rest
         finally:
             process.kill()
-        assert time.monotonic() - began < FEW_SECONDS
     assert "Traceback" not in rest
     pulled.assert_nothing_left()
     assert pulled.engine.images.list(slow.image()) == []

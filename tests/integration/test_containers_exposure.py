@@ -34,6 +34,9 @@ pytestmark = [
     pytest.mark.xdist_group("firewall"),
 ]
 
+one_for_each_row = pytest.mark.sampled("[fixed-address", "[gateway]")
+"""CI tries one strategy for each row of the table in docs/access.md."""
+
 WAYS = [
     ("fixed-address", True),
     ("fixed-address", False),
@@ -145,6 +148,7 @@ def listening_expected(exposed: Exposed) -> set[tuple[str, int]]:
             return local
 
 
+@one_for_each_row
 def test_what_listens_on_this_machine(exposed: Exposed) -> None:
     block = {*exposed.ports, *exposed.bus}
     expected = listening_expected(exposed)
@@ -273,6 +277,7 @@ def before_28(exposed: Exposed) -> None:
         pytest.skip(f"measured with engines before 28, and this is {version}")
 
 
+@one_for_each_row
 def test_what_a_neighbour_reaches(exposed: Exposed) -> None:
     before_28(exposed)
     found = reached(exposed)
@@ -284,6 +289,7 @@ def test_what_a_neighbour_reaches(exposed: Exposed) -> None:
         assert (found["container data"], found["container bus"]) == ("silent", "silent")
 
 
+@one_for_each_row
 def test_a_firewall_rule_keeps_a_neighbour_out(exposed: Exposed) -> None:
     # Whatever address it was sent to, a packet that is let through has the container's by then.
     network = exposed.containers.engine.api.inspect_network(exposed.containers.network_name)
@@ -291,6 +297,7 @@ def test_a_firewall_rule_keeps_a_neighbour_out(exposed: Exposed) -> None:
     assert "open" not in found.values(), found
 
 
+@one_for_each_row
 def test_the_plan_says_whether_neighbours_can_connect(exposed: Exposed) -> None:
     before_28(exposed)
     # The plan has this note exactly if a neighbour can connect.

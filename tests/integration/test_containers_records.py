@@ -53,6 +53,7 @@ def test_members_outlive_pruning(grown, record):
     assert roles(grown.by_name()) == roles(before)
 
 
+@pytest.mark.thorough
 def test_a_lost_record_is_read_from_the_network_and_the_new_nodes(grown):
     before = grown.listed()
     docker_cli("volume", "rm", *grown.records())
@@ -60,6 +61,7 @@ def test_a_lost_record_is_read_from_the_network_and_the_new_nodes(grown):
     assert len(grown.json("create", "--nodes", 3)["nodes"]) == 3
 
 
+@pytest.mark.thorough
 def test_records_that_a_killed_command_left_are_removed_by_the_next_one(grown):
     labels, volume = stored(grown)
     before = grown.listed()
@@ -68,6 +70,7 @@ def test_records_that_a_killed_command_left_are_removed_by_the_next_one(grown):
     # `grown` removes the replica, and checks that one record is left.
 
 
+@pytest.mark.thorough
 def test_objects_of_others_are_neither_recorded_nor_a_record(grown):
     api, node, records = grown.engine.api, grown.node(3), grown.records()
     labels, volume = stored(grown)

@@ -216,6 +216,7 @@ def test_ephemeral_makes_no_volume_and_memory_is_not_limited_unasked(containers:
     containers.assert_nothing_left()
 
 
+@pytest.mark.sampled("True")
 @TOGETHER
 @pytest.mark.parametrize("ephemeral", [True, False])
 def test_volumes_that_an_image_declares_go_with_the_cluster(
@@ -234,6 +235,7 @@ def test_volumes_that_an_image_declares_go_with_the_cluster(
     containers.assert_nothing_left()
 
 
+@pytest.mark.thorough
 @TOGETHER
 def test_volumes_that_an_image_declares_go_with_a_failed_creation(
     containers: Containers, image_with_volume: str

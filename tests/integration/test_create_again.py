@@ -64,7 +64,7 @@ def assert_settings(rig):
         assert {name: setting(port, name) for name in SETTINGS} == SETTINGS
 
 
-@each_runtime
+@pytest.mark.sampled("process")
 def test_the_same_command_again_changes_nothing(shared):
     before = shared.running(), shared.nodes()
     assert f'Cluster "{shared.name}" is healthy, nothing was changed' in shared.stderr(*CREATE)
@@ -72,7 +72,7 @@ def test_the_same_command_again_changes_nothing(shared):
     assert (shared.running(), shared.nodes()) == before
 
 
-@each_runtime
+@pytest.mark.sampled("process")
 def test_a_stopped_cluster_is_started_with_its_data(shared):
     before = identity(shared)
     shared.kill(signum=signal.SIGTERM)
@@ -82,7 +82,7 @@ def test_a_stopped_cluster_is_started_with_its_data(shared):
     assert identity(shared) == before
 
 
-@each_runtime
+@pytest.mark.sampled("process")
 @pytest.mark.parametrize("role", ["replica", "primary"])
 def test_a_killed_node_is_restarted(shared, role):
     before, others = identity(shared), shared.running()
@@ -94,7 +94,7 @@ def test_a_killed_node_is_restarted(shared, role):
     assert others.items() < shared.running().items()
 
 
-@each_runtime
+@pytest.mark.sampled("process")
 def test_a_wiped_node_comes_back_under_a_new_id(shared):
     before = shared.ids()
     wiped = next(node for node in reversed(shared.nodes()) if node["role"] == "replica")
@@ -105,7 +105,7 @@ def test_a_wiped_node_comes_back_under_a_new_id(shared):
     assert nodes[wiped["name"]]["primary"] == wiped["primary"]
 
 
-@each_runtime
+@pytest.mark.sampled("process")
 def test_roles_moved_by_a_failover_are_accepted(shared):
     replica = next(node for node in shared.nodes() if node["role"] == "replica")
     assert ask(port_of(replica), "CLUSTER", "FAILOVER") in ("OK", True)
@@ -117,7 +117,7 @@ def test_roles_moved_by_a_failover_are_accepted(shared):
     assert shared.by_name() == moved
 
 
-@each_runtime
+@pytest.mark.sampled("process")
 def test_settings_of_an_interrupted_formation_are_restored(shared):
     low = "cluster-node-timeout 500 cluster-ping-interval 100 repl-diskless-sync-delay 0 repl-diskless-load on-empty-db"
     for port in shared.ports():
@@ -131,8 +131,8 @@ def test_settings_of_an_interrupted_formation_are_restored(shared):
 # What only containers can lose.
 
 
+@pytest.mark.sampled("fixed-address")
 @pytest.mark.only("docker")
-@pytest.mark.sampled("fixed-address", "gateway")
 @pytest.mark.slow
 def test_containers_that_are_stopped_and_started_by_hand_heal_by_themselves(shared):
     before = identity(shared)
@@ -144,8 +144,8 @@ def test_containers_that_are_stopped_and_started_by_hand_heal_by_themselves(shar
     assert identity(shared) == before
 
 
+@pytest.mark.thorough
 @pytest.mark.only("docker")
-@one_strategy
 def test_a_removed_container_is_made_again_on_its_volume(shared):
     before, containers = identity(shared), {each.id for each in shared.containers()}
     removed, killed = (next(n["name"] for n in shared.nodes() if n["role"] == role) for role in ("primary", "replica"))
@@ -156,8 +156,8 @@ def test_a_removed_container_is_made_again_on_its_volume(shared):
     assert len(containers & {each.id for each in shared.containers()}) == 3, "a container that is there is used"
 
 
+@pytest.mark.sampled("fixed-address-valkey-9.1-volumes")
 @pytest.mark.only("docker")
-@one_strategy
 @pytest.mark.slow
 @pytest.mark.parametrize("left", ["containers", "volumes"])
 def test_a_cluster_that_was_pruned_is_made_again(shared, left):
@@ -187,6 +187,7 @@ ANNOUNCEMENTS = {
 }
 
 
+@pytest.mark.thorough
 @pytest.mark.only("fixed-address")
 def test_a_specification_that_differs_is_refused_with_all_differences(shared):
     image_of("valkey-8.1")
@@ -249,9 +250,10 @@ def test_a_replica_without_its_primary_keeps_its_keys(processes):
     again(processes, "create")
 
 
+@pytest.mark.thorough
 def test_a_replica_that_moved_to_another_primary_stays_there_until_scale_moves_it(processes):
     # In this order: Valkey does not move the replica back, the replica is in sync soon, and all nodes soon learn of it.
-    settings = "cluster-allow-replica-migration=no", "repl-diskless-sync-delay=0", "cluster-node-timeout=1000"
+    settings = "cluster-allow-replica-migration=no", "repl-diskless-sync-delay=0", "cluster-ping-interval=500"
     processes.ok("--nodes", 6, "--replicas", 1, *(word for each in settings for word in ("--set", each)))
 
     def primaries():
@@ -288,6 +290,7 @@ def test_a_setting_of_ones_own_is_what_is_restored(processes):
         assert (setting(port, "cluster-node-timeout"), setting(port, "repl-diskless-sync-delay")) == ("7000", "3")
 
 
+@pytest.mark.thorough
 def test_a_large_cluster_killed_while_it_is_introduced_is_finished_by_the_same_command(processes):
     def meets(event):
         return event["event"] == "steps.ran" and "MEET" in str(event)

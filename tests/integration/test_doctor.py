@@ -58,6 +58,7 @@ def formed(command: Command, servers: Servers, count: int = 3, replicas: int = 0
     return Case(command, *where, ports=[server.port for server in started])
 
 
+@pytest.mark.sampled("valkey-9.1", "redis-7.0")
 @pytest.mark.parametrize("version", ["valkey-9.1", "valkey-8.1", "redis-7.0"])
 def test_nothing_is_found_where_nothing_is_wrong(command: Command, version: str) -> None:
     command.ok(*CREATE, "--server", find_server(version))
@@ -68,7 +69,7 @@ def test_nothing_is_found_where_nothing_is_wrong(command: Command, version: str)
     assert case.printed("--client", "ioredis").startswith("Clients on this machine need no address map")
 
 
-@pytest.mark.sampled("valkey-9.1")
+@pytest.mark.thorough
 @pytest.mark.parametrize("version", ["valkey-9.1", "valkey-8.1", "redis-7.0"])
 def test_nothing_is_invented_about_clusters_that_valkey_cli_formed(
     command: Command, servers: Servers, valkey_cli: str, version: str
@@ -97,6 +98,7 @@ def test_a_server_that_is_frozen(ours: Case) -> None:
     until(lambda: ours.errors() == set())
 
 
+@pytest.mark.thorough
 def test_two_causes_at_once_are_both_named(ours: Case) -> None:
     ours.command.server("valkey3").suspend()
     ask(ours.ports[1], "CONFIG", "SET", "requirepass", "other")
@@ -121,6 +123,7 @@ def test_a_replica_that_cannot_log_in(command: Command) -> None:
     case.document("replica-login", "a replica cannot log in to its primary")
 
 
+@pytest.mark.thorough
 def test_an_external_replica_that_cannot_log_in(command: Command, servers: Servers) -> None:
     """Its log cannot be read, so the doctor compares its login with the users of its primary."""
     case = formed(command, servers, 2, 1)
@@ -175,7 +178,7 @@ def test_a_lost_node_that_is_remembered(ours: Case, servers: Servers) -> None:
 
 
 def test_another_node_timeout(ours: Case) -> None:
-    ask(ours.ports[2], "CONFIG", "SET", "cluster-node-timeout", 1234)
+    ask(ours.ports[2], "CONFIG", "SET", "cluster-node-timeout", 12345)
     assert ours.errors() == set()
     assert ("valkey2", "node-timeout") in ours.found()
     ours.document("node-timeout", "different node timeouts")
@@ -206,6 +209,7 @@ def test_slots_without_a_primary(ours: Case) -> None:
     ours.document("slots-uncovered", "slots without a primary")
 
 
+@pytest.mark.thorough
 def test_a_slot_that_only_its_owner_has_given_up(ours: Case) -> None:
     """The other nodes still show it as the owner's, and refuse to take it."""
     ask(ours.ports[1], "CLUSTER", "DELSLOTS", 6000)
@@ -224,6 +228,7 @@ def test_a_primary_that_was_forgotten(ours: Case) -> None:
     assert ours.errors() == set()
 
 
+@pytest.mark.thorough
 def test_a_primary_that_the_given_node_has_forgotten(command: Command, servers: Servers) -> None:
     """The doctor must ask all nodes, not only those that this one knows. Otherwise slots would seem to be free."""
     case = formed(command, servers, 6, 1)
@@ -381,6 +386,7 @@ def test_a_refused_command_is_reported(ours: Case) -> None:
     assert "is healthy" in printed
 
 
+@pytest.mark.thorough
 @pytest.mark.root
 def test_links_that_go_one_way_only(tmp_path: Path) -> None:
     with own_network("") as pid:

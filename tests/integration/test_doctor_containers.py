@@ -122,7 +122,7 @@ def gateway(containers: Containers) -> Ours:
     return Ours(containers)
 
 
-@pytest.mark.sampled("gateway")
+@pytest.mark.thorough
 @pytest.mark.parametrize("strategy", ["fixed-address", "gateway", "client-address"])
 def test_nothing_is_found_where_nothing_is_wrong(containers: Containers, strategy: str) -> None:
     require_root()
@@ -209,6 +209,7 @@ async def test_without_root_containers_beside_the_nodes_dial(ours: Ours, monkeyp
     assert ours.containers.engine.containers.list(all=True, filters={"label": PROBE}) == []
 
 
+@pytest.mark.thorough
 def test_two_causes_at_once(ours: Ours) -> None:
     names = [node["name"] for node in ours.containers.nodes()]
     with blocked(ours.containers.container(4), ours.ports[4] + 10000):
@@ -224,6 +225,7 @@ def test_protected_mode(ours: Ours) -> None:
     ours.repaired("protected-mode")
 
 
+@pytest.mark.thorough
 def test_a_frozen_container(ours: Ours) -> None:
     frozen = ours.containers.container(5)
     frozen.pause()
@@ -258,6 +260,7 @@ def test_an_announced_name_that_leads_elsewhere(ours: Ours) -> None:
     ours.document("announce-host-elsewhere", "the announced name leads to another server")
 
 
+@pytest.mark.thorough
 def test_an_announced_address_that_leads_elsewhere(ours: Ours) -> None:
     names = [node["name"] for node in ours.containers.nodes()]
     other = ours.known_as(0, by=1).partition(":")[0]
@@ -268,6 +271,7 @@ def test_an_announced_address_that_leads_elsewhere(ours: Ours) -> None:
     ours.document("leads-elsewhere", "two nodes announce one address")
 
 
+@pytest.mark.thorough
 def test_an_announced_port_that_is_not_the_published_one(gateway: Ours) -> None:
     gateway.set(3, "cluster-announce-port", "7777")
     until(lambda: ":7777" in gateway.known_as(3, by=0))
@@ -349,6 +353,7 @@ def test_containers_of_others_are_entered_too(theirs: Theirs) -> None:
     assert places == {"this machine", *(f"inside {each.name}" for each in theirs.made)}
 
 
+@pytest.mark.sampled("False")
 @pytest.mark.parametrize("same_port", [False, True])
 def test_published_ports_are_refused_with_the_addresses_that_work(theirs: Theirs, same_port: bool) -> None:
     ports = [free_block(1) for _ in range(3)]
@@ -365,6 +370,7 @@ def test_published_ports_are_refused_with_the_addresses_that_work(theirs: Theirs
     command.ok("form", *right, "--replicas", 0)
 
 
+@pytest.mark.thorough
 def test_servers_that_moved_to_another_network_are_not_called_healthy_before_they_meet(theirs: Theirs) -> None:
     """For some seconds each of them says that it is connected to the others at their old addresses."""
     elsewhere = theirs.engine.networks.create(f"{theirs.network.name}-2", labels={CLIENT: theirs.containers.name})
@@ -420,6 +426,7 @@ def test_stale_addresses_after_a_restart(theirs: Theirs) -> None:
     assert case.errors() == set()
 
 
+@pytest.mark.sampled("data-port")
 @pytest.mark.parametrize(
     ("published", "cause", "title"),
     [

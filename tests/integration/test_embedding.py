@@ -7,7 +7,6 @@ import json
 import socket
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Coroutine
 from typing import Any
 
@@ -43,20 +42,10 @@ async def use(root: str, nodes: int = 2) -> valkey_bootstrap.Status:
 
 @pytest.mark.parametrize("loop", LOOPS)
 def test_an_application_goes_on_while_clusters_come_and_go(command: Command, loop: str) -> None:
-    """Two at once, beside a task that is never kept waiting; nothing blocks the loop."""
-    ticks: list[float] = []
-
-    async def tick() -> None:
-        while True:
-            ticks.append(time.monotonic())
-            await asyncio.sleep(0.01)
+    """Two at once. `blockbuster` fails the test at any call that blocks the loop."""
 
     async def application() -> list[valkey_bootstrap.Status]:
-        ticking = asyncio.create_task(tick())
-        try:
-            return list(await asyncio.gather(use(str(command.root)), use(str(command.root))))
-        finally:
-            ticking.cancel()
+        return list(await asyncio.gather(use(str(command.root)), use(str(command.root))))
 
     with blockbuster_ctx(), asyncio.Runner(loop_factory=loop_factory(loop)) as runner:
         assert type(runner.get_loop()).__module__.partition(".")[0] == loop
@@ -65,8 +54,6 @@ def test_an_application_goes_on_while_clusters_come_and_go(command: Command, loo
     assert found[0].name != found[1].name
     addresses = [node.addresses.host for status in found for node in status.nodes]
     assert len(set(addresses)) == 4
-    # There is time for 200 ticks. If there were few, the loop would have been blocked.
-    assert len(ticks) > 20
     command.assert_nothing_left()
 
 

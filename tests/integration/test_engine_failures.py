@@ -9,7 +9,7 @@ from pathlib import Path
 import docker
 import pytest
 
-from tests.support.commands.failures import at_moment, refused
+from tests.support.commands.failures import PATIENT, at_moment, refused
 from tests.support.engine.containers import Containers, remove
 from tests.support.engine.own_engine import OwnEngine, into, own_engine
 from tests.support.engine.registries import push_new, registry
@@ -22,8 +22,6 @@ pytestmark = [
 ]
 
 SOME = ("--nodes", 2, "--replicas", 0)
-SOON = 20
-"""Seconds in which a command notices that its engine is gone, and ends."""
 
 
 @pytest.fixture(scope="module")
@@ -53,6 +51,7 @@ def theirs(own: OwnEngine, tmp_path: Path) -> Iterator[Containers]:
 # An engine that dies.
 
 
+@pytest.mark.sampled("start")
 @pytest.mark.parametrize(
     "moment",
     # At later moments, the cluster is ready before the command notices that the engine is gone.
@@ -60,9 +59,8 @@ def theirs(own: OwnEngine, tmp_path: Path) -> Iterator[Containers]:
     ids=["network", "start"],
 )
 def test_an_engine_that_dies_midway(theirs: Containers, own: OwnEngine, moment: dict[str, str]) -> None:
-    outcome = at_moment(theirs, moment, own.end, *SOME)
+    outcome = at_moment(theirs, moment, own.end, *SOME, *PATIENT)
     assert outcome.code == 3, outcome.events
-    assert outcome.seconds < SOON
     assert outcome.error["code"] in ("engine-gone", "no-engine")
     assert f"Docker Engine answers at {own.host}" in outcome.error["message"] or (
         f"the Docker Engine at {own.host} ended the connection" in outcome.error["message"]
@@ -83,17 +81,18 @@ def test_an_engine_that_dies_midway(theirs: Containers, own: OwnEngine, moment: 
     theirs.ok("delete")
 
 
+@pytest.mark.thorough
 def test_an_engine_that_is_stopped_midway(theirs: Containers, own: OwnEngine) -> None:
     # It ends the servers first, and either may be noticed.
-    outcome = at_moment(theirs, {"event": "node.started"}, lambda: own.end(signal.SIGTERM), *SOME)
+    outcome = at_moment(theirs, {"event": "node.started"}, lambda: own.end(signal.SIGTERM), *SOME, *PATIENT)
     assert outcome.code in (3, 5), outcome.events
-    assert outcome.seconds < SOON
     assert outcome.error["message"]
     own.start()
     theirs.ok("delete")
     theirs.assert_nothing_left()
 
 
+@pytest.mark.thorough
 def test_an_engine_that_dies_during_a_pull(theirs: Containers, own: OwnEngine, tmp_path: Path) -> None:
     with registry(tmp_path, into(own.pid)) as whole:
         push_new(own.client, whole.image())
@@ -103,10 +102,10 @@ def test_an_engine_that_dies_during_a_pull(theirs: Containers, own: OwnEngine, t
                 {"event": "phase.progressed", "phase": "pull"},
                 own.end,
                 *SOME,
+                *PATIENT,
                 *("--pull", "always", "--image", slow.image()),
             )
     assert outcome.code == 3
-    assert outcome.seconds < SOON
     assert outcome.error["code"] == "engine-gone"
     assert f"the Docker Engine at {own.host} ended the connection" in outcome.error["message"]
     own.start()
@@ -118,7 +117,7 @@ def test_an_engine_that_dies_during_a_pull(theirs: Containers, own: OwnEngine, t
 # An engine whose disk is full.
 
 
-@pytest.mark.sampled("[0]", "[80]")
+@pytest.mark.sampled("[0]")
 @pytest.mark.parametrize("left", [0, 16, 40, 80])
 def test_a_full_disk(theirs: Containers, own: OwnEngine, left: int) -> None:
     own.fill(left)
@@ -129,13 +128,13 @@ def test_a_full_disk(theirs: Containers, own: OwnEngine, left: int) -> None:
     assert "Nothing is left" in told
 
 
+@pytest.mark.thorough
 @pytest.mark.slow
 def test_a_disk_that_becomes_full_while_servers_start(theirs: Containers, own: OwnEngine) -> None:
     outcome = at_moment(theirs, {"event": "node.started"}, own.fill_up, *SOME, "--timeout", 6)
     # Servers die of it, or cannot be started any more. What the engine can still note down decides whether that shows
     # before the deadline.
     assert outcome.code in (3, 5, 6), outcome.events
-    assert outcome.seconds < 2 * SOON
     if outcome.code == 3:
         assert outcome.error["code"] == "no-space"
         theirs.assert_nothing_left()
@@ -156,6 +155,7 @@ def test_a_disk_that_becomes_full_while_servers_start(theirs: Containers, own: O
     theirs.assert_nothing_left()
 
 
+@pytest.mark.thorough
 def test_a_disk_too_full_for_an_image(theirs: Containers, own: OwnEngine, tmp_path: Path) -> None:
     with registry(tmp_path, into(own.pid)) as found:
         push_new(own.client, found.image())

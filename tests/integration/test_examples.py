@@ -79,7 +79,7 @@ def test_the_application_finds_its_cluster_again(reader: Reader) -> None:
 # The suite.
 
 
-@pytest.mark.sampled("2")
+@pytest.mark.sampled("0")
 @pytest.mark.parametrize("workers", [0, 2])
 def test_the_suite(reader: Reader, workers: int) -> None:
     done = run_suite(reader, reader.copy("pytest_suite"), "-n", str(workers))
@@ -133,6 +133,7 @@ def test_six_nodes():
 """
 
 
+@pytest.mark.sampled("several")
 @pytest.mark.parametrize("job", WORKFLOW["jobs"])
 def test_the_workflow(reader: Reader, job: str) -> None:
     """Every step that runs something, as a runner does it, but for pip: the package is there already."""
@@ -166,11 +167,12 @@ def test_actions_have_a_version() -> None:
     assert used == {"actions/checkout@v6", "actions/setup-python@v6"}
 
 
+@pytest.mark.thorough
 def test_the_python_of_conda_forge_starts_servers(reader: Reader) -> None:
     """It lacks functions that other builds have, such as `setsid` in `os.posix_spawn`."""
     python = PROGRAMS / "python/bin/python"
     if not python.exists():
-        skip_or_fail("servers", "no Python of conda-forge")
+        skip_or_fail("further", "no Python of conda-forge")
     own, lock = reader.folder / "venv/bin", PROJECT / "requirements-run.lock"
     for argv in (
         (python, "-m", "venv", own.parent),

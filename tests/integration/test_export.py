@@ -130,6 +130,7 @@ def contained(tmp_path_factory):
         yield containers
 
 
+@pytest.mark.sampled("redis-py")
 @pytest.mark.docker
 @pytest.mark.xdist_group("export-contained")
 @pytest.mark.parametrize("library", ["redis-py", "ioredis"])

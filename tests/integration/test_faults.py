@@ -9,6 +9,7 @@ import redis
 
 import valkey_bootstrap
 from tests.support.asking import ask
+from tests.support.commands.pace import FAILOVER_TIMEOUT
 from tests.support.commands.rigs import port_of, roles
 from tests.support.doc_reader import PROJECT, run_suite
 from tests.support.engine.containers import image_of, ready_engine
@@ -18,8 +19,6 @@ from valkey_bootstrap import blocking
 pytestmark = pytest.mark.servers
 
 ROUNDS = int(os.environ.get("VALKEY_BOOTSTRAP_TESTS_ROUNDS", "1"))
-FAILOVER_TIMEOUT = 2000
-"""The node timeout where a failover is wanted. With less, a busy machine causes further ones, which change roles."""
 DEAD_PRIMARIES = "test_a_primary_dies or test_a_whole_shard_is_gone"
 """The slowest situations of the manual. The test of `status` and `doctor` shows both with local processes."""
 

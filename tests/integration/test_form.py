@@ -10,7 +10,6 @@ import signal
 import socket
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
@@ -20,6 +19,8 @@ import pytest
 import valkey_bootstrap.blocking
 from tests.support.asking import ask, nodes_known_to, setting
 from tests.support.clients.libraries import LIBRARIES, keys_through, printed_by
+from tests.support.commands.failures import PATIENT
+from tests.support.commands.pace import FAILOVER_TIMEOUT
 from tests.support.commands.real import Command
 from tests.support.external_servers import Announce, Server, Servers
 from tests.support.needs import VERSIONS, find_server
@@ -231,6 +232,7 @@ def test_too_few_servers(command: Command) -> None:
 # Passwords.
 
 
+@pytest.mark.sampled("file")
 @pytest.mark.parametrize("way", ["file", "environment"])
 def test_a_password(command: Command, start: Start, tmp_path: Path, valkey_cli: str, way: str) -> None:
     servers = [start(*LOGIN, *QUICK) for _ in range(4)]
@@ -340,7 +342,7 @@ def test_a_formed_cluster_is_verified_and_keeps_its_keys(command: Command, start
 
 
 def test_servers_that_have_all_moved_are_introduced_again(command: Command, start: Start, valkey_cli: str) -> None:
-    servers = [start("appendonly", "yes", "cluster-node-timeout", "1000", *QUICK) for _ in range(6)]
+    servers = [start("appendonly", "yes", "cluster-node-timeout", str(FAILOVER_TIMEOUT), *QUICK) for _ in range(6)]
     command.ok("form", *addresses(servers), "--replicas", 1)
     ask(next(each.port for each in servers[:3] if 12539 in slots_of(each.port)), "SET", "key", "kept")
     for each in servers:
@@ -381,6 +383,7 @@ def everything_set(port: int) -> dict[str, str]:
     return {name: value for name, value in found.items() if name not in ("replicaof", "slaveof")}
 
 
+@pytest.mark.sampled("valkey-9.1")
 @pytest.mark.parametrize("version", VERSIONS)
 def test_a_meeting_that_only_one_of_two_knows_of_is_repeated(command: Command, tmp_path: Path, version: str) -> None:
     servers = Servers(tmp_path / "servers")
@@ -434,13 +437,10 @@ def test_a_cause_that_waiting_cannot_cure_ends_the_command(command: Command, sta
     everywhere, second, words = FOR_GOOD[case]
     servers = [start(*everywhere, *(second if number == 1 else ())) for number in range(4)]
     caller = Command(command.root, {"VALKEY_BOOTSTRAP_PASSWORD": PASSWORD} if "requirepass" in everywhere else {})
-    began = time.monotonic()
-    told = caller.fails(6, "form", *addresses(servers), "--replicas", 1, "--timeout", 600)
+    told = caller.fails(6, "form", *addresses(servers), "--replicas", 1, *PATIENT)
     assert "cannot become ready" in told
     assert words in told
     assert "hint: " in told
-    # About 3 s. A busy machine takes longer, but never as long as the timeout.
-    assert time.monotonic() - began < 60
 
 
 def test_servers_with_a_copied_file_are_no_single_server(command: Command, start: Start) -> None:

@@ -10,6 +10,7 @@ import pytest
 
 from tests.support.asking import ask
 from tests.support.clients.checker import Checker
+from tests.support.commands.pace import FAILOVER_TIMEOUT
 from tests.support.commands.rigs import KEYS, begins, nth, opened, replicas, roles, slots
 from tests.support.needs import find_server
 from tests.support.waiting import errors_until, until
@@ -18,7 +19,7 @@ pytestmark = pytest.mark.servers
 
 ROUNDS = int(os.environ.get("VALKEY_BOOTSTRAP_TESTS_ROUNDS", "1"))
 """How often a cluster is scaled up and down while the command is killed; ten take some minutes."""
-QUICK_FAILOVER = ("--set", "cluster-node-timeout=1000")
+QUICK_FAILOVER = ("--set", f"cluster-node-timeout={FAILOVER_TIMEOUT}")
 
 
 @pytest.fixture
@@ -86,7 +87,7 @@ def up_and_down(rig, draw, replicas_each):
     return killed
 
 
-@pytest.mark.sampled("valkey-9.1-1", "redis-7.0")
+@pytest.mark.sampled("valkey-9.1-1")
 @pytest.mark.slow
 @pytest.mark.timeout(180 + 120 * ROUNDS)
 @pytest.mark.parametrize(("version", "replicas_each"), [("valkey-9.1", 0), ("valkey-9.1", 1), ("redis-7.0", 0)])
@@ -99,7 +100,7 @@ def test_a_killed_command_is_carried_on_without_losing_a_write(tmp_path, version
         assert rig.kept()
 
 
-@pytest.mark.sampled("process-join", "process-forget")
+@pytest.mark.sampled("process-join")
 @pytest.mark.parametrize("phase", ["start", "join", "move", "forget"])
 def test_only_that_change_goes_on_after_a_kill(two, phase):
     def busy_until_killed(process):
@@ -192,7 +193,7 @@ DEATHS = {
 }
 
 
-@pytest.mark.sampled("a source", "a new primary", "a leaving primary")
+@pytest.mark.sampled("a source")
 @pytest.mark.parametrize(("line", "moment", "victim"), DEATHS.values(), ids=DEATHS)
 def test_a_server_that_dies_meanwhile(pairs, line, moment, victim):
     code, (*_, error) = pairs.disturbed(*line.split(), when=moment, then=lambda _: pairs.kill(victim))

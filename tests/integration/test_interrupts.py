@@ -58,9 +58,16 @@ def signal_and_repeat(rig, when, signum):
 
 # SIGINT and SIGTERM have the same handler, so each of them gets every second moment.
 @pytest.mark.sampled(
-    *("process-SIGKILL-start", "SIGKILL-node.started", "process-SIGKILL-meet", "SIGKILL-replicas"),
-    *("process-SIGKILL-proof", "SIGINT-plan.made", "SIGTERM-node.started", "SIGINT-meet"),
-    *("process-SIGTERM-replicas", "process-SIGINT-agree", "process-SIGTERM-proof"),
+    "process-SIGKILL-start",
+    "SIGKILL-node.started",
+    "process-SIGKILL-meet",
+    "process-SIGKILL-proof",
+    "process-SIGINT-plan.made",
+    "SIGTERM-node.started",
+    "process-SIGINT-meet",
+    "process-SIGTERM-replicas",
+    "process-SIGINT-agree",
+    "process-SIGTERM-proof",
 )
 @pytest.mark.parametrize("moment", MOMENTS)
 @each_signal
@@ -88,6 +95,7 @@ def test_a_half_made_cluster_is_deleted(rig, moment):
     rig.assert_nothing_left()
 
 
+@pytest.mark.sampled("process")
 def test_a_second_signal_leaves_it_and_says_how_to_remove_it(rig):
     # The second comes long before the rollback, which the first begins, can be done.
     with rig.start(*create(rig), "--progress", "plain") as process:
@@ -102,6 +110,7 @@ def test_a_second_signal_leaves_it_and_says_how_to_remove_it(rig):
     rig.assert_nothing_left()
 
 
+@pytest.mark.sampled("process")
 def test_an_interrupted_creation_is_kept_on_request(rig):
     code, events = signalled(rig, from_on("meet"), signal.SIGINT, "--retain")
     assert (code, fields(events, "rollback.started", "event")) == (130, [])
@@ -111,6 +120,7 @@ def test_an_interrupted_creation_is_kept_on_request(rig):
     assert (again["created"], again["health"], rig.running()) == (False, "ok", servers)
 
 
+@pytest.mark.sampled("process")
 def test_a_failure_that_is_retained_can_be_deleted(rig):
     rig.error(5, "server-bad-setting", *create(rig), "--set", "no-such-setting=1", "--retain")
     until(lambda: rig.listed()["running"] == 0)
@@ -118,6 +128,7 @@ def test_a_failure_that_is_retained_can_be_deleted(rig):
     rig.assert_nothing_left()
 
 
+@pytest.mark.thorough
 @pytest.mark.docker
 def test_a_killed_deletion_is_finished_by_the_next_one(containers):
     containers.ok("--nodes", 4, "--replicas", 1)

@@ -122,6 +122,7 @@ def api_server(tmp_path_factory):
         yield engine
 
 
+@pytest.mark.thorough
 @API_ALONE
 @pytest.mark.parametrize(
     ("name", "flags"),
@@ -137,6 +138,7 @@ def test_the_api_server_takes_the_file(api_server, name, flags):
     api_server.ok(f"kubectl apply --validate=strict --warnings-as-errors -f {name}.yaml")
 
 
+@pytest.mark.thorough
 @API_ALONE
 def test_only_what_has_to_roll_out_changes(api_server):
     cluster = Deployed(api_server, "--nodes 6")

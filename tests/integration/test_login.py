@@ -59,6 +59,7 @@ def protected(request, tmp_path_factory, password_file):
         rig.command.assert_nothing_left()
 
 
+@pytest.mark.sampled("valkey-9.1")
 def test_clients_without_the_password_are_refused(protected) -> None:
     for node in protected.json("status")["nodes"]:
         assert "required" in refusal(port_of(node))
@@ -66,6 +67,7 @@ def test_clients_without_the_password_are_refused(protected) -> None:
         assert ask(port_of(node), "PING", password=SECRET)
 
 
+@pytest.mark.sampled("process-valkey-9.1")
 def test_every_command_uses_the_password(protected, password_file: Path, tmp_path: Path) -> None:
     document = protected.json("status")
     assert document["health"] == "ok"
@@ -86,7 +88,7 @@ def test_every_command_uses_the_password(protected, password_file: Path, tmp_pat
         other.ok(verb, where, "--password-file", password_file)
 
 
-@pytest.mark.sampled("valkey-9.1")
+@pytest.mark.sampled("process-valkey-9.1")
 def test_another_password_is_refused(protected, tmp_path: Path) -> None:
     other = Command(protected.command.root, {**protected.command.environment, "VALKEY_BOOTSTRAP_PASSWORD": "battery"})
     assert "(login-differs)" in other.fails(4, *FOUR)
@@ -97,12 +99,14 @@ def test_another_password_is_refused(protected, tmp_path: Path) -> None:
     assert "(login-differs)" in protected.fails(4, *FOUR, "--acl-file", acl_file(tmp_path, "someone"))
 
 
+@pytest.mark.sampled("process-valkey-9.1")
 def test_a_server_that_ended_is_started_with_the_password(protected) -> None:
     protected.kill(protected.node(2))
     protected.ok(*FOUR)
     assert protected.json("status")["health"] == "ok"
 
 
+@pytest.mark.sampled("process-valkey-9.1")
 @pytest.mark.only("process")
 def test_a_lost_password_can_be_given_again(protected, password_file: Path) -> None:
     kept = Path(protected.json("status")["login"]["password_file"])
@@ -118,7 +122,7 @@ def test_a_lost_password_can_be_given_again(protected, password_file: Path) -> N
     assert kept.read_text() == SECRET
 
 
-@pytest.mark.sampled("process-valkey-9.1", "redis-py")
+@pytest.mark.sampled("process-valkey-9.1")
 @pytest.mark.parametrize("library", LIBRARIES)
 def test_clients_log_in(protected, library: str) -> None:
     address = "127.0.0.1", port_of(protected.json("status")["nodes"][0])
@@ -126,8 +130,8 @@ def test_clients_log_in(protected, library: str) -> None:
     assert printed_by(argv, KEYS_PASSWORD=SECRET) == f"{KEYS}\n"
 
 
+@pytest.mark.sampled("redis-py")
 @pytest.mark.only("docker")
-@pytest.mark.sampled("redis-py", "ioredis")
 @pytest.mark.parametrize("library", ["redis-py", "valkey-py", "ioredis"])
 def test_clients_in_containers_log_in(protected, library):
     argv = keys_through(library, (protected.node(0), protected.ports()[0]), f"{library}-inside", KEYS)
@@ -163,7 +167,7 @@ def test_a_user_with_a_name(command: Command, version: str) -> None:
     assert "with --user app, not web" in command.fails(4, *SIX, "--user", "web", "--generate-password")
 
 
-@pytest.mark.sampled("redis-7.0")
+@pytest.mark.sampled("valkey-9.1")
 @pytest.mark.parametrize("version", VERSIONS)
 def test_an_acl_file(command: Command, tmp_path: Path, version: str) -> None:
     flags = ("--user", "ops", "--acl-file", acl_file(tmp_path, "ops", "app"), "--server", find_server(version))

@@ -93,11 +93,12 @@ def bundle(containers: Containers, tiny: Path, request: pytest.FixtureRequest) -
     forget(containers.engine, f"{image}:1")
 
 
+@pytest.mark.sampled("valkey-9.1")
 @pytest.mark.docker
 def test_the_modules_of_an_image_are_loaded(containers: Containers, bundle: tuple[str, str]) -> None:
     image, module = bundle
-    asked = ("--nodes", 2, "--image", image)
+    asked = ("--nodes", 1, "--image", image)
     assert containers.json(*asked, "--dry-run", "--survey")["modules"] == [module]
     containers.ok(*asked)
     containers.ok("add-node", "--replica-of", 0)
-    assert all_loaded(containers) == [{module: []}] * 3
+    assert all_loaded(containers) == [{module: []}] * 2

@@ -41,7 +41,7 @@ from valkey_bootstrap.planning.slots import covering_key
 
 pytestmark = pytest.mark.servers
 # Every server as a process, the oldest in containers, too, and every strategy with the newest.
-every_kind = pytest.mark.sampled("process", "valkey-9.1", "fixed-address-redis")
+every_kind = pytest.mark.sampled("process", "valkey-9.1")
 each_runtime = pytest.mark.sampled("process-valkey-9.1", "fixed-address-valkey-9.1")
 reachable_from_containers = pytest.mark.only(*STRATEGIES)
 
@@ -121,7 +121,7 @@ def made(request, tmp_path_factory, valkey_cli):
 # Logs. They come first, since many writes make the servers log more.
 
 
-@each_runtime
+@pytest.mark.sampled("process-valkey-9.1")
 def test_logs_are_printed_and_exported(made, tmp_path):
     rig, node, names = made.rig, made.nodes[1], [node["name"] for node in made.nodes]
     whole = rig.log(node["name"])
@@ -154,7 +154,7 @@ def test_logs_are_followed(made, tmp_path):
         assert (process.wait(60), process.stderr.read()) == (0, "")
 
 
-@every_kind
+@pytest.mark.sampled("process", "fixed-address-valkey-9.1")
 def test_logs_tell_of_no_trouble(made):
     for node in made.nodes:
         log = made.rig.log(node["name"])
@@ -165,7 +165,7 @@ def test_logs_tell_of_no_trouble(made):
 # The state of a cluster.
 
 
-@every_kind
+@pytest.mark.sampled("process", "fixed-address-valkey-9.1")
 def test_every_node_has_its_settings_its_port_and_its_own_epoch(made):
     made.rig.assert_well()
     half = len(made.nodes) // 2
@@ -199,7 +199,7 @@ def planned_host(made, index):
             return made.announced.name or "127.0.0.1"
 
 
-@every_kind
+@pytest.mark.sampled("process", "fixed-address-valkey-9.1")
 def test_valkey_cli_finds_nothing_wrong(made):
     checks = [made.shell("valkey-cli --cluster check {}:{} 2>&1".format(*made.address(0)))]
     if made.announced.strategy in STRATEGIES:
@@ -259,7 +259,7 @@ def test_the_table_of_containers(made):
     ]
 
 
-@every_kind
+@pytest.mark.sampled("process-valkey-9.1", "fixed-address-valkey-9.1")
 def test_the_lines_to_copy_work(made):
     lines, strategy = made.lines, made.announced.strategy
     containers = ["exec", "network"] if strategy in STRATEGIES else ["exec"] if strategy else []
@@ -275,8 +275,8 @@ def test_the_lines_to_copy_work(made):
     assert f"is healthy: {len(made.nodes)} of {len(made.nodes)} nodes answered" in made.shell(lines["status"])
 
 
+@pytest.mark.sampled("fixed-address-valkey-9.1")
 @pytest.mark.only("docker")
-@pytest.mark.sampled("address-valkey-9.1")
 def test_the_lines_for_a_terminal_work(made):
     if made.announced.strategy == "client-address":
         # Clients in the container cannot follow redirections. The node answers MOVED for keys of other nodes.
@@ -299,19 +299,17 @@ def assert_on_all_primaries(made, prefix):
     assert min(counts) > KEYS / 5, counts
 
 
-@every_kind
-@pytest.mark.sampled(
-    "redis-py", "fixed-address-valkey-9.1", "host-name-valkey-9.1", "client-address-valkey-9.1-ioredis"
-)
+@pytest.mark.sampled("valkey-9.1")
+@pytest.mark.sampled("redis-py", "fixed-address-valkey-9.1")
 @pytest.mark.parametrize("library", LIBRARIES)
 def test_keys_from_this_machine(made, library):
     assert printed_by(keys_through(library, made.address(0), f"here-{library}", KEYS)) == f"{KEYS}\n"
     assert_on_all_primaries(made, f"here-{library}")
 
 
+@pytest.mark.sampled("valkey-9.1")
+@pytest.mark.sampled("redis-py")
 @reachable_from_containers
-@every_kind
-@pytest.mark.sampled("redis-py", "fixed-address-valkey-9.1", "host-name-valkey-9.1")
 @pytest.mark.parametrize("library", ["redis-py", "ioredis"])
 def test_keys_from_a_container(made, library):
     argv = keys_through(library, made.address(0, "network"), f"inside-{library}", KEYS)
@@ -319,16 +317,16 @@ def test_keys_from_a_container(made, library):
     assert_on_all_primaries(made, f"inside-{library}")
 
 
+@pytest.mark.sampled("fixed-address-valkey-9.1")
 @reachable_from_containers
-@every_kind
 def test_the_client_of_the_image_reads_from_a_replica_and_follows_redirections(made):
     until(lambda: made.shell(made.lines["replica"]).split() == ["OK", "there"])
     said = made.cli_inside(2, "-c", lines="READONLY\nGET key\nSET b 3\nSET key there\nGET b\n").splitlines()
     assert [line[:13] for line in said] == ["OK", "there", *("-> Redirected", "OK") * 2, "-> Redirected", "3"]
 
 
+@pytest.mark.sampled("fixed-address-valkey-9.1")
 @reachable_from_containers
-@pytest.mark.sampled("valkey-9.1")
 def test_every_address_of_every_node_answers(made):
     for host, port in map(made.address, range(4)):
         with redis.Redis(host=host, port=port) as client:
@@ -364,6 +362,7 @@ def test_the_strategy_on_a_linux_machine(containers):
     containers.assert_nothing_left()
 
 
+@pytest.mark.sampled("valkey-9.1", "redis-7.0")
 @pytest.mark.parametrize("version", VERSIONS)
 def test_a_write_right_after_the_creation_survives_its_primary(tmp_path, version):
     with opened("process", tmp_path / "state", version) as rig:
@@ -375,6 +374,7 @@ def test_a_write_right_after_the_creation_survives_its_primary(tmp_path, version
             until(partial(ask, port_of(nodes[follower]), "DBSIZE"))
 
 
+@pytest.mark.sampled("valkey-9.1", "redis-7.0")
 @pytest.mark.parametrize("version", VERSIONS)
 def test_no_server_says_ok_before_clients_can_write(command: Command, version: str) -> None:
     """Other people's scripts wait for that word."""

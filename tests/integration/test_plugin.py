@@ -273,12 +273,12 @@ def test_each_worker_has_a_cluster(suite: Suite) -> None:
 
 
 def test_workers_share_a_cluster_and_take_turns(suite: Suite) -> None:
-    # The first test of each worker leaves another node, which the next worker must not find.
-    suite.write("test_it.py", f"{NAMES}    if number in (0, 2, 4):\n        valkey_cluster.add_node()\n")
+    # The first test of each worker leaves another node, which the other worker must not find.
+    suite.write("test_it.py", f"{NAMES}    if number in (0, 2):\n        valkey_cluster.add_node()\n")
     suite.write("pytest.ini", "[pytest]\nvalkey_shared = true\n")
-    assert "12 passed" in suite("-n", "3")
+    assert "12 passed" in suite("-n", "2")
     found = names(suite)
-    assert len(found) == 3
+    assert len(found) == 2
     assert len(set.union(*found.values())) == 1
 
 
@@ -396,6 +396,7 @@ def test_nothing_is_imported_before_it_is_used(suite: Suite) -> None:
     assert "1 passed" in suite()
 
 
+@pytest.mark.thorough
 def test_beside_the_plugin_of_a_server_wheel(suite: Suite) -> None:
     find_server("valkey-9.1")
     suite = replace(suite, installed=True)

@@ -58,7 +58,7 @@ def snapshot_failed(port: int) -> bool:
     return found["rdb_last_bgsave_status"] == "err"
 
 
-@pytest.mark.sampled("valkey-9.1", "redis-7.0")
+@pytest.mark.sampled("valkey-9.1")
 @pytest.mark.parametrize("version", VERSIONS)
 def test_refused_writes_are_told_and_the_printed_commands_cure_them(command: Command, version: str) -> None:
     command.ok("--nodes", 7, "--replicas", 0, "--base-port", "auto", "--server", find_server(version),
@@ -101,8 +101,10 @@ def test_refused_writes_are_told_and_the_printed_commands_cure_them(command: Com
 @pytest.mark.sampled("valkey-9.1")
 @pytest.mark.parametrize("version", VERSIONS)
 def test_lost_replicas_are_a_warning_and_the_printed_command_brings_them_back(command: Command, version: str) -> None:
+    # Frequent pings spread new roles sooner. Redis 7.0 has no setting for them.
+    pings = () if version == "redis-7.0" else ("--set", "cluster-ping-interval=500")
     command.ok("--nodes", 6, "--replicas", 1, "--base-port", "auto", "--server", find_server(version),
-               "--set", "repl-diskless-sync-delay=0", "--set", "cluster-node-timeout=1000")  # fmt: skip
+               "--set", "repl-diskless-sync-delay=0", *pings)  # fmt: skip
     nodes = {node["name"]: node for node in command.json("status")["nodes"]}
     port = {name: int(node["addresses"]["host"].rpartition(":")[2]) for name, node in nodes.items()}
     one, other = (next(each for each in nodes if nodes[each]["primary"] == f"valkey{index}") for index in (0, 1))

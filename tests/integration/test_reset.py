@@ -14,6 +14,7 @@ from redis.retry import Retry
 
 import valkey_bootstrap
 from tests.support.asking import ask
+from tests.support.commands.pace import FAILOVER_TIMEOUT
 from tests.support.commands.rigs import opened
 from tests.support.engine.containers import kinds
 from valkey_bootstrap import Cluster, Status
@@ -82,6 +83,7 @@ def identity(status: Status) -> list[str]:
     return [node.id for node in status.nodes]
 
 
+@pytest.mark.sampled("valkey-9.1")
 async def test_what_was_stored_is_gone_everywhere(cluster: Cluster) -> None:
     before = identity(await cluster.status())
     client = cluster.client()
@@ -117,6 +119,7 @@ def keyspace(cluster: Cluster) -> dict[str, object]:
     return found
 
 
+@pytest.mark.sampled("process-valkey-9.1")
 async def test_a_failover_is_taken_back(cluster: Cluster) -> None:
     before = identity(await cluster.status())
     assert cluster.plan is not None
@@ -131,7 +134,7 @@ async def test_a_failover_is_taken_back(cluster: Cluster) -> None:
     assert identity(await cluster.status()) == before
 
 
-@pytest.mark.sampled("process-valkey-9.1", "valkey-9.1-kill")
+@pytest.mark.sampled("process-valkey-9.1")
 @pytest.mark.parametrize("action", ["kill", "stop", "pause"])
 async def test_servers_are_revived(cluster: Cluster, action: Action) -> None:
     call(cluster, 1, "CLIENT", "PAUSE", 600_000, "WRITE")
@@ -141,10 +144,10 @@ async def test_servers_are_revived(cluster: Cluster, action: Action) -> None:
     await assert_pristine(cluster)
 
 
-@pytest.mark.sampled("valkey-9.1")
+@pytest.mark.sampled("process-valkey-9.1")
 async def test_a_primary_that_was_replaced_leads_again(cluster: Cluster) -> None:
     for index in range(6):
-        call(cluster, index, "CONFIG", "SET", "cluster-node-timeout", 1000)
+        call(cluster, index, "CONFIG", "SET", "cluster-node-timeout", FAILOVER_TIMEOUT)
     await control(cluster, 0, "kill")
     assert cluster.plan is not None
     heir = next(node.index for node in cluster.plan.nodes if node.primary == cluster.nodes[0].name)
@@ -179,7 +182,7 @@ def left(cluster: Cluster) -> None:
     call(cluster, 2, "CLUSTER", "RESET", "HARD")
 
 
-@pytest.mark.sampled("process-valkey-9.1", "lost_slots")
+@pytest.mark.sampled("process-valkey-9.1")
 @pytest.mark.parametrize("harm", [moved_slots, open_slot, lost_slots, forgotten, left])
 async def test_a_cluster_that_fell_apart_is_formed_anew(cluster: Cluster, harm: Callable[[Cluster], None]) -> None:
     harm(cluster)
@@ -216,7 +219,7 @@ async def test_a_forgotten_node_gets_an_id_that_is_not_banned(cluster: Cluster) 
     assert banned not in identity(await cluster.status())
 
 
-@pytest.mark.sampled("process")
+@pytest.mark.sampled("process-valkey-9.1")
 async def test_servers_that_run_but_do_not_answer_are_revived(cluster: Cluster) -> None:
     call(cluster, 0, "CLIENT", "PAUSE", 600_000, "ALL")
     # After its first write, no command ends a script. This node has the key's slot.
@@ -228,7 +231,7 @@ async def test_servers_that_run_but_do_not_answer_are_revived(cluster: Cluster) 
     await assert_pristine(cluster)
 
 
-@pytest.mark.sampled("process")
+@pytest.mark.sampled("process-valkey-9.1")
 async def test_the_client_of_a_script_that_does_not_end_gets_an_error(cluster: Cluster) -> None:
     call(cluster, 2, "CONFIG", "SET", "busy-reply-threshold", 100)
     ended: list[Exception] = []
@@ -249,6 +252,7 @@ async def test_the_client_of_a_script_that_does_not_end_gets_an_error(cluster: C
     await assert_pristine(cluster)
 
 
+@pytest.mark.sampled("process-valkey-9.1")
 async def test_a_cluster_that_was_found_by_name_is_reset_to_its_record(cluster, root):
     found = await valkey_bootstrap.attach(cluster.name, state_root=str(root))
     assert found.plan is None
@@ -257,7 +261,7 @@ async def test_a_cluster_that_was_found_by_name_is_reset_to_its_record(cluster, 
     await assert_pristine(cluster)
 
 
-@pytest.mark.sampled("process")
+@pytest.mark.sampled("process-valkey-9.1")
 async def test_servers_of_others_are_never_emptied(cluster: Cluster, tmp_path: Path) -> None:
     # This state root has no record of the cluster.
     where = str(cluster.nodes[0].addresses.host)

@@ -140,6 +140,7 @@ def test_a_command_with_a_cluster_of_its_own(command: Command, tmp_path: Path) -
     command.assert_nothing_left()
 
 
+@pytest.mark.sampled("process")
 def test_a_command_logs_in_over_tls(rig, tmp_path):
     protected = ("--tls", "--generate-password", "--user", "app", "-q")
     # The oldest server, which is always built with TLS.

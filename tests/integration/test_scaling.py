@@ -105,6 +105,7 @@ def assert_fixed_addresses(containers, nodes):
     assert run_inside(containers, argv, network=containers.network_name) == "100\n"
 
 
+@pytest.mark.sampled("process-valkey-9.1")
 @pytest.mark.only("process-valkey-9.1", "process-redis")
 def test_a_new_primary_gets_users_and_functions(four):
     first, new = four.node(0), four.node(4)
@@ -125,8 +126,8 @@ def test_a_new_primary_gets_users_and_functions(four):
     four.ok("remove-node", new)
 
 
+@pytest.mark.sampled("valkey-9.1")
 @pytest.mark.only("process")
-@pytest.mark.sampled("valkey-8.1")
 def test_replicas_come_and_go(four):
     before = roles(four.by_name())
     four.ok("scale", "--nodes", 6, "--replicas", 2)
@@ -153,8 +154,8 @@ def test_a_primary_without_weight_stays_one(four):
     four.ok("rebalance")
 
 
+@pytest.mark.sampled("valkey-9.1")
 @pytest.mark.only("process")
-@pytest.mark.sampled("valkey-9.1", "redis-7.0")
 def test_slots_are_moved_by_count_and_by_range(four):
     before = four.nodes()
     first = before[0]["slots"][0][0]
@@ -176,6 +177,7 @@ def test_slots_move_in_jobs_of_a_given_size(four):
     four.ok("reshard", "--from", 1, "--to", 0, "--count", 90)
 
 
+@pytest.mark.thorough
 @pytest.mark.slow
 def test_a_primary_that_waits_for_its_replica_hands_over_its_last_slot(tmp_path):
     """Valkey 8 then closes the connection that moves the slots, since the primary becomes a replica."""
@@ -222,7 +224,7 @@ async def test_a_program_scales_silently_and_its_block_removes_the_new_nodes(pro
     assert capfd.readouterr() == ("", "")
 
 
-@pytest.mark.sampled("redis-7.0")
+@pytest.mark.thorough
 @pytest.mark.docker
 @pytest.mark.parametrize(("version", "strategy"), [("valkey-8.1", "fixed-address"), ("redis-7.0", "gateway")])
 def test_keys_go_one_by_one_from_container_to_container(tmp_path, version, strategy):

@@ -13,6 +13,7 @@ import redis
 
 from tests.support.asking import ask, setting
 from tests.support.clients.checker import Checker
+from tests.support.commands.pace import FAILOVER_TIMEOUT
 from tests.support.commands.rigs import begins, nth, opened
 from tests.support.engine.containers import image_of
 from tests.support.needs import find_server
@@ -37,6 +38,7 @@ def to(rig, version):
     return ("--image", image_of(version)) if rig.runtime == "docker" else ("--server", find_server(version))
 
 
+@pytest.mark.sampled("process")
 def test_settings_stay_and_are_taken_back(rig):
     rig.ok("--nodes", 2, "--replicas", 1, "--set", "maxmemory=100m", "--set", "notify-keyspace-events=KEA")
     rig.fill()
@@ -105,8 +107,8 @@ def accepts(rig, user, password):
     return set(map(one, rig.ports()))
 
 
+@pytest.mark.sampled("docker-none", "process-acl")
 @pytest.mark.parametrize("login", ["none", "default", "named", "acl"])
-@pytest.mark.sampled("process", "none")
 def test_a_new_password_stands_beside_the_old_one(rig, login, tmp_path):
     user = "app" if login in ("named", "acl") else "default"
     old, new, third = (tmp_path / name for name in ("old", "new", "third"))
@@ -147,6 +149,7 @@ def test_a_first_password_that_only_some_servers_got(processes):
     assert accepts(processes, None, "begun") == {True}
 
 
+@pytest.mark.thorough
 def test_a_handle_keeps_its_changes_at_a_reset(processes):
     with blocking.cluster(**processes.spec(nodes=2, replicas=1, server=find_server("valkey-8.1"))) as cluster:
         cluster.configure({"hz": "20"})
@@ -160,6 +163,7 @@ def test_a_handle_keeps_its_changes_at_a_reset(processes):
         assert (cluster.connection_kwargs()["password"], cluster.settings().by_hand) == ("new", {})
 
 
+@pytest.mark.sampled("docker")
 @pytest.mark.slow
 @pytest.mark.parametrize("turn", [pytest.param(n, marks=[pytest.mark.thorough] * (n > 0)) for n in range(ROUNDS)])
 @pytest.mark.parametrize("runtime", RUNTIMES)
@@ -201,6 +205,7 @@ def broken_server(rig, folder):
         image.remove(force=True)
 
 
+@pytest.mark.sampled("process")
 @pytest.mark.slow
 @pytest.mark.parametrize("runtime", RUNTIMES)
 def test_a_first_node_that_does_not_come_up_is_put_back(runtime, tmp_path):
@@ -215,6 +220,7 @@ def test_a_first_node_that_does_not_come_up_is_put_back(runtime, tmp_path):
         assert (versions(rig), rig.running()[rig.node(0)], rig.kept()) == ({"8.1"}, servers[rig.node(0)], True)
 
 
+@pytest.mark.thorough
 @pytest.mark.slow
 @pytest.mark.docker
 def test_an_upgrade_from_a_server_that_announces_its_address_as_a_name(tmp_path):
@@ -245,7 +251,7 @@ def test_from_redis_and_without_replicas(tmp_path):
 
 
 def test_the_screen_tells_of_a_failover_and_of_moves(processes, tmp_path):
-    processes.ok("--nodes", 6, "--set", "cluster-node-timeout=1000")
+    processes.ok("--nodes", 6, "--set", f"cluster-node-timeout={FAILOVER_TIMEOUT}")
     with (tmp_path / "screen").open("w") as file, processes.command.start("top", stdout=file) as process:
         try:
             shown = (tmp_path / "screen").read_text

@@ -208,6 +208,7 @@ async def test_keys_of_every_kind_arrive(made: Made) -> None:
     assert set(range(SLOTS)) <= (await made.owned())[1]
 
 
+@pytest.mark.sampled("valkey-9.1", "redis-7.0")
 async def test_one_source_for_two_targets_and_two_sources_for_one(made: Made) -> None:
     written = fill(made, 3)
     half = SLOTS // 2
@@ -235,6 +236,7 @@ async def test_a_move_from_a_node_without_the_slots_is_refused(made: Made) -> No
 # Clients meanwhile.
 
 
+@pytest.mark.sampled("valkey-9.1", "redis-7.0")
 async def test_clients_miss_nothing(made: Made) -> None:
     fill(made, 10)
     third = min((await made.owned())[2])
@@ -267,8 +269,7 @@ async def test_keys_may_expire_while_they_move(made: Made) -> None:
 # Interruptions.
 
 
-@pytest.mark.sampled("valkey-9.1", "redis-7.0")
-@pytest.mark.sampled("1-scope", "4-task")
+@pytest.mark.sampled("valkey-9.1-1-scope", "redis-7.0-4-task")
 @pytest.mark.parametrize("how", ["scope", "task"])
 @pytest.mark.parametrize("after", [1, 4])
 async def test_cancelled_in_the_middle(made: Made, how: str, after: int) -> None:
@@ -330,8 +331,7 @@ def move_until_killed(made: Made, after: int) -> None:
         child.send_signal(signal.SIGKILL)
 
 
-@pytest.mark.sampled("valkey-9.1", "redis-7.0")
-@pytest.mark.sampled("-1]", "-5]")
+@pytest.mark.sampled("valkey-9.1-5", "redis-7.0-1")
 @pytest.mark.parametrize("after", [1, 2, 5, 9])
 async def test_killed_in_the_middle(made: Made, after: int) -> None:
     written = fill(made, 60)
@@ -342,7 +342,7 @@ async def test_killed_in_the_middle(made: Made, after: int) -> None:
     assert read(made, 1, list(written)) == written
 
 
-@pytest.mark.sampled("valkey-9.1", "redis-7.0")
+@pytest.mark.sampled("redis-7.0")
 async def test_a_target_that_is_killed_is_named_and_the_rest_is_moved_later(made: Made) -> None:
     written = fill(made, 200)
     killed = False
@@ -393,6 +393,7 @@ async def test_old_keys_at_the_target_are_replaced(command: Command, version: st
 # With a login.
 
 
+@pytest.mark.sampled("flags1", "flags2", "flags5")
 @pytest.mark.parametrize(
     ("version", "flags", "user"),
     [

@@ -26,6 +26,7 @@ FLAGGED = re.compile(r"as failing|FAIL message|state changed: fail|failover", re
 FORBIDDEN = (TROUBLE, FLAGGED) if "VALKEY_BOOTSTRAP_SOAK" in os.environ else (TROUBLE,)
 
 
+@pytest.mark.thorough
 @pytest.mark.timeout(120 + 15 * COUNT)
 async def test_formations_in_a_row(command: Command) -> None:
     took = []

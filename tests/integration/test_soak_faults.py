@@ -18,7 +18,7 @@ COUNT = 10
 RUNS = [draw(SEED, number, VERSIONS, most=9) for number in range(COUNT)]
 
 
-@pytest.mark.sampled("[1-", "[2-", "[4-", "[7-", "[8-")
+@pytest.mark.sampled("[2-", "[4-")
 @pytest.mark.parametrize("scenario", RUNS, ids=lambda each: f"{each.number}-{each.start}")
 def test_it_is_ready_or_names_the_right_node(scenario: Scenario, tmp_path: Path) -> None:
     find_server(scenario.version)

@@ -45,6 +45,7 @@ async def read(cluster: Cluster) -> bool:
     return found == [str(key) for key in range(KEYS)]
 
 
+@pytest.mark.sampled("process")
 async def test_a_cluster_comes_back_as_it_was(where: SpecFields) -> None:
     async with valkey_bootstrap.cluster(**where) as cluster:
         await write(cluster)
@@ -88,6 +89,7 @@ async def synced(cluster: Cluster) -> None:
         await anyio.sleep(0.01)
 
 
+@pytest.mark.sampled("process")
 async def test_a_node_with_a_damaged_file_is_filled_from_another(where: SpecFields) -> None:
     async with valkey_bootstrap.cluster(**where) as cluster:
         await write(cluster)
@@ -132,6 +134,7 @@ async def test_a_server_that_was_given_up_takes_nothing_back(tmp_path: Path) -> 
         assert await read(cluster)
 
 
+@pytest.mark.sampled("process")
 @pytest.mark.slow
 async def test_clients_go_on_while_all_servers_restart(where: SpecFields) -> None:
     async with valkey_bootstrap.cluster(**where) as cluster:

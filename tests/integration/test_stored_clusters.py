@@ -70,6 +70,7 @@ def unpack_saved(release: str, folder: Path) -> Path:
     return folder
 
 
+@pytest.mark.sampled("6cdf782-plain", "f1dcc97-protected", "e9f1d8c-containers", "e9f1d8c-tls")
 @stored("*-plain", "*-protected", "*-containers", "*-tls", "*-acl-file")
 def test_a_cluster_of_an_earlier_version_opens_whole(cluster: Command | Containers) -> None:
     (listed,) = [each for each in cluster.json("list")["clusters"] if each["name"] == NAME]
@@ -84,6 +85,7 @@ def test_a_cluster_of_an_earlier_version_opens_whole(cluster: Command | Containe
     cluster.assert_nothing_left()
 
 
+@pytest.mark.sampled("tls-comment", "locked-key")
 @stored("*-tls-comment", "*-tls-locked-key", "*-tls-marked-key", "*-tls-only-for-servers")
 def test_a_certificate_that_was_accepted_is_not_refused_later(cluster: Command) -> None:
     for step in ("start", "restart"):
@@ -191,6 +193,7 @@ def state(cluster: Command | Containers) -> object:
     return {path: path.read_bytes() for path in cluster.root.rglob("*") if path.is_file()}
 
 
+@pytest.mark.sampled("plain")
 @stored("f1dcc97-plain", "f1dcc97-protected", "f1dcc97-containers", record_format=2)
 def test_a_cluster_of_a_newer_version_is_refused_and_stays(cluster: Command | Containers) -> None:
     before = state(cluster)

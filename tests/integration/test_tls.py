@@ -56,10 +56,12 @@ def tls(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
         end_servers(command)
 
 
+@pytest.mark.sampled("valkey-9.1")
 def test_nothing_is_spoken_plainly(tls: Tls) -> None:
     assert_only_tls(tls)
 
 
+@pytest.mark.sampled("valkey-9.1")
 def test_every_command_uses_tls(tls: Tls, tmp_path: Path) -> None:
     assert tls.document["health"] == "ok"
     tls.command.ok("wait")
@@ -77,7 +79,7 @@ def test_every_command_uses_tls(tls: Tls, tmp_path: Path) -> None:
     assert "if the cluster uses TLS, add --tls" in other.fails(5, "status", where, *password)
 
 
-@pytest.mark.sampled("valkey-9.1", "redis-py")
+@pytest.mark.sampled("valkey-9.1")
 @pytest.mark.parametrize("library", LIBRARIES)
 def test_clients_use_tls(tls: Tls, library: str) -> None:
     argv = keys_through(library, ("127.0.0.1", tls.ports[0]), library, KEYS)
@@ -139,7 +141,7 @@ def test_an_expired_certificate_is_found_and_renewed(tls: Tls) -> None:
     assert tls.causes() == set()
 
 
-@main_server
+@pytest.mark.sampled("valkey-9.1")
 @pytest.mark.parametrize(
     ("hosts", "trusted", "cause", "title"),
     [

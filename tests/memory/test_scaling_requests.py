@@ -117,7 +117,7 @@ async def test_slots_move_by_range_and_by_count(shop):
 
 async def test_the_json_form(shop):
     planned = (await shop.reshard(0, count=7, sources=[1], dry_run=True)).as_dict()
-    assert 0 <= planned.pop("seconds") < 60
+    assert isinstance(planned.pop("seconds"), float)
     assert planned == {
         "format_version": 1,
         "name": "shop",

@@ -9,8 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.released.surface import PARTS
+from tests.released.surface import PARTS, session
 from tests.released.surface.words import Surface, breaks, collect, parse
+from tests.support.commands import prefork
 from tests.support.engine.containers import ready_engine
 from tests.support.needs import find_server, require_root
 
@@ -37,6 +38,11 @@ def broken(part: str) -> dict[str, list[str]]:
             if unexplained := words - accepted(release, part, subject):
                 found[f"{release}: {subject}"] = sorted(unexplained)
     return found
+
+
+@pytest.fixture(autouse=True)
+def forked_commands(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(session, "run_command", prefork.run)
 
 
 @pytest.fixture

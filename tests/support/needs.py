@@ -22,6 +22,7 @@ PROGRAMS = PROJECT / ".programs"
 
 REMEDIES = {
     "servers": "scripts/programs installs it",
+    "further": "scripts/programs all installs it",
     "clients": "scripts/programs installs Node.js, and scripts/test the libraries",
     "docker": "scripts/engine says why, and as root it starts one",
     "root": "run the tests as root",

@@ -23,8 +23,8 @@ def until(holds: Callable[[], Any], seconds: float = 60) -> Any:
         if answer := holds():
             return answer
         assert began < end, f"not within {seconds} s"
-        # Many calls run a command. A pause that is as long leaves processor time to what is awaited and to other tests.
-        time.sleep(min(max(0.05, time.monotonic() - began), 1))
+        # Many calls run a command. A longer pause leaves processor time to what is awaited and to other tests.
+        time.sleep(min(max(0.05, 3 * (time.monotonic() - began)), 0.5))
 
 
 def errors_until(process: prefork.Process, word: str) -> None:

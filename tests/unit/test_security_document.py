@@ -1,7 +1,8 @@
-"""SECURITY.md names tests for what it promises: they exist."""
+"""SECURITY.md names tests for what it promises: they exist, and CI runs them."""
 
 from __future__ import annotations
 
+import ast
 import re
 
 from tests.support.paths import PROJECT
@@ -14,7 +15,10 @@ def test_every_named_test_exists() -> None:
     assert len(named) > 10
     for file, function in named:
         (path,) = (PROJECT / "tests").rglob(file)
-        assert not function or re.search(rf"def {function}\(", path.read_text()), f"{file}::{function}"
+        if function:
+            definitions = {getattr(each, "name", ""): each for each in ast.parse(path.read_text()).body}
+            assert function in definitions, f"{file}::{function}"
+            assert "pytest.mark.thorough" not in map(ast.unparse, definitions[function].decorator_list), function
 
 
 def test_every_promise_names_one() -> None:

@@ -9,6 +9,7 @@ import shlex
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import chdir
 from pathlib import Path
 from typing import Any
 
@@ -23,6 +24,11 @@ COMPARED_BY_VALUE = {
 
 BY_CHANCE = {"phases[].waited_for"}
 """The fields that are null if the servers are fast."""
+
+
+def run_command(argv: list[str], *, env: dict[str, str], timeout: float) -> subprocess.CompletedProcess[str]:
+    """Run a command line to its end. Tests replace this by a faster way to start today's version."""
+    return subprocess.run(argv, env=env, capture_output=True, text=True, timeout=timeout, check=False)
 
 
 class Session:
@@ -49,10 +55,8 @@ class Session:
         return all(word in known for word in words if word.startswith("--"))
 
     def run(self, line: str) -> subprocess.CompletedProcess[str]:
-        command = [sys.executable, "-P", "-m", PACKAGE, *shlex.split(line)]
-        return subprocess.run(
-            command, cwd=self.folder, env=self._environment, capture_output=True, text=True, timeout=180, check=False
-        )
+        with chdir(self.folder):
+            return run_command([sys.executable, "-m", PACKAGE, *shlex.split(line)], env=self._environment, timeout=180)
 
     def note_json(self, line: str, *, case: str = "") -> Any:
         """Note the exit code, the document, the error and the events of a command. Return the document.

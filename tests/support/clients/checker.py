@@ -35,7 +35,7 @@ END_SECONDS = 90
 # redis-py's cluster client raises an AttributeError if it has just removed the node from its list.
 _FAILED = (RedisError, OSError, AttributeError)
 
-PAUSE_SECONDS = 0.002
+PAUSE_SECONDS = 0.005
 """Seconds between two requests of a thread. A client that uses a whole core would slow down the servers."""
 
 READ_AGAIN_SECONDS = 30

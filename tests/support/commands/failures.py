@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import signal
 import socket
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -22,6 +21,10 @@ from valkey_bootstrap.reconcile.tuning import RESTORE_SECONDS
 
 CLOSING_SECONDS = RESTORE_SECONDS + EVIDENCE_SECONDS + ROLLBACK_SECONDS
 """Seconds that a command may take after its deadline to restore settings, find causes, and remove what it made."""
+
+
+PATIENT = ("--timeout", 3600)
+"""A deadline that no test waits for. If the command ends, it has noticed the cause by itself."""
 
 
 def refused(command: Command | Rig, code: int, *args: str | float | Path) -> str:
@@ -42,11 +45,10 @@ def listening(port: int) -> Iterator[None]:
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """How a command ended: its exit code, and its events and seconds after the moment."""
+    """How a command ended: its exit code, and its events after the moment."""
 
     code: int
     events: tuple[dict[str, Any], ...]
-    seconds: float
 
     def of(self, name: str) -> list[dict[str, Any]]:
         """The events with this name."""
@@ -81,7 +83,6 @@ def at_moment(rig: Rig, moment: dict[str, Any], act: Callable[[], object], *args
                 pytest.fail(f"it ended before {moment}")
             process.send_signal(signal.SIGSTOP)
             act()
-            began = time.monotonic()
             process.send_signal(signal.SIGCONT)
             # Lines that are not JSON, such as a traceback, raise an error here.
             rest = tuple(json.loads(line) for line in process.stderr)
@@ -89,4 +90,4 @@ def at_moment(rig: Rig, moment: dict[str, Any], act: Callable[[], object], *args
         finally:
             process.kill()
     assert code == 0 or not output, output
-    return Outcome(code, rest, time.monotonic() - began)
+    return Outcome(code, rest)

@@ -291,9 +291,11 @@ def _import_everything() -> None:
 
 if __name__ == "__main__":
     _import_everything()
+    from tests.support.commands.pace import poll_less_often
     from tests.support.network.ports import keep_ports_apart
 
     keep_ports_apart()
+    poll_less_often()
     _serve(socket.socket(fileno=int(sys.argv[1])))
     from valkey_bootstrap.cli import main
 

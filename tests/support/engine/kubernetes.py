@@ -212,7 +212,7 @@ def kubernetes(folder: Path, images: Sequence[str] = ()) -> Iterator[Kubernetes]
     """Start Kubernetes with three machines that have these images of the engine. Without any, only its API server."""
     require_root()
     if not (INSTALLED / "bin" / "kube-apiserver").exists():
-        skip_or_fail("servers", "no Kubernetes")
+        skip_or_fail("further", "no Kubernetes")
     made = Kubernetes(folder, machines=bool(images))
     try:
         if images:

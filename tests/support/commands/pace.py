@@ -1,0 +1,21 @@
+"""How fast servers and commands react in tests, which share the machine with each other."""
+
+from __future__ import annotations
+
+import os
+
+from valkey_bootstrap.reconcile import loop
+
+FAILOVER_TIMEOUT = 2000
+"""The node timeout where a failover is wanted. With less, a busy machine causes further ones, which change roles."""
+
+FASTEST_POLL = loop.FASTEST_POLL if os.environ.get("VALKEY_BOOTSTRAP_TESTS_THOROUGH") else 0.09
+"""Seconds between two polls. At the product's pace, a command that waits takes a quarter of a core.
+
+A thorough run keeps that pace, as do commands that a test starts in a shell.
+"""
+
+
+def poll_less_often() -> None:
+    """Use `FASTEST_POLL` in this process from now on."""
+    loop.FASTEST_POLL = FASTEST_POLL
