@@ -4,17 +4,26 @@ on:
     branches: ["**"] # a tag is tested by release.yml
   pull_request:
   workflow_call:
+  schedule:
+    - cron: "17 3 * * 1" # on Mondays
 permissions:
   contents: read
 
 jobs:
   tests:
+    name: ${{ matrix.part }}
     runs-on: ubuntu-latest
-    timeout-minutes: 60
+    timeout-minutes: ${{ matrix.part == 'all' && 180 || 30 }}
+    strategy:
+      fail-fast: false
+      matrix:
+        # The parts of scripts/test.
+        part: ${{ fromJSON(github.event_name == 'schedule' && '["all"]' || '["quick", "processes", "containers"]') }}
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
       # The tests need root, micromamba, and packages that only Debian has. They start a Docker Engine in the container,
-      # which needs the other flags.
+      # which needs the other flags. Even `quick` needs scripts/programs here: it installs Python, which the image lacks.
       - run: >-
           docker run --rm --privileged --cgroupns host --volume /var/lib/docker
-          --volume "$PWD:$PWD" --workdir "$PWD" --user root mambaorg/micromamba:2-debian12 .ci/run
+          --volume "$PWD:$PWD" --workdir "$PWD" --user root mambaorg/micromamba:2-debian12
+          bash -c 'scripts/programs; exec .ci/run ${{ matrix.part }}'
