@@ -37,6 +37,13 @@ FAILOVER_SECONDS = 6.0
 Tell = Callable[[Agreement, Next, Sequence[Step]], None]
 """Called after a poll with what the nodes agree on, what is still to do, and the steps that run now."""
 
+MEETING_SECONDS = 1.0
+"""Seconds for which two nodes are left alone after they were introduced again.
+
+That makes both open their links anew. If one announces another address than the one it is met at, a link that is still
+down looks as if the node had moved, and they would be introduced again and again.
+"""
+
 FASTEST_POLL = 0.03
 """The shortest pause between two polls, in seconds."""
 
@@ -66,6 +73,7 @@ class Loop:
     progressed: Callable[[], None] = lambda: None  # called when steps were run that had not been run before
     last: Views = field(default_factory=dict)  # what the nodes reported at the last poll
     _failovers: dict[str, float] = field(default_factory=dict)
+    _meetings: dict[frozenset[str], float] = field(default_factory=dict)  # when two nodes were introduced again
     _done: set[Step] = field(default_factory=set)
 
     async def run(self, goal: Goal) -> Views:
@@ -78,6 +86,7 @@ class Loop:
             if todo.done and agreement.only(*self.may_remain):
                 break
             steps, doubtful = confirmed(self._due(todo.steps), doubtful)
+            self._note_meetings(steps)
             if todo.moves and self.move is not None and may_move_slots(agreement):
                 await self.move(todo.moves)
                 continue
@@ -112,16 +121,23 @@ class Loop:
         return agree(members_of((*goal.leaving, *goal.absent), self.last), self.announced)
 
     def _due(self, steps: Sequence[Step]) -> list[Step]:
-        """Return the steps without those failovers that servers are still working on."""
+        """Return the steps without the failovers and the repeated meetings that servers are still working on."""
         now = anyio.current_time()
-        due = [
-            step
-            for step in steps
-            if not isinstance(step, Failover)
-            or now - self._failovers.get(step.node, -FAILOVER_SECONDS) >= FAILOVER_SECONDS
-        ]
+
+        def is_due(step: Step) -> bool:
+            if isinstance(step, Failover):
+                return now - self._failovers.get(step.node, -FAILOVER_SECONDS) >= FAILOVER_SECONDS
+            if isinstance(step, Meet):
+                return now - self._meetings.get(_pair(step), -MEETING_SECONDS) >= MEETING_SECONDS
+            return True
+
+        due = list(filter(is_due, steps))
         self._failovers |= {step.node: now for step in due if isinstance(step, Failover)}
         return due
+
+    def _note_meetings(self, steps: Sequence[Step]) -> None:
+        now = anyio.current_time()
+        self._meetings |= {_pair(step): now for step in steps if isinstance(step, Meet) and step.again}
 
     async def _run(self, steps: Sequence[Step]) -> None:
         if steps:
@@ -144,6 +160,10 @@ class Loop:
 
         with anyio.move_on_after(max(2.0, 0.05 * total)):
             await each(commands, follow)
+
+
+def _pair(meeting: Meet) -> frozenset[str]:
+    return frozenset((meeting.node, meeting.peer))
 
 
 EXPECTED_REFUSALS = (
