@@ -38,10 +38,10 @@ Tell = Callable[[Agreement, Next, Sequence[Step]], None]
 """Called after a poll with what the nodes agree on, what is still to do, and the steps that run now."""
 
 MEETING_SECONDS = 1.0
-"""Seconds for which two nodes are left alone after they were introduced again.
+"""Seconds until a repeated meeting is repeated once more.
 
-That makes both open their links anew. If one announces another address than the one it is met at, a link that is still
-down looks as if the node had moved, and they would be introduced again and again.
+It makes a node open its link anew. If the peer announces another address than the one it is met at, a link that is
+still down looks as if the peer had moved, and they would be introduced again and again.
 """
 
 FASTEST_POLL = 0.03
@@ -73,7 +73,7 @@ class Loop:
     progressed: Callable[[], None] = lambda: None  # called when steps were run that had not been run before
     last: Views = field(default_factory=dict)  # what the nodes reported at the last poll
     _failovers: dict[str, float] = field(default_factory=dict)
-    _meetings: dict[frozenset[str], float] = field(default_factory=dict)  # when two nodes were introduced again
+    _meetings: dict[tuple[str, str], float] = field(default_factory=dict)  # when a node was told to meet a peer again
     _done: set[Step] = field(default_factory=set)
 
     async def run(self, goal: Goal) -> Views:
@@ -128,7 +128,7 @@ class Loop:
             if isinstance(step, Failover):
                 return now - self._failovers.get(step.node, -FAILOVER_SECONDS) >= FAILOVER_SECONDS
             if isinstance(step, Meet):
-                return now - self._meetings.get(_pair(step), -MEETING_SECONDS) >= MEETING_SECONDS
+                return now - self._meetings.get((step.node, step.peer), -MEETING_SECONDS) >= MEETING_SECONDS
             return True
 
         due = list(filter(is_due, steps))
@@ -137,7 +137,7 @@ class Loop:
 
     def _note_meetings(self, steps: Sequence[Step]) -> None:
         now = anyio.current_time()
-        self._meetings |= {_pair(step): now for step in steps if isinstance(step, Meet) and step.again}
+        self._meetings |= {(step.node, step.peer): now for step in steps if isinstance(step, Meet) and step.again}
 
     async def _run(self, steps: Sequence[Step]) -> None:
         if steps:
@@ -160,10 +160,6 @@ class Loop:
 
         with anyio.move_on_after(max(2.0, 0.05 * total)):
             await each(commands, follow)
-
-
-def _pair(meeting: Meet) -> frozenset[str]:
-    return frozenset((meeting.node, meeting.peer))
 
 
 EXPECTED_REFUSALS = (

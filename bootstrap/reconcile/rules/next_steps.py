@@ -299,7 +299,8 @@ def _meetings(connected: Sequence[PlannedNode], nodes: Mapping[str, NodeView]) -
             # Where only one of the two knows the other, a message was lost, or the meeting is still under way.
             if must_meet(hub, peer):
                 yield _meet(hub, peer, again=ids[hub.name] in settled[peer.name])
-            elif ids[peer.name] in settled[hub.name] and must_meet(peer, hub):
+            # If both have moved, both have to be met: a server learns its own address only from a node that meets it.
+            if ids[peer.name] in settled[hub.name] and must_meet(peer, hub):
                 yield _meet(peer, hub, again=True)
 
 
