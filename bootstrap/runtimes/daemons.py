@@ -137,22 +137,35 @@ def running(folders: Sequence[Path]) -> dict[Path, int]:
 
     A recorded process id counts only if the start time or the working folder fits too, since the system reuses ids. The
     start time does not count in a copy of the folder. The id of a server was never recorded if this tool was killed
-    right after starting it. That server is found by its working folder, which it sets to its ``dir``.
+    right after starting it. That server is found by its log.
     """
     found = {folder: pid for folder in folders if (pid := _recorded(folder)) is not None}
     # A folder without a log never had a server.
-    missing = {
-        str(folder.resolve()): folder for folder in folders if folder not in found and (folder / LOG_FILE).exists()
-    }
+    missing = {folder.resolve(): folder for folder in folders if folder not in found and (folder / LOG_FILE).exists()}
     if missing:
         import psutil
 
-        # A zombie has neither a working folder nor open files.
-        for process in psutil.process_iter(["cwd"]):
-            folder = missing.get(process.info["cwd"] or "")
-            if folder is not None and _is_server(process, folder.resolve()):
-                found[folder] = process.pid
+        for process in psutil.process_iter():
+            folder = _folder_of(process)
+            if folder in missing and _is_server(process, folder):
+                found[missing[folder]] = process.pid
     return found
+
+
+def _folder_of(process: psutil.Process) -> Path | None:
+    """Return the node's folder that a process would have if it were a server. Return None for a zombie.
+
+    On Linux this is the folder of its output, which a server has from its first moment on. Elsewhere it is its working
+    folder, which a server sets only when it reads its configuration.
+    """
+    import psutil
+
+    try:
+        if _BOOT_ID.exists():
+            return Path(f"/proc/{process.pid}/fd/1").readlink().parent
+        return Path(process.cwd())
+    except (psutil.Error, OSError):
+        return None
 
 
 def lost(cluster: Path) -> dict[int, str]:
@@ -259,7 +272,7 @@ def _works_in(pid: int, folder: Path) -> bool:
 
 
 def _is_server(process: psutil.Process, folder: Path) -> bool:
-    """Return whether a process that works in a folder is its server.
+    """Return whether a process is the server of a folder.
 
     A server writes its output to the folder's log, unlike a shell that was opened in the folder. And it has a session
     of its own, unlike a child that saves its data, which lives on for about a second after the server was killed.

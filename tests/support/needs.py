@@ -4,15 +4,12 @@ from __future__ import annotations
 
 import os
 import shutil
-from typing import TYPE_CHECKING, NoReturn
+from typing import NoReturn
 
 import pytest
 
 from tests.support.paths import PROJECT
 from valkey_bootstrap.runtimes.binaries import wheel_file
-
-if TYPE_CHECKING:
-    pass
 
 DEMANDED = set(filter(None, os.environ.get("VALKEY_BOOTSTRAP_TESTS_REQUIRE", "").split(",")))
 """What this run must have, such as ``docker``. A test that lacks it fails instead of being skipped."""

@@ -5,14 +5,11 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import psutil
 
 from tests.support.commands import prefork
-
-if TYPE_CHECKING:
-    pass
 
 
 def until(holds: Callable[[], Any], seconds: float = 60) -> Any:

@@ -88,13 +88,28 @@ def running(folder: Path, program: str = SAVING, *, child: bool = False) -> Iter
             server.kill()
 
 
-async def test_a_server_is_recognised_by_its_working_folder_behind_a_link(tmp_path: Path) -> None:
+async def test_a_server_is_recognised_behind_a_link(tmp_path: Path) -> None:
     (tmp_path / "real").mkdir()
     (tmp_path / "link").symlink_to("real")
     runtime = await prepared(tmp_path / "link")
     with running(tmp_path / "real/t/t0"):
         (record,) = await runtime.inventory("t")
         assert record.running == {"t0"}
+
+
+async def test_a_server_is_found_before_it_has_entered_its_folder(tmp_path: Path) -> None:
+    """The command was killed right after it started the server, which has not read its configuration yet."""
+    runtime = await prepared(tmp_path / "s")
+    slow_server = tmp_path / "server"
+    slow_server.write_text("#!/bin/sh\nexec sleep 60\n")
+    slow_server.chmod(0o700)
+    folder = tmp_path / "s/t/t0"
+    pid = daemons.spawn(str(slow_server), folder / "valkey.conf", folder)
+    (folder / daemons.PROCESS_FILE).unlink()
+    (record,) = await runtime.inventory("t")
+    assert record.running == {"t0"}
+    assert await runtime.remove("t") == ()
+    assert not psutil.pid_exists(pid)
 
 
 async def test_a_server_that_still_saves_its_data_is_not_killed(

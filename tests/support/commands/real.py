@@ -8,15 +8,12 @@ from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import IO, TYPE_CHECKING
+from typing import IO
 
 import psutil
 
 from tests.support.commands import prefork
 from tests.support.commands.interface import Commands
-
-if TYPE_CHECKING:
-    pass
 from tests.support.waiting import await_end, until
 
 
@@ -25,6 +22,20 @@ def _parent(process: psutil.Process) -> int | None:
     with suppress(psutil.NoSuchProcess):
         return process.ppid()
     return None
+
+
+def folder_of(process: psutil.Process) -> Path:
+    """The folder of a server: that of its log, or else its working folder. For a process that has ended, it is /.
+
+    A server that was just started has its log already, but still has the working folder of the command.
+    """
+    with suppress(OSError):
+        output = Path(f"/proc/{process.pid}/fd/1").readlink()
+        if output.name == "server.log":
+            return output.parent
+    with suppress(psutil.Error):
+        return Path(process.cwd() or "/")
+    return Path("/")
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,15 +71,15 @@ class Command(Commands):
         return prefork.start(self.argv(*args), env=self.env(), stdout=stdout)
 
     def processes(self) -> list[psutil.Process]:
-        """The servers whose working folders are below the state root, without the children that save their data."""
+        """The servers whose folders are below the state root, without the children that save their data."""
         below = str(self.root)
-        found = {each.pid: each for each in psutil.process_iter(["cwd"]) if (each.info["cwd"] or "").startswith(below)}
+        found = {each.pid: each for each in psutil.process_iter() if str(folder_of(each)).startswith(below)}
         parents = {each: _parent(each) for each in found.values()}
         return [each for each, parent in parents.items() if parent is not None and parent not in found]
 
     def server(self, node: str) -> psutil.Process:
         """The server of a node."""
-        (found,) = [each for each in self.processes() if Path(each.info["cwd"]).name == node]
+        (found,) = [each for each in self.processes() if folder_of(each).name == node]
         return found
 
     def assert_nothing_left(self) -> None:

@@ -5,13 +5,12 @@ import shutil
 import signal
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
-from pathlib import Path
 
 import redis
 
 from tests.support.asking import ask, nodes_known_to, setting
 from tests.support.commands.interface import Commands
-from tests.support.commands.real import Command, end_servers
+from tests.support.commands.real import Command, end_servers, folder_of
 from tests.support.needs import find_server
 from tests.support.waiting import await_end
 
@@ -148,7 +147,7 @@ class Processes(Rig):
 
     def running(self):
         """Node -> the process id of its server."""
-        return {Path(each.info["cwd"]).name: each.pid for each in self.command.processes()}
+        return {folder_of(each).name: each.pid for each in self.command.processes()}
 
     def kill(self, *nodes, signum=signal.SIGKILL):
         """Send servers a signal, and wait until they have ended. Without names, all servers get it."""

@@ -3,13 +3,8 @@
 from __future__ import annotations
 
 import socket
-from typing import TYPE_CHECKING
 
 from tests.support.network.ports import own_share
-
-if TYPE_CHECKING:
-    pass
-
 
 _handed_out: set[int] = set()
 

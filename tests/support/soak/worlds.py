@@ -13,7 +13,7 @@ from typing import Protocol
 
 import psutil
 
-from tests.support.commands.real import Command, end_servers
+from tests.support.commands.real import Command, end_servers, folder_of
 from tests.support.external_servers import Server, Servers
 from tests.support.needs import server_path
 from tests.support.network.relay import Relay
@@ -125,8 +125,8 @@ class Created:
 
     def process(self, index: int) -> psutil.Process | None:
         """See `World`."""
-        folder = str(self._folder(index))
-        return next((each for each in self.command.processes() if each.info["cwd"] == folder), None)
+        folder = self._folder(index)
+        return next((each for each in self.command.processes() if folder_of(each) == folder), None)
 
     def port(self, index: int) -> int:
         """See `World`."""
