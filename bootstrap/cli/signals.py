@@ -52,7 +52,7 @@ def run_async(work: Callable[[], Awaitable[T]], interruption: Interruption) -> T
     import anyio
 
     async def main() -> T:
-        with anyio.CancelScope() as scope:
+        with _signals_wake_the_loop(), anyio.CancelScope() as scope:
             interruption.first_calls(scope.cancel)
             return await work()
         raise Interrupted(interruption.signum)
@@ -65,6 +65,29 @@ def run_async(work: Callable[[], Awaitable[T]], interruption: Interruption) -> T
     finally:
         for signum, handler in before.items():
             signal.signal(signum, handler)
+
+
+@contextmanager
+def _signals_wake_the_loop() -> Iterator[None]:
+    """Let every signal of the block wake the running event loop.
+
+    Python runs a handler when the main thread next executes code. If a signal reaches another thread, or comes just
+    before the loop goes to sleep, its handler would wait for the loop's next event. Under `run`, there may be none.
+    """
+    import asyncio
+    import socket
+
+    loop = asyncio.get_running_loop()
+    reader, writer = socket.socketpair()
+    with reader, writer:
+        writer.setblocking(False)
+        before = signal.set_wakeup_fd(writer.fileno(), warn_on_full_buffer=False)
+        loop.add_reader(reader, reader.recv, 1)
+        try:
+            yield
+        finally:
+            loop.remove_reader(reader)
+            signal.set_wakeup_fd(before)
 
 
 class Interruption:
