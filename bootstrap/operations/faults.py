@@ -85,7 +85,8 @@ async def cause(
         if silent := [name for name in names if name not in nodes]:
             hint = f"bring it back first: {cluster.command('heal')}"
             raise Conflict(f"{listing(silent)} does not answer already", code="not-healthy", hint=hint)
-        leaders = {name: nodes[name] for name in names if nodes[name].myself.slots and kind in LOSES_NODES and wait}
+        lost_primaries = {name: nodes[name] for name in names if nodes[name].myself.slots and kind in LOSES_NODES}
+        leaders = lost_primaries if wait else {}
         if leaders:
             refuse_without_successor(names, nodes)
         if not damage.faults:
@@ -99,7 +100,7 @@ async def cause(
         damage = replace(damage, faults=[*damage.faults, fault], owners=held | damage.owners)
 
         with reporter.phase("fault", f"Breaking {listing(names)}", f"{listing(names)}: {EFFECTS[kind]}") as phase:
-            await _poll_until(clients, lambda now: _behind(leaders, seen(now)), phase.progress, COPY_SECONDS)
+            await _let_replicas_copy(clients, lost_primaries, phase.progress, reporter)
             await store_damage(cluster.runtime, cluster.name, damage)
             try:
                 await _inflict(cluster, clients, fault, nodes, victims.key or "")
@@ -170,8 +171,19 @@ def refuse_without_successor(names: Collection[str], nodes: Mapping[str, NodeVie
         raise Conflict(message, code="no-successor", hint=hint)
 
 
-def _behind(leaders: Mapping[str, NodeView], nodes: Mapping[str, NodeView]) -> str:
-    offsets = {view.id: view.offset for view in leaders.values()}
+async def _let_replicas_copy(
+    clients: Clients, primaries: Mapping[str, NodeView], tell: Callable[[int, str], None], reporter: Reporter
+) -> None:
+    """Wait until the replicas of these primaries have their last writes. Warn if that takes over `COPY_SECONDS`."""
+    if not primaries:
+        return
+    _, behind = await _poll_until(clients, lambda now: _behind(primaries, seen(now)), tell, COPY_SECONDS)
+    if behind:
+        reporter.warn(f"after {COPY_SECONDS:g} s, {behind}: the last writes to {listing([*primaries])} may be lost")
+
+
+def _behind(primaries: Mapping[str, NodeView], nodes: Mapping[str, NodeView]) -> str:
+    offsets = {view.id: view.offset for view in primaries.values()}
     late = [name for name, view in nodes.items() if view.offset < offsets.get(view.myself.primary or "", 0)]
     return f"{listing(late)} has not received all writes" if late else ""
 

@@ -99,6 +99,22 @@ async def test_a_fault_begins_when_the_replicas_have_the_last_writes(command, mo
     assert simulation.nodes[REPLICA].data.get("db0") == {KEY: "last"}
 
 
+async def test_a_fault_that_waits_for_no_successor_waits_for_the_last_writes(command, monkeypatch):
+    monkeypatch.setattr("valkey_bootstrap.operations.faults.COPY_SECONDS", 600)
+    cluster, simulation = await create(), command.servers.simulation
+    simulation.held = True
+    simulation.put(PRIMARY, KEY, "last")
+    await cluster.kill(PRIMARY, wait=False, observer=electing(command.servers))
+    assert simulation.nodes[REPLICA].data.get("db0") == {KEY: "last"}
+
+
+def test_writes_that_no_replica_has_are_a_warning(command):
+    command.ok("--nodes", 6)
+    command.servers.simulation.held = True
+    command.servers.simulation.put(PRIMARY, KEY, "last")
+    assert f"the last writes to {PRIMARY} may be lost" in command("kill", PRIMARY, "--no-wait").stderr
+
+
 async def test_a_replica_that_stays_behind_does_not_prevent_a_fault(command, monkeypatch):
     monkeypatch.setattr("valkey_bootstrap.operations.faults.COPY_SECONDS", 0.01)
     cluster, simulation = await create(), command.servers.simulation

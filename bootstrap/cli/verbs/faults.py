@@ -22,7 +22,7 @@ def _command(name: str, summary: str, details: str = _WAITS) -> click.Command:
     @click.argument("nodes", nargs=-1, metavar="[NODE]...", shell_complete=options.complete_nodes)
     @options.cluster_option
     @click.option("--key", metavar="KEY", help="Take the primary that has this key, instead of a NODE.")
-    @click.option("--no-wait", is_flag=True, help="Return at once, also if no replica can take over.")
+    @click.option("--no-wait", is_flag=True, help="Do not wait for a takeover, and go on if no replica can take over.")
     @options.timeout_option()
     @options.where_options
     @options.output_options("text", "json", quiet="Print only warnings and errors.")
