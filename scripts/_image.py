@@ -359,13 +359,13 @@ def on_debian(release: str, archive: bytes) -> bytes:
         last = ""
         for number in range(DEBIAN_TRIES):
             root = Path(folder, f"root{number}")
-            command = ["debootstrap", "--variant=minbase", f"--include={DEBIAN_PACKAGES}", release, str(root)]
+            command = ["mmdebstrap", "--variant=apt", f"--include={DEBIAN_PACKAGES}", release, str(root)]
             done = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False)
             if done.returncode == 0:
                 break
             last = (done.stdout.strip().splitlines() or ["it says nothing"])[-1]
         else:
-            raise Failure(f"debootstrap failed: {last}", "run this as root, where Debian's packages can be fetched")
+            raise Failure(f"mmdebstrap failed: {last}", "run this as root, where Debian's packages can be fetched")
         for name in ("passwd", "group"):
             with (root / "etc" / name).open("ab") as file:
                 file.write(SETTINGS[f"/etc/{name}"].splitlines(keepends=True)[-1])
@@ -374,8 +374,6 @@ def on_debian(release: str, archive: bytes) -> bytes:
         own = Path("usr/local/share/ca-certificates")
         if Path("/", own).is_dir():
             shutil.copytree(Path("/", own), root / own, dirs_exist_ok=True)
-        for caches in ("var/cache/apt", "var/lib/apt/lists"):
-            shutil.rmtree(root / caches)
         return subprocess.run([*tar, "-c", "."], stdout=subprocess.PIPE, check=True).stdout
 
 
