@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import signal
 from collections import Counter
 from collections.abc import Generator
@@ -11,14 +12,18 @@ import pytest
 
 pytest.register_assert_rewrite("tests.support")
 
-# A shell that runs the tests in the background may ignore these signals. Programs that tests start would inherit that.
+# A shell or a profiler that runs the tests may ignore these signals. Programs that tests start would inherit that.
 for _signum, _handler in (
     (signal.SIGINT, signal.default_int_handler),
     (signal.SIGHUP, signal.SIG_DFL),
     (signal.SIGQUIT, signal.SIG_DFL),
+    (signal.SIGUSR1, signal.SIG_DFL),
+    (signal.SIGUSR2, signal.SIG_DFL),
 ):
     if signal.getsignal(_signum) is signal.SIG_IGN:
         signal.signal(_signum, _handler)
+# They would inherit blocked signals, too. To unblock these, a command has to start its servers in a slower way.
+signal.pthread_sigmask(signal.SIG_SETMASK, ())
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -54,6 +59,12 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         for item in items:
             weights[_group(item)] = max(_weight(item), weights.get(_group(item), 0))
         items.sort(key=lambda item: weights[_group(item)], reverse=True)
+
+
+def pytest_collection_finish() -> None:
+    """Keep the garbage collector away from modules and tests, which stay. Otherwise it takes a tenth of the time."""
+    gc.freeze()
+    gc.set_threshold(10_000)
 
 
 def _group(item: pytest.Item) -> str:

@@ -126,6 +126,7 @@ async def silent_door(server: int, silent: int) -> AsyncIterator[Door]:
         serving.cancel_scope.cancel()
 
 
+@pytest.mark.sampled("True")
 @pytest.mark.parametrize(("silent", "written"), [(TRIES - 1, True), (TRIES, False)])
 async def test_a_proof_write_without_an_answer_is_tried_again(tmp_path: Path, silent: int, written: bool) -> None:
     servers = Servers(tmp_path)
@@ -142,6 +143,7 @@ async def test_a_proof_write_without_an_answer_is_tried_again(tmp_path: Path, si
         servers.close()
 
 
+@pytest.mark.sampled("True")
 @pytest.mark.parametrize(("silent", "there"), [(0, True), (TRIES - 1, True), (TRIES, False)])
 async def test_nodes_that_did_not_answer_are_asked_again(tmp_path: Path, silent: int, there: bool) -> None:
     servers = Servers(tmp_path)

@@ -7,9 +7,11 @@ import subprocess
 import sys
 import textwrap
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 
 import pytest
+import trio
 
 import valkey_bootstrap
 from tests.support.commands.real import Command
@@ -88,6 +90,14 @@ async def test_beside_an_event_loop(command: Command, root: str) -> None:
         client = cluster.async_client()
         assert await client.set("key", "value")
         await client.aclose()
+    command.assert_nothing_left()
+
+
+def test_in_a_thread_of_trio(command: Command, root: str) -> None:
+    create = partial(blocking.create, nodes=1, runtime="process", base_port="auto", state_root=root)
+    cluster = trio.run(trio.to_thread.run_sync, create)
+    assert trio.run(trio.to_thread.run_sync, cluster.status).healthy
+    cluster.delete()
     command.assert_nothing_left()
 
 

@@ -122,7 +122,7 @@ def test_it_is_refused_where_nodes_do_not_agree(made: Command) -> None:
         told = made.fails(4, "failover", "valkey3")
         assert "(not-healthy)" in told
         assert "doctor" in told
-        done = made("call", "--node", "6", "--node", "0", "PING")
+        done = made("call", "--timeout", 3, "--node", "6", "--node", "0", "PING")
         assert done.returncode == 5
         assert "PONG" in done.stdout
         assert "error: " in done.stdout

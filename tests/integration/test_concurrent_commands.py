@@ -141,23 +141,23 @@ def test_two_clusters_at_once_take_different_ports(command: Command, default_por
     command.assert_nothing_left()
 
 
-# Three clusters side by side.
+# Two clusters side by side.
 
 
 @pytest.fixture(scope="module")
 def side_by_side(
     engine: docker.DockerClient, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[tuple[Containers, ...]]:
-    """Three clusters that were created at the same moment."""
-    three = tuple(make(engine, tmp_path_factory.mktemp("side") / "state") for _ in range(3))
+    """Two clusters that were created at the same moment."""
+    both = tuple(make(engine, tmp_path_factory.mktemp("side") / "state") for _ in range(2))
     try:
         with ExitStack() as stack:
-            creators = [stack.enter_context(each.start(*TWO)) for each in three]
+            creators = [stack.enter_context(each.start(*TWO)) for each in both]
             said = [each.communicate(timeout=90)[1] for each in creators]
-        assert [each.returncode for each in creators] == [0, 0, 0], said
-        yield three
+        assert [each.returncode for each in creators] == [0, 0], said
+        yield both
     finally:
-        for each in three:
+        for each in both:
             remove(each)
 
 
@@ -178,7 +178,7 @@ def test_clusters_side_by_side_do_not_meet(side_by_side: tuple[Containers, ...])
         for port in mine:
             known = ask(port, "CLUSTER", "NODES")
             assert len(known.splitlines()) == 2
-    assert len(ports) == 6
+    assert len(ports) == 4
     assert not any(one.overlaps(other) for at, one in enumerate(subnets) for other in subnets[at + 1 :])
 
 
@@ -191,7 +191,7 @@ def test_the_list_has_them_all(side_by_side: tuple[Containers, ...]) -> None:
         assert (record["runtime"], record["running"], record["orphan"]) == ("docker", 2, False)
         assert [node["name"] for node in record["nodes"]] == [f"{each.name}{index}" for index in range(2)]
     rows = {line.split()[0]: line.split()[1:5] for line in first.ok("list").splitlines()[1:]}
-    assert [rows[each.name] for each in side_by_side] == [["docker", "2", "of", "2"]] * 3
+    assert [rows[each.name] for each in side_by_side] == [["docker", "2", "of", "2"]] * 2
     # With "auto", the clusters of every runtime are listed.
     anywhere = Command(first.command.root, {"VALKEY_BOOTSTRAP_RUNTIME": "auto"})
     assert {each.name for each in side_by_side} <= set(anywhere.ok("list", "--quiet").split())
@@ -209,17 +209,19 @@ def test_status_by_name(side_by_side: tuple[Containers, ...]) -> None:
     assert "clusters: " in asking.fails(2, "status")
 
 
+# In CI, contract/test_runtime.py shows that other clusters are not touched.
+@pytest.mark.thorough
 @side_by_side_in_containers
 def test_one_is_deleted_and_the_others_stay(side_by_side: tuple[Containers, ...], tmp_path: Path) -> None:
-    # A fourth one, since the three are shared.
-    fourth = make(side_by_side[0].engine, tmp_path / "state")
+    # A third one, since the two are shared.
+    third = make(side_by_side[0].engine, tmp_path / "state")
     try:
-        fourth.ok(*ONE)
+        third.ok(*ONE)
         asking = Command(tmp_path / "state", {"VALKEY_BOOTSTRAP_RUNTIME": "auto"})
-        assert asking.json("delete", "--name", fourth.name)["deleted"] == [fourth.name]
-        fourth.assert_nothing_left()
-        assert asking.json("delete", "--name", fourth.name)["deleted"] == []
+        assert asking.json("delete", "--name", third.name)["deleted"] == [third.name]
+        third.assert_nothing_left()
+        assert asking.json("delete", "--name", third.name)["deleted"] == []
     finally:
-        remove(fourth)
+        remove(third)
     for each in side_by_side:
         assert each("status", "--exit-code").returncode == 0

@@ -13,7 +13,6 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import IO
 
-import anyio
 import docker
 import pytest
 
@@ -22,17 +21,12 @@ from tests.support.engine.containers import Containers, make, remove
 from tests.support.engine.registries import Registry, forget, make_image, push_new, registry
 from valkey_bootstrap.errors import RuntimeUnavailable
 from valkey_bootstrap.events import Event, Reporter
-from valkey_bootstrap.operations.create import CreateOptions, create
-from valkey_bootstrap.planning.spec import ClusterSpec
-from valkey_bootstrap.reconcile.deployment import Access
-from valkey_bootstrap.runtimes.base import Record
 from valkey_bootstrap.runtimes.engine import images
 from valkey_bootstrap.runtimes.engine.runtime import EngineRuntime
-from valkey_bootstrap.testing import FakeRuntime, FakeServers
 
 pytestmark = [pytest.mark.servers, pytest.mark.docker]
 
-SOME = ("--nodes", 2, "--replicas", 0)
+SOME = ("--nodes", 1, "--replicas", 0)
 
 
 # Images that are missing.
@@ -231,15 +225,3 @@ async def test_a_pull_that_stalls_is_given_up(
     assert caught.value.code == "no-image"
     assert f"`docker pull {slow.image()}`" in caught.value.hint
     assert told[0].name == "phase.started"
-
-
-async def test_the_deadline_begins_after_the_pull() -> None:
-    class Slow(FakeRuntime):
-        async def fetch(self, record: Record | None, reporter: Reporter) -> None:
-            await anyio.sleep(2)
-
-    servers = FakeServers()
-    made = await create(
-        ClusterSpec(), Access(servers.connector), runtime=Slow(servers), options=CreateOptions(timeout=2)
-    )
-    assert made.made

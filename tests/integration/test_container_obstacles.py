@@ -262,7 +262,6 @@ def test_volumes_of_that_name_that_belong_to_others(containers: Containers) -> N
             volume.remove()  # fails if a container uses it
 
 
-@pytest.mark.thorough
 @pytest.mark.slow
 def test_a_guest_on_our_network_is_named_and_spared(containers):
     one, network = ("--nodes", 1, "--replicas", 0), containers.network_name
@@ -421,6 +420,7 @@ def test_an_impossible_memory_limit(containers: Containers, limit: str) -> None:
     assert "16m or more" in told.partition("hint: ")[2]
 
 
+@pytest.mark.thorough
 def test_the_smallest_memory_limit(containers: Containers) -> None:
     containers.ok("--nodes", 2, "--replicas", 1, "--memory", "16m")
     assert {each.attrs["HostConfig"]["Memory"] for each in containers.containers()} == {16 * 1024**2}

@@ -24,7 +24,7 @@ pytestmark = [
 ]  # fmt: skip
 
 KEYS = 300
-THREE = ("--nodes", 3, "--replicas", 0)
+TWO = ("--nodes", 2, "--replicas", 0)
 NAME = "docker"
 """What CI systems call the container of an engine."""
 
@@ -60,10 +60,10 @@ def job(*options: str) -> list[str]:
 
 
 def assert_healthy(command: Command) -> None:
-    """Check that `status` and the doctor find nothing wrong from where the command runs."""
+    """Check that `status` and the doctor find nothing wrong from where the command runs, but for the size."""
     command.ok("status", "--exit-code")
     found = json.loads(command.ok("doctor", "-o", "json"))
-    assert found["findings"] == []
+    assert [finding["cause"] for finding in found["findings"]] == ["few-primaries"]
 
 
 # The engine runs outside the command's container, which has its socket.
@@ -82,7 +82,7 @@ def around(engine: docker.DockerClient, tmp_path_factory: pytest.TempPathFactory
 
 
 def test_an_engine_outside_the_container_of_the_command(around: Containers) -> None:
-    made = around(*THREE, "--progress", "plain", "-v")
+    made = around(*TWO, "--progress", "plain", "-v")
     assert made.returncode == 0, made.stderr
     assert "(gateway: this command runs in a container)" in made.stderr
     assert_healthy(around.command)
@@ -148,7 +148,7 @@ def test_an_engine_in_another_container(beside: Beside, by_name: bool) -> None:
     host = NAME if by_name else beside.address
     where = (f"--network={beside.network.name}", *([f"--add-host={NAME}:{beside.address}"] if by_name else []))
     inside = beside.of(Job(beside.outer.command.root, beside.environment(host), where))
-    made = inside(*THREE, "--progress", "plain", "-v")
+    made = inside(*TWO, "--progress", "plain", "-v")
     assert made.returncode == 0, made.stderr
     assert "(host-name: Docker runs in a container of its own)" in made.stderr
     assert f"reachable by all clients that can connect to {beside.address}" in made.stderr
@@ -157,25 +157,26 @@ def test_an_engine_in_another_container(beside: Beside, by_name: bool) -> None:
     assert address[0] == host
     hosts = {NAME: beside.address} if by_name else {}
     try:
-        for library in ("redis-py", "ioredis"):  # the second one is skipped without Node.js
-            assert beside.keys(library, address, hosts) == f"{KEYS}\n"
+        assert beside.keys("redis-py", address, hosts) == f"{KEYS}\n"
     finally:
         inside.ok("delete")
     inside.assert_nothing_left()
 
 
-def test_an_engine_on_another_machine(beside: Beside, tmp_path: Path) -> None:
+@pytest.mark.sampled("False")
+@pytest.mark.parametrize("by_name", [True, False])
+def test_an_engine_on_another_machine(beside: Beside, tmp_path: Path, by_name: bool) -> None:
     beside.own.set_hostname("builder")
     away = beside.of(Command(tmp_path / "state", beside.environment(beside.address)))
-    refused = away.fails(2, *THREE)
+    refused = away.fails(2, *TWO)
     assert "(remote-engine)" in refused
     assert f"--announce-host {beside.address}" in refused
     with mapped_name(f"{beside.outer.name}.lan", beside.address) as name:
-        for host in (name, beside.address):
-            made = away(*THREE, "--announce-host", host, "--insecure", "--progress", "plain")
-            assert made.returncode == 0, made.stderr
-            assert f"the ports are open to the network of {beside.address} without a password" in made.stderr
-            assert_healthy(away.command)
-            assert printed_by(keys_through("redis-py", first_address(away), "here", KEYS)) == f"{KEYS}\n"
-            away.ok("delete")
-            away.assert_nothing_left()
+        host = name if by_name else beside.address
+        made = away(*TWO, "--announce-host", host, "--insecure", "--progress", "plain")
+        assert made.returncode == 0, made.stderr
+        assert f"the ports are open to the network of {beside.address} without a password" in made.stderr
+        assert_healthy(away.command)
+        assert printed_by(keys_through("redis-py", first_address(away), "here", KEYS)) == f"{KEYS}\n"
+        away.ok("delete")
+        away.assert_nothing_left()

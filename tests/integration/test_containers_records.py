@@ -37,7 +37,7 @@ def stored(containers):
     return {**labels, GENERATION: str(number)}, renewal_name(containers.name, number)
 
 
-@pytest.mark.sampled("kept")
+@pytest.mark.sampled("pruned")
 @pytest.mark.parametrize("record", ["kept", "pruned"])
 def test_members_outlive_pruning(grown, record):
     before = grown.by_name()

@@ -22,6 +22,7 @@ from tests.support.waiting import until
 pytestmark = [pytest.mark.servers, pytest.mark.docker]
 
 OURS = "valkey-bootstrap."
+ONE = ("--nodes", 1, "--replicas", 0)
 TWO = ("--nodes", 2, "--replicas", 1)
 SETTING = ("--set", "maxmemory=12345678")
 TOGETHER = pytest.mark.xdist_group("containers-safety")
@@ -167,6 +168,7 @@ def test_a_limit_is_enforced(containers: Containers) -> None:
         fill()
     until(lambda: containers.container(0).status == "exited")
     assert containers.container(0).attrs["State"]["ExitCode"] == 137
+    assert "(server-memory)" in containers("doctor").stdout
     containers.ok("delete")
     containers.assert_nothing_left()
 
@@ -199,18 +201,17 @@ def existing(containers: Containers) -> set[str]:
 
 
 def test_ephemeral_makes_no_volume_and_memory_is_not_limited_unasked(containers: Containers) -> None:
-    containers.ok(*TWO, "--ephemeral")
-    assert {(each["HostConfig"]["Memory"], each["HostConfig"]["MemorySwap"]) for each in inspected(containers)} == {
-        (0, 0)
-    }
-    assert [each.attrs["Mounts"] for each in containers.containers()] == [[], []]
+    containers.ok(*ONE, "--ephemeral")
+    found = containers.container(0).attrs
+    assert (found["HostConfig"]["Memory"], found["HostConfig"]["MemorySwap"]) == (0, 0)
+    assert found["Mounts"] == []
     entry, _ = config_file(containers, 0)
     assert (oct(entry.mode & 0o7777), entry.uid) == ("0o400", 999)
     # The data survive a stop, also if the network is removed meanwhile. They are removed with the container.
     assert ask(containers.ports()[0], "SET", "key", "there") is True
     docker_cli("stop", *(str(each.name) for each in containers.containers()))
     docker_cli("network", "rm", containers.network_name)
-    containers.ok(*TWO, "--ephemeral")
+    containers.ok(*ONE, "--ephemeral")
     assert ask(containers.ports()[0], "GET", "key") == "there"
     containers.ok("delete")
     containers.assert_nothing_left()

@@ -87,13 +87,11 @@ def test_nothing_is_invented_about_clusters_that_valkey_cli_formed(
 
 def test_a_server_that_was_killed(ours: Case) -> None:
     ours.command.server("valkey4").kill()
-    until(lambda: ours.errors() == {("valkey4", "server-stopped")})
-    ours.document("server-stopped", "a stopped server")
+    ours.document("server-stopped", "a stopped server", alone=True, wait=True)
 
 
 def test_a_server_that_is_frozen(ours: Case) -> None:
     ours.command.server("valkey3").suspend()
-    assert ("valkey3", "server-paused") in ours.errors()
     ours.document("server-paused", "a frozen server")
     until(lambda: ours.errors() == set())
 
@@ -109,8 +107,7 @@ def test_two_causes_at_once_are_both_named(ours: Case) -> None:
 
 def test_one_node_has_a_password(ours: Case) -> None:
     ask(ours.ports[1], "CONFIG", "SET", "requirepass", "other")
-    assert ours.errors() == {("valkey1", "password-differs")}
-    ours.document("password-differs", "the password is missing or different on one node")
+    ours.document("password-differs", "the password is missing or different on one node", alone=True)
 
 
 def test_a_replica_that_cannot_log_in(command: Command) -> None:
@@ -140,8 +137,7 @@ def test_a_replica_that_may_not_replicate(command: Command, servers: Servers) ->
     case = formed(command, servers, 2, 1)
     ask(case.ports[0], "ACL", "SETUSER", "default", "-psync")
     ask(case.ports[0], "CLIENT", "KILL", "TYPE", "replica")
-    until(lambda: case.errors() == {(case.where[0], "replica-forbidden")})
-    case.document("replica-forbidden", "a user may not replicate")
+    case.document("replica-forbidden", "a user may not replicate", alone=True, wait=True)
 
 
 def test_a_copied_nodes_conf(command: Command, servers: Servers) -> None:
@@ -153,8 +149,6 @@ def test_a_copied_nodes_conf(command: Command, servers: Servers) -> None:
     copy.restart()
     assert copy.await_start()
     both = Case(command, *case.where, copy.address, ports=[*case.ports, copy.port])
-    found = {cause for _, cause in both.errors()}
-    assert "same-node-id" in found
     both.document("same-node-id", "two nodes with one id")
 
 
@@ -162,10 +156,8 @@ def test_a_node_of_another_cluster(ours: Case, servers: Servers) -> None:
     stranger = servers.start()
     ask(stranger.port, "CLUSTER", "MEET", "127.0.0.1", ours.ports[0])
     until(lambda: all(len(nodes_known_to(port)) == 7 for port in ours.ports))
-    assert {cause for _, cause in ours.errors()} == {"foreign-node"}
-    Case(ours.command, ports=[*ours.ports, stranger.port]).document(
-        "foreign-node", "a node of another cluster has joined"
-    )
+    both = Case(ours.command, ports=[*ours.ports, stranger.port])
+    both.document("foreign-node", "a node of another cluster has joined", alone=True)
 
 
 def test_a_lost_node_that_is_remembered(ours: Case, servers: Servers) -> None:
@@ -173,14 +165,13 @@ def test_a_lost_node_that_is_remembered(ours: Case, servers: Servers) -> None:
     ask(stranger.port, "CLUSTER", "MEET", "127.0.0.1", ours.ports[0])
     until(lambda: all(len(nodes_known_to(port)) == 7 for port in ours.ports))
     stranger.end()
-    until(lambda: {cause for _, cause in ours.errors()} == {"lost-node"})
-    Case(ours.command, ports=[*ours.ports, stranger.port]).document("lost-node", "a node that is gone is remembered")
+    both = Case(ours.command, ports=[*ours.ports, stranger.port])
+    both.document("lost-node", "a node that is gone is remembered", alone=True, wait=True)
 
 
 def test_another_node_timeout(ours: Case) -> None:
     ask(ours.ports[2], "CONFIG", "SET", "cluster-node-timeout", 12345)
-    assert ours.errors() == set()
-    assert ("valkey2", "node-timeout") in ours.found()
+    assert set(ours.found()) == {("valkey2", "node-timeout")}
     ours.document("node-timeout", "different node timeouts")
 
 
@@ -191,22 +182,19 @@ def test_a_handshake_that_does_not_end(ours: Case) -> None:
         shut = bound.getsockname()[1] - 10000
         ask(ours.ports[5], "CONFIG", "SET", "cluster-node-timeout", 15000)
         ask(ours.ports[5], "CLUSTER", "MEET", "127.0.0.1", shut, shut + 10000)
-        assert ours.errors() == {("valkey5", "handshake")}
-        Case(ours.command, ports=[*ours.ports, shut]).document("handshake", "a handshake does not end")
+        Case(ours.command, ports=[*ours.ports, shut]).document("handshake", "a handshake does not end", alone=True)
 
 
 def test_servers_that_never_met(command: Command, servers: Servers) -> None:
     where = [servers.start().address for _ in range(3)]
     case = Case(command, *where, ports=[server.port for server in servers.started])
-    assert case.errors() == {(None, "not-formed")}
-    case.document("not-formed", "new servers that form no cluster yet")
+    case.document("not-formed", "new servers that form no cluster yet", alone=True)
 
 
 def test_slots_without_a_primary(ours: Case) -> None:
     for port in ours.ports:
         ask(port, "CLUSTER", "DELSLOTS", 100)
-    until(lambda: (None, "slots-uncovered") in ours.errors())
-    ours.document("slots-uncovered", "slots without a primary")
+    ours.document("slots-uncovered", "slots without a primary", wait=True)
 
 
 @pytest.mark.thorough
@@ -223,8 +211,7 @@ def test_a_primary_that_was_forgotten(ours: Case) -> None:
     for port in ours.ports:
         ask(port, "CONFIG", "SET", "cluster-blacklist-ttl", 15)
     ask(ours.ports[0], "CLUSTER", "FORGET", ask(ours.ports[1], "CLUSTER", "MYID"))
-    assert ours.errors() == {("valkey1", "unknown")}
-    ours.document("unknown", "nodes do not know a node")
+    ours.document("unknown", "nodes do not know a node", alone=True)
     assert ours.errors() == set()
 
 
@@ -304,14 +291,12 @@ def test_slots_claimed_twice(command: Command, servers: Servers) -> None:
     ask(first.port, "CLUSTER", "ADDSLOTSRANGE", 0, 9000)
     ask(second.port, "CLUSTER", "ADDSLOTSRANGE", 8000, 16383)
     case = Case(command, first.address, second.address, ports=[first.port, second.port])
-    assert (None, "slots-twice") in case.errors()
     case.document("slots-twice", "slots claimed twice")
 
 
 def test_a_half_moved_slot(ours: Case) -> None:
     ask(ours.ports[0], "CLUSTER", "SETSLOT", 100, "MIGRATING", ask(ours.ports[1], "CLUSTER", "MYID"))
-    assert ours.errors() == {("valkey0", "open-slots")}
-    ours.document("open-slots", "a slot is half moved")
+    ours.document("open-slots", "a slot is half moved", alone=True)
 
 
 def test_the_epoch_trap(command: Command, servers: Servers) -> None:
@@ -331,9 +316,8 @@ def test_the_epoch_trap(command: Command, servers: Servers) -> None:
     holder.restart()
     assert holder.await_start()
     where = f"127.0.0.1:{replica.port}"
-    until(lambda: case.errors() == {(where, "epoch-trap")})
-    assert case.errors("--quick") == {(where, "epoch-trap")}
-    case.document("epoch-trap", "a replica that others show as a primary without slots")
+    until(lambda: case.errors("--quick") == {(where, "epoch-trap")})
+    case.document("epoch-trap", "a replica that others show as a primary without slots", alone=True)
     until(lambda: case.errors() == set())
 
 
@@ -341,8 +325,6 @@ def test_an_address_that_it_does_not_listen_on(command: Command, servers: Server
     case = formed(command, servers)
     ask(case.ports[1], "CONFIG", "SET", "cluster-announce-ip", "127.0.0.2")
     until(lambda: "127.0.0.2:" in ask(case.ports[0], "CLUSTER", "NODES"))
-    found = {cause for node, cause in case.errors() if node == case.where[1]}
-    assert "not-bound" in found
     case.document("not-bound", "a server does not listen on the address that it announces")
 
 
@@ -354,8 +336,7 @@ def test_no_name_where_clients_are_sent_to_names(ours: Case) -> None:
         until(lambda port=port: ask(port, "CLUSTER", "NODES").count(",127.0.0.1") == len(ours.ports) - 1)
     status = ours.command.json("status")
     assert (status["health"], status["serving"]) == ("not ok", False)
-    assert ours.errors() == {("valkey2", "no-hostname")}
-    ours.document("no-hostname", "a node announces no host name")
+    ours.document("no-hostname", "a node announces no host name", alone=True)
 
 
 def test_a_replica_on_the_machine_of_its_primary(command: Command, servers: Servers) -> None:
@@ -444,8 +425,7 @@ def test_no_room_for_clients(ours: Case) -> None:
             held.append(socket.create_connection(("127.0.0.1", ours.ports[5])))
             held[-1].sendall(b"PING\r\n")
             held[-1].recv(100)
-        assert ours.errors() == {("valkey5", "maxclients")}
-        ours.document("maxclients", "maxclients is reached")
+        ours.document("maxclients", "maxclients is reached", alone=True)
     finally:
         for each in held:
             each.close()
@@ -453,8 +433,7 @@ def test_no_room_for_clients(ours: Case) -> None:
 
 def test_a_user_without_the_commands(ours: Case) -> None:
     ask(ours.ports[2], "ACL", "SETUSER", "default", "-cluster")
-    assert ours.errors() == {("valkey2", "acl-forbidden")}
-    ours.document("acl-forbidden", "an ACL user lacks commands")
+    ours.document("acl-forbidden", "an ACL user lacks commands", alone=True)
 
 
 def test_a_replica_that_is_older_than_its_primary(command: Command, servers: Servers) -> None:
@@ -489,8 +468,7 @@ def test_a_server_without_cluster_mode(command: Command, servers: Servers) -> No
     case = formed(command, servers)
     plain_server: Server = servers.start(cluster=False)
     both = Case(command, *case.where, plain_server.address, ports=[*case.ports, plain_server.port])
-    assert both.errors() == {(plain_server.address, "no-cluster-mode")}
-    both.document("no-cluster-mode", "a server is not in cluster mode")
+    both.document("no-cluster-mode", "a server is not in cluster mode", alone=True)
 
 
 def test_no_node_answers(command: Command) -> None:
@@ -530,8 +508,7 @@ def test_a_nodes_conf_that_cannot_be_saved(tmp_path: Path) -> None:
         with contextlib.suppress(redis.ConnectionError):
             # BUMPEPOCH changes only an epoch that is not the highest. The last node has the highest.
             ask(case.ports[0], "CLUSTER", "BUMPEPOCH")
-        until(lambda: ("valkey0", "server-nodes-conf-unsaved") in case.errors())
-        case.document("server-nodes-conf-unsaved", "nodes.conf cannot be saved")
+        case.document("server-nodes-conf-unsaved", "nodes.conf cannot be saved", wait=True)
     finally:
         end_servers(command)
         # A thread of a killed server may still use the folder.

@@ -82,13 +82,10 @@ class Ours(Case):
             lines = [line.split() for line in client.execute_command("CLUSTER NODES").splitlines()]
         return str(next(words[1] for words in lines if words[0] == ids[name]))
 
-    def document(self, cause: str, title: str, **names: str) -> None:
-        text = finding_in(self.printed(), cause)
+    def placeholders(self) -> dict[str, str]:
         network = self.containers.engine.api.inspect_network(self.containers.network_name)["IPAM"]["Config"][0]
         prefix = network["Subnet"].rpartition(".")[0]
-        check(
-            cause, title, plain(text, {self.containers.name: "valkey", f"{prefix}.": "172.28.0.", **names}, self.ports)
-        )
+        return {self.containers.name: "valkey", f"{prefix}.": "172.28.0."}
 
     def repaired(self, cause: str, printed: str = "") -> None:
         """Run the commands that the finding advises, and wait until it is gone."""
@@ -177,16 +174,12 @@ def test_a_node_that_only_this_machine_reaches_is_not_ready(containers: Containe
 
 def test_a_bus_port_behind_a_firewall(ours: Ours) -> None:
     with blocked(ours.containers.container(4), ours.ports[4] + 10000):
-        until(lambda: any(cause == "bus-port-blocked" for _, cause in ours.errors()))
-        assert {node for node, cause in ours.errors()} == {ours.containers.nodes()[4]["name"]}
-        ours.document("bus-port-blocked", "the bus port is blocked by a firewall")
-    until(lambda: ours.errors() == set())
+        ours.compare("bus-port-blocked", "the bus port is blocked by a firewall", alone=True, wait=True)
 
 
 def test_a_data_port_behind_a_firewall(ours: Ours) -> None:
     with blocked(ours.containers.container(1), ours.ports[1], "REJECT"):
-        assert any(cause == "data-port-blocked" for _, cause in ours.errors())
-        ours.document("data-port-blocked", "the data port is blocked by a firewall")
+        ours.compare("data-port-blocked", "the data port is blocked by a firewall")
 
 
 async def test_without_root_containers_beside_the_nodes_dial(ours: Ours, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -220,12 +213,9 @@ def test_two_causes_at_once(ours: Ours) -> None:
 
 def test_protected_mode(ours: Ours) -> None:
     ours.set(2, "protected-mode", "yes")
-    assert ours.errors() == {(ours.containers.nodes()[2]["name"], "protected-mode")}
-    ours.document("protected-mode", "protected mode is on")
-    ours.repaired("protected-mode")
+    ours.document("protected-mode", "protected mode is on", alone=True)
 
 
-@pytest.mark.thorough
 def test_a_frozen_container(ours: Ours) -> None:
     frozen = ours.containers.container(5)
     frozen.pause()
@@ -238,16 +228,13 @@ def test_a_frozen_container(ours: Ours) -> None:
 def test_an_announced_loopback_address(ours: Ours) -> None:
     ours.set(3, "cluster-announce-ip", "127.0.0.1")
     until(lambda: ours.known_as(3, by=0).startswith("127.0.0.1:"))
-    assert (ours.containers.nodes()[3]["name"], "announced-loopback") in ours.errors()
     ours.document("announced-loopback", "127.0.0.1 is announced")
-    ours.repaired("announced-loopback")
 
 
 def test_an_announced_name_that_containers_do_not_know(ours: Ours) -> None:
     ours.set(3, "cluster-announce-ip", "valkey.invalid")
     until(lambda: ours.known_as(3, by=0).startswith("valkey.invalid:"))
-    assert (ours.containers.nodes()[3]["name"], "announce-host-unresolvable") in ours.errors()
-    ours.document("announce-host-unresolvable", "the announced name cannot be resolved in containers")
+    ours.compare("announce-host-unresolvable", "the announced name cannot be resolved in containers")
 
 
 def test_an_announced_name_that_leads_elsewhere(ours: Ours) -> None:
@@ -256,27 +243,22 @@ def test_an_announced_name_that_leads_elsewhere(ours: Ours) -> None:
     ours.set(3, "cluster-announce-ip", names[0])
     ours.set(3, "cluster-announce-port", str(ours.ports[0]))
     until(lambda: ours.known_as(3, by=1).startswith(f"{names[0]}:{ours.ports[0]}"))
-    assert (names[3], "announce-host-elsewhere") in ours.errors()
-    ours.document("announce-host-elsewhere", "the announced name leads to another server")
+    ours.compare("announce-host-elsewhere", "the announced name leads to another server")
 
 
-@pytest.mark.thorough
 def test_an_announced_address_that_leads_elsewhere(ours: Ours) -> None:
-    names = [node["name"] for node in ours.containers.nodes()]
     other = ours.known_as(0, by=1).partition(":")[0]
     ours.set(3, "cluster-announce-ip", other)
     ours.set(3, "cluster-announce-port", str(ours.ports[0]))
     until(lambda: ours.known_as(3, by=1).startswith(f"{other}:{ours.ports[0]}"))
-    assert (names[3], "leads-elsewhere") in ours.errors()
-    ours.document("leads-elsewhere", "two nodes announce one address")
+    ours.compare("leads-elsewhere", "two nodes announce one address")
 
 
 @pytest.mark.thorough
 def test_an_announced_port_that_is_not_the_published_one(gateway: Ours) -> None:
     gateway.set(3, "cluster-announce-port", "7777")
     until(lambda: ":7777" in gateway.known_as(3, by=0))
-    assert (gateway.containers.nodes()[3]["name"], "announced-port-differs") in gateway.errors()
-    gateway.document("announced-port-differs", "the announced port differs from the published one")
+    gateway.compare("announced-port-differs", "the announced port differs from the published one")
     gateway.set(2, "cluster-announce-bus-port", "17777")
     until(lambda: "@17777" in gateway.known_as(2, by=0))
     node = gateway.containers.nodes()[2]["name"]
@@ -338,24 +320,9 @@ def answers(host: str, port: int = 6379) -> bool:
         return False
 
 
-def test_containers_of_others_are_entered_too(theirs: Theirs) -> None:
-    for _ in range(3):
-        theirs.run()
-    addresses = [theirs.address(each) for each in theirs.made]
-    for address in addresses:
-        until(partial(answers, address))
-    command = theirs.containers.command
-    command.ok("form", *(f"{address}:6379" for address in addresses))
-    case = Case(command, f"{addresses[0]}:6379", ports=[])
-    assert case.found() == {}
-    document = command.json("doctor", f"{addresses[0]}:6379")
-    places = {dial["from"] for dial in document["dials"]}
-    assert places == {"this machine", *(f"inside {each.name}" for each in theirs.made)}
-
-
 @pytest.mark.sampled("False")
 @pytest.mark.parametrize("same_port", [False, True])
-def test_published_ports_are_refused_with_the_addresses_that_work(theirs: Theirs, same_port: bool) -> None:
+def test_containers_of_others_are_formed_at_their_own_addresses_and_entered(theirs: Theirs, same_port: bool) -> None:
     ports = [free_block(1) for _ in range(3)]
     for port in ports:
         inside = port if same_port else 6379
@@ -368,6 +335,10 @@ def test_published_ports_are_refused_with_the_addresses_that_work(theirs: Theirs
     ]
     assert f"form {' '.join(right)} --replicas 0`" in told
     command.ok("form", *right, "--replicas", 0)
+    document = command.json("doctor", right[0])
+    assert document["findings"] == []
+    places = {dial["from"] for dial in document["dials"]}
+    assert places == {"this machine", *(f"inside {each.name}" for each in theirs.made)}
 
 
 @pytest.mark.thorough
@@ -415,8 +386,7 @@ def test_stale_addresses_after_a_restart(theirs: Theirs) -> None:
     for address in after:
         until(partial(answers, address))
     case = Case(command, *(f"{address}:6379" for address in after), ports=[])
-    until(lambda: any(cause == "stale-address" for _, cause in case.errors()))
-    text = finding_in(case.printed(), "stale-address")
+    text = finding_in(until(case.printed, accept=lambda printed: "(stale-address)" in printed), "stale-address")
     names = {f"{old}": f"172.28.0.{index + 2}" for index, old in enumerate(before)}
     names |= {f"{new}": f"172.28.0.{index + 8}" for index, new in enumerate(after)}
     check(
@@ -426,7 +396,6 @@ def test_stale_addresses_after_a_restart(theirs: Theirs) -> None:
     assert case.errors() == set()
 
 
-@pytest.mark.sampled("data-port")
 @pytest.mark.parametrize(
     ("published", "cause", "title"),
     [
@@ -443,7 +412,6 @@ def test_a_port_that_is_not_published(theirs: Theirs, published: tuple[int, ...]
     until(partial(answers, address))
     asked(address, "CLUSTER", "ADDSLOTSRANGE", "0", "16383")
     case = Case(theirs.containers.command, f"{address}:6379", ports=[])
-    assert {each for _, each in case.errors()} >= {cause}
     names = {theirs.containers.name: "valkey", f"{gateway.rpartition('.')[0]}.": "172.28.0."}
     check(cause, title, plain(finding_in(case.printed(), cause), names, []))
 
@@ -499,8 +467,10 @@ def test_container_addresses_seen_from_another_machine(theirs: Theirs) -> None:
         document = json.loads(command("doctor", *where, "-o", "json").stdout)
         assert document["remap"] == {f"{a}:6379": b for a, b in zip(addresses, where, strict=True)}
         # What is printed to paste works: real client libraries write and read through it, on every node.
-        for client, key in zip(SNIPPETS, ("key", "a", "b", "c", "d"), strict=True):
-            text = snippet_of(command("doctor", *where, "--client", client).stdout.splitlines())
+        doctors = [command.start("doctor", *where, "--client", client) for client in SNIPPETS]
+        outputs = [doctor.communicate(timeout=120)[0] for doctor in doctors]
+        for client, key, output in zip(SNIPPETS, ("key", "a", "b", "c", "d"), outputs, strict=True):
+            text = snippet_of(output.splitlines())
             argv = snippet_command(client, text.replace('"key"', f'"{key}"'), sys.executable)
             assert run_in(command.pid, *argv, cwd=CLIENTS) == "value\n"
 

@@ -1,9 +1,10 @@
-"""Pages with `console` blocks tell a story. Its commands run in a shell on real servers, and print what is shown."""
+"""Pages with `console` blocks tell a story. Its commands run on real servers, and print what is shown."""
 
 import re
 
 import pytest
 
+from tests.support.commands.shell import run_line
 from tests.support.doc_reader import PROJECT
 from tests.support.needs import find_server
 
@@ -22,7 +23,7 @@ def test_the_story(reader, page):
         line, _, shown = example.partition("\n")
         line = re.sub(r"/opt/(valkey-\d\.\d)/bin/valkey-server", lambda found: find_server(found[1]), line)
         more = {f"VALKEY_BOOTSTRAP_{name}": value for name, value in VARIABLES.items()}
-        printed = HEARTBEAT.sub("", reader.run("bash", "-c", f"exec 2>&1; {line}", more=more).stdout)
+        printed = HEARTBEAT.sub("", run_line(line, env=reader.env(more), cwd=reader.folder).stdout)
         # Times may differ, and `...` stands for any text.
         pattern = re.escape(TIME.sub("TIME", shown)).replace(re.escape("..."), ".*")
         assert re.fullmatch(pattern, TIME.sub("TIME", printed), re.DOTALL), f"$ {line}\n{printed}"

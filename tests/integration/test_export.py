@@ -130,7 +130,8 @@ def contained(tmp_path_factory):
         yield containers
 
 
-@pytest.mark.sampled("redis-py")
+# In CI, test_tls.py runs the programs that `export` prints for its containers.
+@pytest.mark.thorough
 @pytest.mark.docker
 @pytest.mark.xdist_group("export-contained")
 @pytest.mark.parametrize("library", ["redis-py", "ioredis"])

@@ -19,8 +19,8 @@ from valkey_bootstrap import blocking
 pytestmark = pytest.mark.servers
 
 ROUNDS = int(os.environ.get("VALKEY_BOOTSTRAP_TESTS_ROUNDS", "1"))
-DEAD_PRIMARIES = "test_a_primary_dies or test_a_whole_shard_is_gone"
-"""The slowest situations of the manual. The test of `status` and `doctor` shows both with local processes."""
+SLOWEST = "test_a_whole_shard_is_gone or test_a_replica_dies"
+"""Situations of the manual whose kinds of faults the test of `status` and `doctor` causes with local processes."""
 
 
 @pytest.mark.timeout(180 + 20 * ROUNDS)
@@ -72,6 +72,7 @@ def test_what_is_refused_and_what_status_and_doctor_say(processes):
     assert (roles(rig.assert_well()), rig.kept(), rig.json("set")["by_hand"]) == (before, True, {})
 
     rig.ok("kill", 3, "--no-wait")
+    rig.ok("wait", "--serving")
     rig.ok("start")
     assert rig.json("status")["faults"] == []
 
@@ -97,8 +98,8 @@ async def test_a_block_heals_also_after_an_error_and_so_does_a_reset(processes):
 @pytest.mark.parametrize(
     ("chosen", "number"),
     [
-        pytest.param(f"not ({DEAD_PRIMARIES})", 8, id="each fault"),
-        pytest.param(DEAD_PRIMARIES, 2, id="dead primaries", marks=pytest.mark.thorough),
+        pytest.param(f"not ({SLOWEST})", 8, id="each fault"),
+        pytest.param(SLOWEST, 2, id="further kills", marks=pytest.mark.thorough),
     ],
 )
 def test_the_ten_situations_of_the_manual(reader, chosen, number):

@@ -23,7 +23,7 @@ from tests.support.commands.failures import PATIENT
 from tests.support.commands.pace import FAILOVER_TIMEOUT
 from tests.support.commands.real import Command
 from tests.support.external_servers import Announce, Server, Servers
-from tests.support.needs import VERSIONS, find_server
+from tests.support.needs import THOROUGH, VERSIONS, find_server
 from tests.support.network.free_ports import free_block
 from tests.support.network.relay import Relay
 from tests.support.waiting import errors_until, until
@@ -149,7 +149,7 @@ def test_addresses_of_ipv6(command: Command, start: Start, server: str) -> None:
             "[::1]"
         }
     assert command.ok("doctor", where[3]) == f'Cluster "{where[3]}" is healthy: 6 nodes\n'
-    for library in LIBRARIES:
+    for library in LIBRARIES if THOROUGH else ("redis-py", "ioredis"):
         assert printed_by(keys_through(library, ("::1", servers[0].port), library, 100)) == "100\n"
 
 

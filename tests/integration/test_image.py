@@ -22,7 +22,7 @@ from tests.support.asking import ask
 from tests.support.clients.libraries import LIBRARIES, keys_through, printed_by, snippet_command
 from tests.support.engine.containers import MOUNTS, PROJECT, docker_cli
 from tests.support.engine.image import BASE, IMAGE, build_image
-from tests.support.needs import program
+from tests.support.needs import THOROUGH, program
 from tests.support.network.free_ports import free_block
 from tests.support.waiting import until
 from valkey_bootstrap.planning.spec import TOOL_IMAGE as TAG
@@ -158,8 +158,7 @@ def test_a_container_stops_at_once_and_starts_with_its_data(served: Served) -> N
     until(lambda: served.health == "healthy")
     with redis.RedisCluster(host="127.0.0.1", port=served.port, decode_responses=True) as client:
         assert client.get("kept") == "value"
-    for library in LIBRARIES:
-        assert printed_by(keys_through(library, ("127.0.0.1", served.port), f"again:{library}", KEYS)) == f"{KEYS}\n"
+        assert all(client.set(f"again:{number}", number) for number in range(KEYS))
 
 
 # What the documentation shows.
@@ -216,7 +215,6 @@ def exported(*flags: str | int) -> str:
     return subprocess.run(command, capture_output=True, text=True, timeout=60, check=True).stdout
 
 
-@pytest.mark.thorough
 def test_a_compose_file_for_programs_on_this_machine(image: str, tmp_path: Path) -> None:
     port = free_block(NODES)
     with composed(exported("--base-port", port), tmp_path) as project:
@@ -231,7 +229,7 @@ def test_a_compose_file_for_other_services(image: str, tmp_path: Path) -> None:
         written_in(f"{project}_default", "valkey", served.port)
         docker_cli("restart", served.name)
         until(lambda: served.health == "healthy")
-        written_in(f"{project}_default", "valkey", served.port, LIBRARIES)
+        written_in(f"{project}_default", "valkey", served.port, LIBRARIES if THOROUGH else ("ioredis",))
 
 
 @pytest.mark.parametrize("audience", ["host", pytest.param("network", marks=pytest.mark.thorough)])

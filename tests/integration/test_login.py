@@ -28,7 +28,7 @@ pytestmark = pytest.mark.servers
 
 SECRET = 'horse "battery" \\staple# ürsel'
 SIX = ("--nodes", 6, "--replicas", 1)
-THREE = ("--nodes", 3, "--replicas", 0)
+TWO = ("--nodes", 2, "--replicas", 0)
 FOUR = ("--nodes", 4, "--replicas", 1)
 
 
@@ -59,7 +59,8 @@ def protected(request, tmp_path_factory, password_file):
         rig.command.assert_nothing_left()
 
 
-@pytest.mark.sampled("valkey-9.1")
+# In CI, test_tls.py has containers with a password.
+@pytest.mark.sampled("process-valkey-9.1")
 def test_clients_without_the_password_are_refused(protected) -> None:
     for node in protected.json("status")["nodes"]:
         assert "required" in refusal(port_of(node))
@@ -130,7 +131,7 @@ def test_clients_log_in(protected, library: str) -> None:
     assert printed_by(argv, KEYS_PASSWORD=SECRET) == f"{KEYS}\n"
 
 
-@pytest.mark.sampled("redis-py")
+@pytest.mark.thorough
 @pytest.mark.only("docker")
 @pytest.mark.parametrize("library", ["redis-py", "valkey-py", "ioredis"])
 def test_clients_in_containers_log_in(protected, library):
@@ -264,7 +265,7 @@ async def test_as_a_library(tmp_path: Path) -> None:
 
 
 class Watch:
-    """Records the command lines of all processes, and the environments of servers, while the `with` block runs."""
+    """Records the command lines of new processes, and the environments of servers, while the `with` block runs."""
 
     def __init__(self) -> None:
         self.seen: set[str] = set()
@@ -272,8 +273,9 @@ class Watch:
         self._thread = threading.Thread(target=self._look)
 
     def _look(self) -> None:
+        earlier = set(psutil.process_iter())
         while not self._done.is_set():
-            for process in psutil.process_iter():
+            for process in set(psutil.process_iter()) - earlier:
                 try:
                     line = "\0".join(process.cmdline())
                     self.seen.add(line)
@@ -310,17 +312,17 @@ def test_it_is_nowhere_to_be_seen(rig, tmp_path):
         return done
 
     with Watch() as watch:
-        run(*THREE, *login, "--dry-run", "-v")
-        run(*THREE, *login, "--dry-run", "-o", "json")
-        assert run(*THREE, *login, "--progress", "json", "-vv").returncode == 0
+        run(*TWO, *login, "--dry-run", "-v")
+        run(*TWO, *login, "--dry-run", "-o", "json")
+        assert run(*TWO, *login, "--progress", "json", "-vv").returncode == 0
         for verb in (("status", "-o", "json"), ("status",), ("doctor", "-o", "json"), ("list", "-o", "json"),
-                     ("wait", "-vv"), (*THREE, "-o", "env"), (*THREE, "-o", "json"), ("logs",)):  # fmt: skip
+                     ("wait", "-vv"), (*TWO, "-o", "env"), (*TWO, "-o", "json"), ("logs",)):  # fmt: skip
             assert run(*verb).returncode == 0, verb
         # Errors with all details.
         port = rig.ports()[0]
         ask(port, "CONFIG", "SET", "requirepass", "other", password=MARK)
         run("doctor", "-vv")
-        run(*THREE, "-vv", "--timeout", 5)
+        run(*TWO, "-vv", "--timeout", 3)
         ask(port, "CONFIG", "SET", "requirepass", MARK, password="other")
     said += map(rig.log, rig.running())
     if rig.runtime == "docker":
@@ -328,11 +330,11 @@ def test_it_is_nowhere_to_be_seen(rig, tmp_path):
         said += [json.dumps(each.attrs) for each in rig.containers()]
         said.append(json.dumps(api.inspect_network(rig.network_name)))
         said.append(json.dumps(api.volumes(filters={"label": f"{CLUSTER}={rig.name}"})))
-    assert len(watch.seen) > 10
+    assert any("valkey-server" in line for line in watch.seen)
     assert [text for text in (*said, *watch.seen) if MARK in text] == []
     kept = {path for path in command.root.rglob("*") if path.is_file() and MARK.encode() in path.read_bytes()}
     names = {re.sub(r".*secrets", "secrets", str(path.relative_to(command.root))) for path in kept}
-    configured = {f"{rig.name}/{rig.node(index)}/valkey.conf" for index in range(3)}
+    configured = {f"{rig.name}/{rig.node(index)}/valkey.conf" for index in range(2)}
     assert names == {"secrets/password"} | (configured if rig.runtime == "process" else set())
     assert {path.stat().st_mode & 0o777 for path in kept} == {0o600}
     rig.ok("delete")

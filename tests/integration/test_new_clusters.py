@@ -299,8 +299,9 @@ def assert_on_all_primaries(made, prefix):
     assert min(counts) > KEYS / 5, counts
 
 
+# In CI, test_login.py and test_image.py try the other libraries.
 @pytest.mark.sampled("valkey-9.1")
-@pytest.mark.sampled("redis-py", "fixed-address-valkey-9.1")
+@pytest.mark.sampled("redis-py")
 @pytest.mark.parametrize("library", LIBRARIES)
 def test_keys_from_this_machine(made, library):
     assert printed_by(keys_through(library, made.address(0), f"here-{library}", KEYS)) == f"{KEYS}\n"
@@ -325,7 +326,7 @@ def test_the_client_of_the_image_reads_from_a_replica_and_follows_redirections(m
     assert [line[:13] for line in said] == ["OK", "there", *("-> Redirected", "OK") * 2, "-> Redirected", "3"]
 
 
-@pytest.mark.sampled("fixed-address-valkey-9.1")
+@pytest.mark.thorough
 @reachable_from_containers
 def test_every_address_of_every_node_answers(made):
     for host, port in map(made.address, range(4)):

@@ -42,7 +42,7 @@ class Suite:
 
     def spec(self, **fields: object) -> None:
         """Write a conftest.py with the specification of `valkey_cluster`."""
-        fields = {"nodes": 3, "replicas": 0, "runtime": "process", "state_root": str(self.command.root)} | fields
+        fields = {"nodes": 1, "replicas": 0, "runtime": "process", "state_root": str(self.command.root)} | fields
         self.write(
             "conftest.py",
             f"""
@@ -96,6 +96,7 @@ def suite(command: Command, tmp_path: Path) -> Suite:
 
 
 def test_a_session_has_one_cluster_which_is_clean_before_each_test(suite: Suite) -> None:
+    suite.spec(nodes=2)
     suite.write(
         "test_it.py",
         """
@@ -200,7 +201,6 @@ def test_clusters_are_pooled_by_specification(suite: Suite) -> None:
 
 
 def test_a_module_cannot_describe_the_cluster_of_all_tests(suite: Suite) -> None:
-    suite.spec(nodes=1)
     suite.write("test_all.py", "def test_it(valkey_cluster): pass")
     suite.write(
         "test_one.py",
@@ -221,6 +221,7 @@ def test_a_module_cannot_describe_the_cluster_of_all_tests(suite: Suite) -> None
 
 
 def test_a_failed_test_shows_what_the_servers_logged(suite: Suite) -> None:
+    suite.spec(nodes=3)
     suite.write(
         "test_it.py",
         """
@@ -274,7 +275,7 @@ def test_each_worker_has_a_cluster(suite: Suite) -> None:
 
 def test_workers_share_a_cluster_and_take_turns(suite: Suite) -> None:
     # The first test of each worker leaves another node, which the other worker must not find.
-    suite.write("test_it.py", f"{NAMES}    if number in (0, 2):\n        valkey_cluster.add_node()\n")
+    suite.write("test_it.py", f"{NAMES}    if number in (0, 2):\n        valkey_cluster.add_node(primary=True)\n")
     suite.write("pytest.ini", "[pytest]\nvalkey_shared = true\n")
     assert "12 passed" in suite("-n", "2")
     found = names(suite)
@@ -356,7 +357,7 @@ def test_flags_go_before_the_specification(suite: Suite) -> None:
         """
         def test_server(valkey_cluster_client):
             info = valkey_cluster_client.info("server", target_nodes="primaries")
-            assert {each["redis_version"][:3] for each in info.values()} == {"7.0"}
+            assert info["redis_version"].startswith("7.0")
         """,
     )
     suite.write("pytest.ini", "[pytest]\nvalkey_server = /nowhere\nvalkey_timeout = 30\n")
@@ -411,6 +412,8 @@ def test_beside_the_plugin_of_a_server_wheel(suite: Suite) -> None:
     assert "1 passed" in suite()
 
 
+# In CI, the situations of docs/faults.md use the plugin with containers.
+@pytest.mark.thorough
 @pytest.mark.docker
 def test_in_containers(suite: Suite, engine: object) -> None:
     suite.spec(runtime="docker")

@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 
 from tests.support.asking import ask
+from tests.support.commands.pace import lower_priority
 from tests.support.commands.real import Command
 from tests.support.golden_findings import check, finding_in, plain
 from tests.support.needs import VERSIONS, find_server
@@ -77,11 +78,9 @@ def test_refused_writes_are_told_and_the_printed_commands_cure_them(command: Com
         until(partial(snapshot_failed, ports[index]))
     ask(ports[6], "CONFIG", "SET", "stop-writes-on-bgsave-error", "no")
     with socket.create_connection(("127.0.0.1", ports[5])) as client:
-        # The script would take half of the machine from other tests.
-        command.server("valkey5").nice(10)
+        lower_priority(command.server("valkey5"))
         client.sendall(b'EVAL "while true do end" 0\r\n')
-        until(lambda: "BUSY" in command("status").stdout)
-        done = command("status", "--exit-code")
+        done = until(partial(command, "status", "--exit-code"), accept=lambda done: "BUSY" in done.stdout)
         assert done.returncode == 7
         for node, (_, _, words) in CAUSES.items():
             assert re.search(rf"• {node}: .*{words}", done.stdout), done.stdout
@@ -112,6 +111,7 @@ def test_lost_replicas_are_a_warning_and_the_printed_command_brings_them_back(co
     ask(port[one], "CLUSTER", "REPLICATE", nodes["valkey2"]["id"])
     until(lambda: found_by_doctor(command) == {("valkey0", "redundancy", "warning")})
     assert "warning: valkey0 has no replica, unlike other primaries" in command.ok("status", "--exit-code")
+    assert "scale valkey --nodes 6 --replicas 1" in command("start").stderr
     paste(command, command.ok("doctor"))
     until(lambda: found_by_doctor(command) == set())
     ask(port[other], "CLUSTER", "RESET", "SOFT")

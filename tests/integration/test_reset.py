@@ -83,7 +83,8 @@ def identity(status: Status) -> list[str]:
     return [node.id for node in status.nodes]
 
 
-@pytest.mark.sampled("valkey-9.1")
+# In CI, the situations of docs/faults.md reset containers.
+@pytest.mark.sampled("process-valkey-9.1")
 async def test_what_was_stored_is_gone_everywhere(cluster: Cluster) -> None:
     before = identity(await cluster.status())
     client = cluster.client()
@@ -100,6 +101,7 @@ async def test_what_was_stored_is_gone_everywhere(cluster: Cluster) -> None:
     assert identity(await cluster.status()) == before
 
 
+@pytest.mark.sampled("process")
 async def test_every_database_is_emptied(cluster: Cluster) -> None:
     # Redis has one database in a cluster.
     more = call(cluster, 0, "CONFIG", "GET", "cluster-databases") == ["cluster-databases", "4"]
@@ -220,8 +222,15 @@ async def test_a_forgotten_node_gets_an_id_that_is_not_banned(cluster: Cluster) 
 
 
 @pytest.mark.sampled("process-valkey-9.1")
-async def test_servers_that_run_but_do_not_answer_are_revived(cluster: Cluster) -> None:
+async def test_a_server_whose_clients_are_paused_is_revived(cluster: Cluster) -> None:
     call(cluster, 0, "CLIENT", "PAUSE", 600_000, "ALL")
+    await cluster.reset()
+    await assert_pristine(cluster)
+
+
+@pytest.mark.sampled("process-valkey-9.1")
+async def test_a_server_whose_script_cannot_be_ended_is_revived(cluster: Cluster) -> None:
+    call(cluster, 2, "CONFIG", "SET", "busy-reply-threshold", 100)
     # After its first write, no command ends a script. This node has the key's slot.
     where, never = port(cluster, 2), Retry(NoBackoff(), 0)
     client = redis.Redis(host="127.0.0.1", port=where, password=PASSWORD, socket_timeout=0.2, retry=never)

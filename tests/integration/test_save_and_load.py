@@ -116,7 +116,7 @@ def test_saved_data_fits_another_number_of_shards(rig, standalone, tmp_path):
     source.hset("soon gone", "a", 1)
     source.execute_command("HPEXPIRE", "soon gone", 1, "FIELDS", 1, "a")
     source.save()
-    rig.ok("--nodes", 2, "--tls", "--generate-password")
+    rig.ok("--nodes", 2, "--tls", "--user", "app", "--generate-password")
     loaded = rig.json("load", tmp_path / "dump.rdb")
     assert (loaded["keys"] + loaded["expired"], loaded["expired"] > 0) == (len(wanted) + 2, True)
     saved = rig.json("save", folder, "--same-moment")
@@ -127,6 +127,10 @@ def test_saved_data_fits_another_number_of_shards(rig, standalone, tmp_path):
         other.ok("--nodes", 3, "--from", folder)
         assert_has(other, wanted, expiring_fields=True)
         other.assert_well()
+        status = rig.json("status")
+        login = ("--from-user", "app", "--from-password-file", status["login"]["password_file"])
+        protected = (status["nodes"][0]["addresses"]["host"], *login, "--from-tls-ca", status["tls"]["ca_file"])
+        assert other.json("load", *protected, "--replace")["keys"] == len(wanted)
         with opened("process", tmp_path / "third") as third:
             for port in other.ports():
                 ask(port, "CONFIG", "SET", "repl-diskless-sync", "no")

@@ -205,6 +205,11 @@ def test_added_and_removed_nodes_outlive_a_stop(rig):
     rig.ok("create", "--nodes", 4, "--replicas", 1)
     assert rig.assert_well() == nodes
     assert [change["node"] for change in rig.json("add-node")["changes"]] == [rig.node(2)], "the gap is filled"
+
+    rig.ok("failover", 4)
+    leaving = rig.by_name()[rig.node(4)]
+    assert rig.json("scale", "--nodes", 4)["moves"] == []
+    assert rig.assert_well()[rig.node(1)]["slots"] == leaving["slots"], "a replica has replaced its primary"
     rig.ok("delete")
     rig.assert_nothing_left()
 

@@ -57,6 +57,9 @@ def test_settings_stay_and_are_taken_back(rig):
     assert rig.json("set", "--unset", "maxmemory", "--unset", "timeout")["by_hand"] == {}
     assert (values(rig, "maxmemory"), values(rig, "timeout")) == ({"0"}, {"0"})
 
+    rig.ask(rig.node(0), "CONFIG", "SET", "hz", 40)
+    if rig.runtime == "process":  # in containers, servers may not write their configuration
+        rig.ask(rig.node(0), "CONFIG", "REWRITE")
     rig.ok("stop")
     rig.ok("set", "tcp-backlog=100")
     assert rig.running() == {}
@@ -149,18 +152,19 @@ def test_a_first_password_that_only_some_servers_got(processes):
     assert accepts(processes, None, "begun") == {True}
 
 
-@pytest.mark.thorough
 def test_a_handle_keeps_its_changes_at_a_reset(processes):
     with blocking.cluster(**processes.spec(nodes=2, replicas=1, server=find_server("valkey-8.1"))) as cluster:
         cluster.configure({"hz": "20"})
         cluster.change_password("new")
+        cluster.change_password("newer")
+        cluster.retire_old_password()
         assert cluster.upgrade(server=find_server("valkey-9.1")).status.healthy
         cluster.add_node()
         processes.kill(processes.node(0))
         cluster.reset()
         assert [answer.reply for answer in cluster.call("CONFIG", "GET", "hz")] == [["hz", "20"]] * 2
         assert all("valkey_version:9.1" in answer.reply for answer in cluster.call("INFO", "server"))
-        assert (cluster.connection_kwargs()["password"], cluster.settings().by_hand) == ("new", {})
+        assert (cluster.connection_kwargs()["password"], cluster.settings().by_hand) == ("newer", {})
 
 
 @pytest.mark.sampled("docker")
@@ -238,7 +242,7 @@ def test_an_upgrade_from_a_server_that_announces_its_address_as_a_name(tmp_path)
 @pytest.mark.slow
 def test_from_redis_and_without_replicas(tmp_path):
     with opened("process", tmp_path / "state", "redis-7.0") as rig:
-        rig.ok("--nodes", 3, "--replicas", 0)
+        rig.ok("--nodes", 2, "--replicas", 0)
         rig.ok("add-node")
         rig.fill()
         told = rig.stderr("upgrade", *to(rig, "valkey-9.1"))

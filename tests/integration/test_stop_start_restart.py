@@ -89,7 +89,7 @@ async def synced(cluster: Cluster) -> None:
         await anyio.sleep(0.01)
 
 
-@pytest.mark.sampled("process")
+@pytest.mark.sampled("docker")
 async def test_a_node_with_a_damaged_file_is_filled_from_another(where: SpecFields) -> None:
     async with valkey_bootstrap.cluster(**where) as cluster:
         await write(cluster)

@@ -16,7 +16,7 @@ from tests.support.asking import ask
 from tests.support.commands.real import Command
 from tests.support.commands.rigs import port_of
 from tests.support.engine.containers import Containers, ready_engine, remove
-from tests.support.needs import find_server
+from tests.support.needs import THOROUGH, find_server
 from tests.support.stored_clusters import FOLDER, KEYS, NAME, NEW_PASSWORD, PASSWORD, READER, SAVED, UPGRADE, restore
 from valkey_bootstrap import blocking
 from valkey_bootstrap.planning.configuration import CA_FILE, CERTIFICATE_FILE, KEY_FILE
@@ -76,7 +76,10 @@ def test_a_cluster_of_an_earlier_version_opens_whole(cluster: Command | Containe
     (listed,) = [each for each in cluster.json("list")["clusters"] if each["name"] == NAME]
     assert listed["running"] == 0
     assert "is stopped" in cluster.ok("status")
-    for step in ("start", "stop", "start", f"scale --nodes {len(listed['nodes']) + 1}"):
+    grow = f"scale --nodes {len(listed['nodes']) + 1}"
+    # Containers keep their files as processes do, and take much longer to start.
+    again = () if isinstance(cluster, Containers) and not THOROUGH else ("stop", "start")
+    for step in ("start", *again, grow):
         answer = cluster.json(*step.split())
         if step != "stop":
             assert answer["health"] == "ok"

@@ -16,11 +16,17 @@ import anyio
 import docker
 import pytest
 from blockbuster import blockbuster_ctx
+from cryptography.hazmat.primitives.serialization import (
+    BestAvailableEncryption,
+    Encoding,
+    PrivateFormat,
+    load_pem_private_key,
+)
 
 import valkey_bootstrap
 from tests.support.asking import ask
 from tests.support.certificates import REFUSED, ROOT
-from tests.support.clients.libraries import keys_through, printed_by
+from tests.support.clients.libraries import CLIENTS, keys_through, printed_by, snippet_command
 from tests.support.commands.real import Command, end_servers
 from tests.support.engine.containers import Containers, make, remove, run_inside
 from tests.support.external_servers import Servers
@@ -29,11 +35,12 @@ from tests.support.network.free_ports import free_block
 from tests.support.tls import WITHOUT_TLS, Tls, assert_only_tls, main_server, server_with_tls
 from tests.support.waiting import until
 from valkey_bootstrap.operations.certificates import hosts_of, make_authority, make_certificate
+from valkey_bootstrap.planning.slots import key_slot
 
 pytestmark = pytest.mark.servers
 
 SIX = ("--nodes", 6, "--replicas", 1)
-THREE = ("--nodes", 3, "--replicas", 0)
+TWO = ("--nodes", 2, "--replicas", 0)
 """In containers, which take longer."""
 IN_MEMORY = ("--set", "appendonly=no", "--set", "save=")
 KEYS = 300
@@ -96,6 +103,7 @@ def test_a_server_that_ended_is_started_with_its_certificate(tls: Tls) -> None:
     assert tls.shown(tls.ports[4]) == before
 
 
+@main_server
 def test_a_certificate_is_for_every_address(tls: Tls) -> None:
     assert hosts_of(tls.shown(tls.ports[1])) == {"127.0.0.1", "::1", "localhost"}
 
@@ -160,7 +168,6 @@ def test_a_certificate_that_is_not_accepted(tls: Tls, hosts: list[str], trusted:
 def test_tls_on_one_side_only(tls: Tls) -> None:
     with tls.client(tls.ports[3]) as client:
         client.execute_command("CONFIG", "SET", "tls-port", "0", "port", tls.ports[3])
-    assert ("valkey3", "tls-one-side") in tls.causes()
     tls.documented("tls-one-side", "one node does not speak TLS")
     settled(tls)
 
@@ -169,7 +176,6 @@ def test_tls_on_one_side_only(tls: Tls) -> None:
 def test_a_node_that_does_not_encrypt_its_bus(tls: Tls) -> None:
     with tls.client(tls.ports[4]) as client:
         client.execute_command("CONFIG", "SET", "tls-cluster", "no")
-    assert ("valkey4", "tls-differs") in tls.causes()
     tls.documented("tls-differs", "one node does not encrypt what it sends to others")
     settled(tls)
 
@@ -200,7 +206,12 @@ def test_certificates_that_are_given(command: Command, tmp_path: Path, version: 
     # A new certificate of another authority is given to all servers.
     (tmp_path / "new").mkdir()
     others = [word for pair in given(tmp_path / "new", "127.0.0.1") for word in pair]
-    done = command(*SIX, *others)
+    # Its key has a password, which the servers do not get.
+    key = load_pem_private_key((tmp_path / "new" / "key").read_bytes(), None)
+    locked = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, BestAvailableEncryption(b"open sesame"))
+    (tmp_path / "new" / "key").write_bytes(locked)
+    (tmp_path / "key password").write_text("open sesame")
+    done = command(*SIX, *others, "--tls-key-password-file", tmp_path / "key password")
     assert done.returncode == 0, done.stderr
     assert "Renewed 6 certificates" in done.stderr
     assert "kept" in command.ok("call", "--node", 0, "GET", "b"), "no server was restarted"
@@ -345,13 +356,19 @@ async def test_as_a_library(tmp_path: Path) -> None:
 # Containers.
 
 
-@pytest.fixture(scope="module", params=["fixed-address", "gateway", "client-address"])
+@pytest.fixture(
+    scope="module",
+    params=[
+        pytest.param(strategy, marks=pytest.mark.xdist_group(f"tls-{strategy}"))
+        for strategy in ("fixed-address", "gateway", "client-address")
+    ],
+)
 def contained(
     request: pytest.FixtureRequest, engine: docker.DockerClient, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Containers]:
     containers = make(engine, tmp_path_factory.mktemp("tls-contained") / "state", "redis-7.0")
     try:
-        containers.ok(*THREE, "--tls", "--generate-password", "--announce", request.param)
+        containers.ok(*TWO, "--tls", "--generate-password", "--announce", request.param)
         yield containers
         containers.ok("delete")
         containers.assert_nothing_left()
@@ -360,26 +377,43 @@ def contained(
         remove(containers)
 
 
-@pytest.mark.sampled("fixed-address")
+in_containers = pytest.mark.sampled("fixed-address")
+
+
+@in_containers
 @pytest.mark.docker
-def test_containers_use_tls(contained: Containers) -> None:
+def test_clients_of_containers_use_tls(contained: Containers) -> None:
     document = contained.json("status")
-    secrets = Path(document["tls"]["ca_file"]).parent
-    variables = {"KEYS_PASSWORD": (secrets / "password").read_text(), "KEYS_CA": str(secrets / "ca.crt")}
-    first = document["nodes"][0]["addresses"]
-    port = int(first["host"].rpartition(":")[2])
-    for library in ("redis-py", "ioredis"):
-        argv = keys_through(library, ("127.0.0.1", port), f"{library}-here", KEYS)
-        assert printed_by(argv, **variables) == f"{KEYS}\n"
-    if first["network"]:
-        host = first["network"].rpartition(":")[0]
-        argv = keys_through("ioredis", (host, port), "inside", KEYS)
-        where: dict[str, Any] = {"network": contained.network_name, "variables": variables}
-        assert run_inside(contained, argv, mounts=[str(secrets)], **where) == f"{KEYS}\n"
-    assert contained.ok("doctor").endswith("is healthy: 3 nodes\n")
-    contained.container(2).kill()
+    assert printed_by(snippet_command("redis-py", contained.ok("export"))) == "value\n"
+    if not document["nodes"][0]["addresses"]["network"]:
+        return
+    program = contained.ok("export", "--client", "ioredis", "--audience", "network")
+    assert "127.0.0.1" not in program
+    inside: dict[str, Any] = {
+        "network": contained.network_name,
+        "mounts": [str(Path(document["tls"]["ca_file"]).parent)],
+        "variables": {"NODE_PATH": str(CLIENTS / "node_modules")},
+    }
+    assert run_inside(contained, snippet_command("ioredis", program), **inside) == "value\n"
+
+
+@in_containers
+@pytest.mark.docker
+def test_keys_move_between_containers_over_tls(contained: Containers) -> None:
+    """Redis 7.0 moves them by MIGRATE, which needs an address that one container reaches another at."""
+    contained.ok("call", "--node", 0, "SET", "b", "moved")
+    contained.ok("reshard", "--to", 1, "--slots", key_slot("b"))
+    assert "moved" in contained.ok("call", "--node", 1, "GET", "b")
+    contained.ok("reshard", "--to", 0, "--slots", key_slot("b"))
+
+
+@in_containers
+@pytest.mark.docker
+def test_a_container_is_started_again_with_its_certificate(contained: Containers) -> None:
+    assert contained.ok("doctor").endswith("is healthy: 2 nodes, 1 warning\n")
+    contained.kill(contained.node(1))
     assert contained("status", "--exit-code").returncode == 7
-    contained.ok(*THREE)
+    contained.ok(*TWO)
     contained.ok("status", "--exit-code")
 
 

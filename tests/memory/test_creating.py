@@ -112,6 +112,7 @@ def test_settings_that_the_user_chose_were_not_left_by_a_killed_command(command:
     assert command.ok("doctor") == 'Cluster "shop" is healthy: 6 nodes\n'
 
 
+@pytest.mark.usefixtures("no_pause")
 def test_the_doctor_names_the_command_that_finishes_a_killed_creation(command: Memory) -> None:
     assert command.killed_after(0, *CREATE)
     told = command("doctor").stdout

@@ -29,6 +29,7 @@ def repair(shop: Memory, cause: str) -> list[str]:
     return shlex.split(found[1])
 
 
+@pytest.mark.usefixtures("no_pause")
 def test_a_primary_that_refuses_writes_is_not_healthy(shop: Memory) -> None:
     shop.servers["shop1"].refuse(("SETRANGE",), OOM)
     done = shop("status", "--exit-code")

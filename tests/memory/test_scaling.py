@@ -403,6 +403,14 @@ def test_a_job_that_never_ends_is_named(command: Memory) -> None:
     assert "hint: let clients write less, and run the same command again" in told
 
 
+def test_slots_move_key_by_key_if_a_job_fails_under_io_threads(command: Memory) -> None:
+    filled(command)
+    command.servers["valkey0"].refuse(("CLUSTER", "MIGRATESLOTS"), "Failed to process command during slot migration")
+    command.ok("reshard", "--from", "valkey0", "--to", "valkey1", "--count", 2000)
+    assert "MIGRATE" in {words[0] for _, words in command.changed()}
+    assert command.kept()
+
+
 def test_slots_move_although_servers_answer_late_or_are_busy(command: Memory, monkeypatch: pytest.MonkeyPatch) -> None:
     filled(command)
     jobs, move = ("CLUSTER", "GETSLOTMIGRATIONS"), ("CLUSTER", "MIGRATESLOTS")

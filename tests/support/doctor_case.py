@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import json
+import re
 from typing import Any
 
 from tests.support.commands.real import Command
 from tests.support.engine.own_engine import Inside, into
 from tests.support.golden_findings import DECISIONS, Decision, check, finding_in, plain, run_repair
 from tests.support.waiting import until
+
+_ERROR = re.compile(r"^✗ .* \(([\w-]+)\)$", re.MULTILINE)
+"""The first line of an error, with its cause."""
 
 
 class Case:
@@ -38,11 +42,30 @@ class Case:
         """Node and cause of the errors."""
         return {key for key, each in self.found(*flags).items() if each["level"] == "error"}
 
-    def document(self, cause: str, title: str, **names: str) -> None:
-        """Compare the finding with golden/findings.md, and run the repair that it advises."""
-        text = finding_in(self.printed(), cause)
-        check(cause, title, plain(text, {str(self.command.root): "/state", **names}, self.ports))
-        self.repaired(cause, text)
+    def document(self, cause: str, title: str, *, alone: bool = False, wait: bool = False) -> None:
+        """Do what `compare` does, and run the repair that the finding advises."""
+        self.repaired(cause, self.compare(cause, title, alone=alone, wait=wait))
+
+    def compare(self, cause: str, title: str, *, alone: bool = False, wait: bool = False) -> str:
+        """Compare the finding with golden/findings.md, which has its node, and return it as it was printed.
+
+        Args:
+            alone: there must be no other error.
+            wait: ask again until that is so. Otherwise the doctor has to find it at once.
+        """
+
+        def fits(printed: str) -> bool:
+            return _ERROR.findall(printed) == [cause] if alone else f"({cause})" in printed
+
+        printed = until(self.printed, accept=fits) if wait else self.printed()
+        assert fits(printed), printed
+        finding = finding_in(printed, cause)
+        check(cause, title, plain(finding, self.placeholders(), self.ports))
+        return finding
+
+    def placeholders(self) -> dict[str, str]:
+        """What differs from run to run -> what stands for it in golden/findings.md."""
+        return {str(self.command.root): "/state"}
 
     def repaired(self, cause: str, printed: str = "") -> None:
         """Run the commands that the finding advises, while there is another cluster, and wait until it is gone."""

@@ -7,12 +7,12 @@ from __future__ import annotations
 
 import os
 import re
-import subprocess
 import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from tests.support.commands.shell import run_line
 from tests.support.paths import GOLDEN, PROJECT
 
 FINDINGS = GOLDEN / "findings.md"
@@ -104,7 +104,7 @@ DECISIONS = {
 
 
 def run_repair(printed: str, cause: str, env: Mapping[str, str], inside: Sequence[str] = ()) -> None:
-    """Run the commands of a printed finding in a shell, as they are printed.
+    """Run the commands of a printed finding, as they are printed.
 
     Args:
         printed: the finding as the doctor printed it.
@@ -122,6 +122,5 @@ def run_repair(printed: str, cause: str, env: Mapping[str, str], inside: Sequenc
             text = re.sub(rf"\b{word}\b", instead, text)
         # `python` is that of the tests, in the folder with the package.
         path = f"{Path(sys.executable).parent}{os.pathsep}{env.get('PATH', '')}"
-        done = subprocess.run([*inside, "sh", "-c", text], cwd=PROJECT, env={**env, "PATH": path},
-                              capture_output=True, text=True, timeout=60, check=False)  # fmt: skip
-        assert done.returncode == 0, f"{text}\n{done.stdout}\n{done.stderr}"
+        done = run_line(text, env={**env, "PATH": path}, cwd=PROJECT, inside=inside)
+        assert done.returncode == 0, f"{text}\n{done.stdout}"

@@ -14,6 +14,9 @@ from valkey_bootstrap.runtimes.binaries import wheel_file
 DEMANDED = set(filter(None, os.environ.get("VALKEY_BOOTSTRAP_TESTS_REQUIRE", "").split(",")))
 """What this run must have, such as ``docker``. A test that lacks it fails instead of being skipped."""
 
+THOROUGH = bool(os.environ.get("VALKEY_BOOTSTRAP_TESTS_THOROUGH"))
+"""Whether this is a run of `scripts/test all`."""
+
 PROGRAMS = PROJECT / ".programs"
 """The folder into which `scripts/programs` installs the servers."""
 

@@ -12,14 +12,15 @@ import psutil
 from tests.support.commands import prefork
 
 
-def until(holds: Callable[[], Any], seconds: float = 60) -> Any:
-    """Call a function until its result is true, and return the result. Fail after the given time."""
+def until(look: Callable[[], Any], seconds: float = 60, *, accept: Callable[[Any], bool] = bool) -> Any:
+    """Call a function until its result is true, or is accepted. Return the result. Fail after the given time."""
     end = time.monotonic() + seconds
     while True:
         began = time.monotonic()
-        if answer := holds():
+        answer = look()
+        if accept(answer):
             return answer
-        assert began < end, f"not within {seconds} s"
+        assert began < end, f"not within {seconds} s; the last result:\n{answer}"
         # Many calls run a command. A longer pause leaves processor time to what is awaited and to other tests.
         time.sleep(min(max(0.05, 3 * (time.monotonic() - began)), 0.5))
 

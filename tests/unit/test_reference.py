@@ -9,6 +9,9 @@ from tests.support.paths import PROJECT
 
 DOCS = PROJECT / "docs"
 
+# One worker reads the source once for all of these tests.
+pytestmark = pytest.mark.xdist_group("reference")
+
 
 def test_every_error_code_and_cause_is_explained() -> None:
     assert codes.problems() == []

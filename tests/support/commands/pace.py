@@ -3,6 +3,10 @@
 from __future__ import annotations
 
 import os
+from contextlib import suppress
+from pathlib import Path
+
+import psutil
 
 from valkey_bootstrap.reconcile import loop
 
@@ -14,6 +18,14 @@ FASTEST_POLL = loop.FASTEST_POLL if os.environ.get("VALKEY_BOOTSTRAP_TESTS_THORO
 
 A thorough run keeps that pace, as do commands that a test starts in a shell.
 """
+
+
+def lower_priority(server: psutil.Process) -> None:
+    """Let a server yield to other processes. With a script that never ends, it would take a whole core from them."""
+    server.nice(10)
+    # Linux may share the processor among sessions first, and each server has a session of its own.
+    with suppress(OSError):
+        Path(f"/proc/{server.pid}/autogroup").write_text("10")
 
 
 def poll_less_often() -> None:

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import array
 import atexit
+import ctypes
 import gc
 import importlib
 import json
@@ -48,9 +49,21 @@ class Forked:
         argv: the command line; it begins with `COMMAND`.
         env: its environment.
         stdout: an open file for its output; None for a pipe.
+        cwd: its working folder; None for that of this process.
+        network: the id of a process in whose network it runs; None for this machine's.
+        merged: its output goes to `stderr`, too, as on a terminal.
     """
 
-    def __init__(self, argv: Sequence[str], *, env: Mapping[str, str], stdout: IO[str] | None = None) -> None:
+    def __init__(
+        self,
+        argv: Sequence[str],
+        *,
+        env: Mapping[str, str],
+        stdout: IO[str] | None = None,
+        cwd: Path | None = None,
+        network: int | None = None,
+        merged: bool = False,
+    ) -> None:
         assert tuple(argv[: len(COMMAND)]) == COMMAND, argv
         self.args = argv
         self.returncode: int | Any = None
@@ -62,7 +75,8 @@ class Forked:
         self.stderr: IO[str] | None
         self.stderr, err = _pipe()
         self._status, status = os.pipe()
-        request = json.dumps({"args": list(argv[len(COMMAND) :]), "env": dict(env), "cwd": str(Path.cwd())})
+        args, folder = list(argv[len(COMMAND) :]), str(cwd or Path.cwd())
+        request = json.dumps({"args": args, "env": dict(env), "cwd": folder, "network": network, "merged": merged})
         nothing = os.open(os.devnull, os.O_RDONLY)
         theirs = [nothing, out, err, status]
         try:
@@ -162,12 +176,22 @@ class Process(Protocol):
 def start(argv: Sequence[str], *, env: Mapping[str, str], stdout: IO[str] | None = None) -> Process:
     """Start a command line; its outputs are pipes, but for stdout where a file is given.
 
-    One that does not begin with `COMMAND`, or that sets something for Python itself, gets a new interpreter.
+    One that does not run `COMMAND`, or that sets something for Python itself, gets a new interpreter.
     """
     settings = {name for name, value in env.items() if name.startswith("PYTHON") and value != os.environ.get(name)}
-    if settings or tuple(argv[: len(COMMAND)]) != COMMAND:
+    network, command = split_network(argv)
+    if settings or tuple(command[: len(COMMAND)]) != COMMAND:
         return subprocess.Popen(argv, env=env, text=True, stdout=stdout or subprocess.PIPE, stderr=subprocess.PIPE)
-    return Forked(argv, env=env, stdout=stdout)
+    return Forked(command, env=env, stdout=stdout, network=network)
+
+
+def split_network(argv: Sequence[str]) -> tuple[int | None, Sequence[str]]:
+    """Return the process in whose network a command line runs, if it begins with `nsenter`, and its other words."""
+    match argv:
+        case ["nsenter", "--target", pid, "--net", *command]:
+            return int(pid), command
+        case _:
+            return None, argv
 
 
 def run(argv: Sequence[str], *, env: Mapping[str, str], timeout: float) -> subprocess.CompletedProcess[str]:
@@ -242,7 +266,16 @@ def _serve(connection: socket.socket) -> None:
     for number, descriptor in enumerate(streams):
         os.dup2(descriptor, number)
         os.close(descriptor)
-    asked = json.loads(request)
+    _become(json.loads(request))
+
+
+def _become(asked: dict[str, Any]) -> None:
+    """Give this process the surroundings that the command was asked to run in."""
+    if asked["network"] is not None:
+        _enter_network(asked["network"])
+    if asked["merged"]:
+        os.dup2(2, 1)
+        sys.stdout.reconfigure(line_buffering=True)
     os.environ.clear()
     os.environ.update(asked["env"])
     os.chdir(asked["cwd"])
@@ -252,6 +285,14 @@ def _serve(connection: socket.socket) -> None:
         import coverage
 
         coverage.process_startup()
+
+
+def _enter_network(pid: int) -> None:
+    # `os.setns` exists from Python 3.12 on.
+    with Path(f"/proc/{pid}/ns/net").open("rb") as namespace:
+        failed = ctypes.CDLL(None, use_errno=True).setns(namespace.fileno(), 0)
+    if failed:
+        raise OSError(ctypes.get_errno(), f"cannot enter the network of process {pid}")
 
 
 def _tell_ended(running: dict[int, int]) -> None:

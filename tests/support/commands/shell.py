@@ -1,0 +1,37 @@
+"""Runs lines that the command or the manual prints, as a user who pastes them into a shell."""
+
+from __future__ import annotations
+
+import re
+import shlex
+import subprocess
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from tests.support.commands import prefork
+
+SECONDS = 360
+
+_PLAIN_CALL = re.compile(r"(?:valkey-bootstrap|python -m valkey_bootstrap) ((?:[\w ./:=,@+-]|'[^']*')*)")
+"""A call of this program in which a shell would only split the words and remove quotes."""
+
+
+def run_line(
+    line: str, *, env: Mapping[str, str], cwd: Path, inside: Sequence[str] = ()
+) -> subprocess.CompletedProcess[str]:
+    """Run a line to its end. The result's `stdout` has all that a terminal would show.
+
+    A plain call of this program is forked, which saves the half second that its imports take.
+
+    Args:
+        inside: the command that runs others in another network.
+    """
+    call = _PLAIN_CALL.fullmatch(line)
+    if call is None:
+        argv = [*inside, "bash", "-c", f"exec 2>&1; {line}"]
+        return subprocess.run(argv, env=env, cwd=cwd, stdout=subprocess.PIPE, text=True, timeout=SECONDS, check=False)
+    network, _ = prefork.split_network(inside)
+    argv = [*prefork.COMMAND, *shlex.split(call[1])]
+    with prefork.Forked(argv, env=env, cwd=cwd, network=network, merged=True) as process:
+        _, shown = process.communicate(timeout=SECONDS)
+    return subprocess.CompletedProcess(line, process.returncode, shown)
