@@ -100,7 +100,10 @@ async def cause(
         damage = replace(damage, faults=[*damage.faults, fault], owners=held | damage.owners)
 
         with reporter.phase("fault", f"Breaking {listing(names)}", f"{listing(names)}: {EFFECTS[kind]}") as phase:
-            await _let_replicas_copy(clients, lost_primaries, phase.progress, reporter)
+            for name, primary in lost_primaries.items():
+                copied = await _let_replicas_copy(clients, primary, nodes, phase.progress)
+                if not copied and _has_replica(primary):
+                    reporter.warn(f"no replica of {name} has confirmed its last writes: they may be lost")
             await store_damage(cluster.runtime, cluster.name, damage)
             try:
                 await _inflict(cluster, clients, fault, nodes, victims.key or "")
@@ -172,20 +175,28 @@ def refuse_without_successor(names: Collection[str], nodes: Mapping[str, NodeVie
 
 
 async def _let_replicas_copy(
-    clients: Clients, primaries: Mapping[str, NodeView], tell: Callable[[int, str], None], reporter: Reporter
-) -> None:
-    """Wait until the replicas of these primaries have their last writes. Warn if that takes over `COPY_SECONDS`."""
-    if not primaries:
-        return
-    _, behind = await _poll_until(clients, lambda now: _behind(primaries, seen(now)), tell, COPY_SECONDS)
-    if behind:
-        reporter.warn(f"after {COPY_SECONDS:g} s, {behind}: the last writes to {listing([*primaries])} may be lost")
+    clients: Clients, primary: NodeView, nodes: Mapping[str, NodeView], tell: Callable[[int, str], None]
+) -> bool:
+    """Give the replicas of a primary up to `COPY_SECONDS` for its last writes. Return whether one of them has these.
+
+    Only its replicas that have just answered are asked, since a silent node would use up the time.
+    """
+    replicas = {name: view for name, view in nodes.items() if view.myself.primary == primary.id}
+
+    def behind(views: Views) -> list[str]:
+        latest = replicas | seen(views)
+        return [name for name, view in latest.items() if view.offset < primary.offset]
+
+    def missing(views: Views) -> str:
+        late = behind(views)
+        return f"{listing(late)} has not received all writes" if late else ""
+
+    views, _ = await _poll_until(clients.only(replicas), missing, tell, COPY_SECONDS)
+    return len(behind(views)) < len(replicas)
 
 
-def _behind(primaries: Mapping[str, NodeView], nodes: Mapping[str, NodeView]) -> str:
-    offsets = {view.id: view.offset for view in primaries.values()}
-    late = [name for name, view in nodes.items() if view.offset < offsets.get(view.myself.primary or "", 0)]
-    return f"{listing(late)} has not received all writes" if late else ""
+def _has_replica(primary: NodeView) -> bool:
+    return any(peer.primary == primary.id for peer in primary.peers.values())
 
 
 def missing_effect(lost: Mapping[str, str], views: Views) -> str:

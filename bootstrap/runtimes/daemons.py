@@ -1,7 +1,7 @@
 """Starts server processes that outlive this process, and finds them again.
 
-A server is recognised by its process id together with its start time or its working folder. On Linux, a recorded
-server is found without psutil, which is slow to import.
+A server is recognised by its process id together with its start time or its working folder, or else by its log. On
+Linux, a recorded server is found without psutil, which is slow to import.
 """
 
 from __future__ import annotations

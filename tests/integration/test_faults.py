@@ -19,8 +19,8 @@ from valkey_bootstrap import blocking
 pytestmark = pytest.mark.servers
 
 ROUNDS = int(os.environ.get("VALKEY_BOOTSTRAP_TESTS_ROUNDS", "1"))
-SLOWEST = "test_a_whole_shard_is_gone or test_a_replica_dies"
-"""Situations of the manual whose kinds of faults the test of `status` and `doctor` causes with local processes."""
+FURTHER_KILLS = "test_a_whole_shard_is_gone or test_a_replica_dies"
+"""Situations that CI leaves out: the test of `status` and `doctor` also kills a replica, and loses a shard."""
 
 
 @pytest.mark.timeout(180 + 20 * ROUNDS)
@@ -77,6 +77,14 @@ def test_what_is_refused_and_what_status_and_doctor_say(processes):
     assert rig.json("status")["faults"] == []
 
 
+def test_writes_that_a_frozen_replica_lacks_are_a_warning(processes):
+    processes.ok("--nodes", 2, "--replicas", 1)
+    primary, _ = processes.ports()
+    assert "warning" not in processes.stderr("freeze", 1, "--no-wait")
+    ask(primary, "SET", "key", "only here")
+    assert "no replica of valkey0 has confirmed its last writes" in processes.stderr("kill", 0, "--no-wait")
+
+
 async def test_a_block_heals_also_after_an_error_and_so_does_a_reset(processes):
     spec = processes.spec(nodes=2, replicas=1, settings={"cluster-node-timeout": "60000"})
     async with valkey_bootstrap.cluster(**spec) as cluster:
@@ -98,8 +106,8 @@ async def test_a_block_heals_also_after_an_error_and_so_does_a_reset(processes):
 @pytest.mark.parametrize(
     ("chosen", "number"),
     [
-        pytest.param(f"not ({SLOWEST})", 8, id="each fault"),
-        pytest.param(SLOWEST, 2, id="further kills", marks=pytest.mark.thorough),
+        pytest.param(f"not ({FURTHER_KILLS})", 8, id="each fault"),
+        pytest.param(FURTHER_KILLS, 2, id="further kills", marks=pytest.mark.thorough),
     ],
 )
 def test_the_ten_situations_of_the_manual(reader, chosen, number):

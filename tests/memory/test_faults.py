@@ -13,6 +13,8 @@ from valkey_bootstrap.reconcile.rules.views import Silent
 PRIMARY, REPLICA, KEY = "valkey0", "valkey4", "b"
 """A shard of a cluster with six nodes, and one of its keys."""
 
+UNCONFIRMED = f"warning: no replica of {PRIMARY} has confirmed its last writes"
+
 MEMORY = {"maxmemory": "1gb", "maxmemory-policy": "allkeys-lru"}
 
 
@@ -112,7 +114,21 @@ def test_writes_that_no_replica_has_are_a_warning(command):
     command.ok("--nodes", 6)
     command.servers.simulation.held = True
     command.servers.simulation.put(PRIMARY, KEY, "last")
-    assert f"the last writes to {PRIMARY} may be lost" in command("kill", PRIMARY, "--no-wait").stderr
+    assert UNCONFIRMED in command("kill", PRIMARY, "--no-wait").stderr
+
+
+def test_a_replica_that_does_not_answer_confirms_nothing(command):
+    command.ok("--nodes", 6)
+    command.ok("freeze", REPLICA, "--no-wait")
+    assert UNCONFIRMED in command("kill", PRIMARY, "--no-wait").stderr
+
+
+@pytest.mark.parametrize("replicas", [0, 1])
+def test_a_silent_node_of_another_shard_is_no_reason_to_warn(command, replicas):
+    command.ok("--nodes", 6, "--replicas", replicas)
+    command.servers["valkey1"].paused = True
+    done = command("kill", PRIMARY, "--no-wait")
+    assert (done.returncode, "warning" in done.stderr) == (0, False), done.stderr
 
 
 async def test_a_replica_that_stays_behind_does_not_prevent_a_fault(command, monkeypatch):
