@@ -356,16 +356,17 @@ def archive_of(files: dict[str, bytes | str]) -> bytes:
 def on_debian(release: str, archive: bytes) -> bytes:
     """Return an archive with a minimal Debian, these files, and the certificate authorities added to this machine."""
     with tempfile.TemporaryDirectory() as folder:
-        last = ""
+        reason = ""
         for number in range(DEBIAN_TRIES):
             root = Path(folder, f"root{number}")
             command = ["mmdebstrap", "--variant=apt", f"--include={DEBIAN_PACKAGES}", release, str(root)]
             done = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False)
             if done.returncode == 0:
                 break
-            last = (done.stdout.strip().splitlines() or ["it says nothing"])[-1]
+            # Its first error has the cause.
+            reason = next(iter(re.findall(r"(?m)^E: (.*)", done.stdout)), "it gives no reason")
         else:
-            raise Failure(f"mmdebstrap failed: {last}", "run this as root, where Debian's packages can be fetched")
+            raise Failure(f"mmdebstrap failed: {reason}", "run this as root, where Debian's packages can be fetched")
         for name in ("passwd", "group"):
             with (root / "etc" / name).open("ab") as file:
                 file.write(SETTINGS[f"/etc/{name}"].splitlines(keepends=True)[-1])

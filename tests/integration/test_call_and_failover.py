@@ -10,6 +10,7 @@ import pytest
 
 import valkey_bootstrap
 from tests.support.asking import ask
+from tests.support.commands.pace import FAILOVER_TIMEOUT
 from tests.support.commands.real import Command
 from tests.support.commands.rigs import opened, port_of, replicas
 from tests.support.needs import find_server
@@ -122,7 +123,7 @@ def test_it_is_refused_where_nodes_do_not_agree(made: Command) -> None:
         told = made.fails(4, "failover", "valkey3")
         assert "(not-healthy)" in told
         assert "doctor" in told
-        done = made("call", "--timeout", 3, "--node", "6", "--node", "0", "PING")
+        done = made("call", "--node", "6", "--node", "0", "PING")
         assert done.returncode == 5
         assert "PONG" in done.stdout
         assert "error: " in done.stdout
@@ -138,7 +139,7 @@ def test_a_replica_takes_over_from_a_dead_primary(tmp_path, version, nodes):
     """With six nodes the other primaries elect it. With four there is no majority."""
     with opened("process", tmp_path / "state", version) as rig:
         # Otherwise the replica takes over by itself after the node timeout.
-        waiting = ("--set", "cluster-replica-no-failover=yes", "--set", "cluster-node-timeout=1000")
+        waiting = ("--set", "cluster-replica-no-failover=yes", "--set", f"cluster-node-timeout={FAILOVER_TIMEOUT}")
         rig.ok("--nodes", nodes, "--replicas", 1, *waiting)
         rig.fill()
         (replica,) = replicas(rig.by_name())["valkey0"]

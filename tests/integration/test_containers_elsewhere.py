@@ -60,7 +60,7 @@ def job(*options: str) -> list[str]:
 
 
 def assert_healthy(command: Command) -> None:
-    """Check that `status` and the doctor find nothing wrong from where the command runs, but for the size."""
+    """Check that `status` and the doctor find nothing wrong from where the command runs, except too few primaries."""
     command.ok("status", "--exit-code")
     found = json.loads(command.ok("doctor", "-o", "json"))
     assert [finding["cause"] for finding in found["findings"]] == ["few-primaries"]

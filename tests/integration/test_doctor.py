@@ -16,6 +16,7 @@ import pytest
 import redis
 
 from tests.support.asking import ask, nodes_known_to, setting
+from tests.support.commands.pace import FAILOVER_TIMEOUT
 from tests.support.commands.real import Command, end_servers
 from tests.support.doctor_case import Case
 from tests.support.engine.own_engine import Inside, into
@@ -279,7 +280,7 @@ def test_an_address_that_is_not_its_own(ours: Case) -> None:
 
 def test_slots_of_a_primary_that_is_down(command: Command, servers: Servers) -> None:
     """Two primaries have no automatic failover."""
-    case = formed(command, servers, 4, 1, "cluster-node-timeout", "1000")
+    case = formed(command, servers, 4, 1, "cluster-node-timeout", str(FAILOVER_TIMEOUT))
     dead = next(server for server in servers.started if ask(server.port, "ROLE")[0] == "master")
     dead.end()
     until(lambda: case.errors() == {(dead.address, "silent"), (None, "slots-down")})
@@ -403,7 +404,7 @@ def test_a_node_that_was_told_to_meet_itself(tmp_path: Path) -> None:
             started.callback(server.kill)
         command = Inside(tmp_path / "state", pid=pid)
         started.callback(end_servers, command)
-        until(lambda: command("form", *where, "--replicas", 0).returncode == 0)
+        command.ok("form", *where, "--replicas", 0, "--wait")
         case = Case(command, *where, ports=[])
         command.ok("call", "--node", where[0], "CLUSTER", "MEET", "127.0.0.1", 7000)
         (found,) = until(lambda: case.found("--quick")).values()

@@ -26,7 +26,7 @@ from tests.support.doctor_case import Case
 from tests.support.engine.containers import CLIENT, Containers, make, remove
 from tests.support.engine.own_engine import Inside, into
 from tests.support.golden_findings import check, finding_in, plain, run_repair
-from tests.support.needs import require_root
+from tests.support.needs import THOROUGH, require_root
 from tests.support.network.free_ports import free_block
 from tests.support.network.namespaces import own_network, run_in
 from tests.support.waiting import until
@@ -467,10 +467,10 @@ def test_container_addresses_seen_from_another_machine(theirs: Theirs) -> None:
         document = json.loads(command("doctor", *where, "-o", "json").stdout)
         assert document["remap"] == {f"{a}:6379": b for a, b in zip(addresses, where, strict=True)}
         # What is printed to paste works: real client libraries write and read through it, on every node.
-        doctors = [command.start("doctor", *where, "--client", client) for client in SNIPPETS]
-        outputs = [doctor.communicate(timeout=120)[0] for doctor in doctors]
-        for client, key, output in zip(SNIPPETS, ("key", "a", "b", "c", "d"), outputs, strict=True):
-            text = snippet_of(output.splitlines())
+        keys = dict(zip(SNIPPETS, ("key", "a", "b", "c", "d"), strict=True))
+        for client in SNIPPETS if THOROUGH else ("redis-py", "glide", "ioredis"):  # the others are forks of these
+            key = keys[client]
+            text = snippet_of(case.printed("--client", client).splitlines())
             argv = snippet_command(client, text.replace('"key"', f'"{key}"'), sys.executable)
             assert run_in(command.pid, *argv, cwd=CLIENTS) == "value\n"
 

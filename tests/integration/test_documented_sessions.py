@@ -4,6 +4,7 @@ import re
 
 import pytest
 
+from tests.support.commands.pace import FAILOVER_TIMEOUT
 from tests.support.commands.shell import run_line
 from tests.support.doc_reader import PROJECT
 from tests.support.needs import find_server
@@ -22,6 +23,7 @@ def test_the_story(reader, page):
     for example in re.split(r"^\$ ", "".join(BLOCK.findall(page.read_text())), flags=re.MULTILINE)[1:]:
         line, _, shown = example.partition("\n")
         line = re.sub(r"/opt/(valkey-\d\.\d)/bin/valkey-server", lambda found: find_server(found[1]), line)
+        line = re.sub(r"(?<=cluster-node-timeout=)\d+", str(FAILOVER_TIMEOUT), line)
         more = {f"VALKEY_BOOTSTRAP_{name}": value for name, value in VARIABLES.items()}
         printed = HEARTBEAT.sub("", run_line(line, env=reader.env(more), cwd=reader.folder).stdout)
         # Times may differ, and `...` stands for any text.

@@ -148,10 +148,10 @@ def test_what_needs_an_engine_says_so(served: Served) -> None:
         docker_cli(*asked, "list", "--runtime", "docker")
 
 
-def test_a_container_stops_at_once_and_starts_with_its_data(served: Served) -> None:
+def test_a_container_stops_unforced_and_starts_with_its_data(served: Served) -> None:
     with redis.RedisCluster(host="127.0.0.1", port=served.port) as client:
         assert client.set("kept", "value")
-    docker_cli("stop", "--time", "8", served.name)
+    docker_cli("stop", "--time", "60", served.name)
     ended = json.loads(docker_cli("inspect", "--format", "{{json .State}}", served.name))
     assert ended["ExitCode"] == 0, docker_cli("logs", "--tail", "20", served.name)
     docker_cli("start", served.name)

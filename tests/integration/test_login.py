@@ -330,7 +330,7 @@ def test_it_is_nowhere_to_be_seen(rig, tmp_path):
         said += [json.dumps(each.attrs) for each in rig.containers()]
         said.append(json.dumps(api.inspect_network(rig.network_name)))
         said.append(json.dumps(api.volumes(filters={"label": f"{CLUSTER}={rig.name}"})))
-    assert any("valkey-server" in line for line in watch.seen)
+    assert any(f":{port} [cluster]" in line for line in watch.seen), "the servers were not watched"
     assert [text for text in (*said, *watch.seen) if MARK in text] == []
     kept = {path for path in command.root.rglob("*") if path.is_file() and MARK.encode() in path.read_bytes()}
     names = {re.sub(r".*secrets", "secrets", str(path.relative_to(command.root))) for path in kept}

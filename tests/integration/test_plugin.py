@@ -253,6 +253,7 @@ import os, pathlib, pytest
 
 @pytest.mark.parametrize("number", range(12))
 def test_alone(valkey_cluster_client, valkey_cluster, number):
+    assert len(valkey_cluster.status().nodes) == 1
     for key in range(20):
         assert valkey_cluster_client.incr(f"key{key}") == 1
     worker = os.environ.get("PYTEST_XDIST_WORKER", "")

@@ -8,9 +8,6 @@ from pathlib import Path
 import anyio
 import pytest
 import redis
-from redis.backoff import NoBackoff
-from redis.exceptions import TimeoutError  # noqa: A004 - the client raises it
-from redis.retry import Retry
 
 import valkey_bootstrap
 from tests.support.asking import ask
@@ -232,11 +229,13 @@ async def test_a_server_whose_clients_are_paused_is_revived(cluster: Cluster) ->
 async def test_a_server_whose_script_cannot_be_ended_is_revived(cluster: Cluster) -> None:
     call(cluster, 2, "CONFIG", "SET", "busy-reply-threshold", 100)
     # After its first write, no command ends a script. This node has the key's slot.
-    where, never = port(cluster, 2), Retry(NoBackoff(), 0)
-    client = redis.Redis(host="127.0.0.1", port=where, password=PASSWORD, socket_timeout=0.2, retry=never)
-    with client, pytest.raises(TimeoutError):
-        client.eval("redis.call('set', KEYS[1], 1) while true do end", 1, "key")
-    await cluster.reset()
+    with redis.Redis(host="127.0.0.1", port=port(cluster, 2), password=PASSWORD) as client:
+        connection = client.connection_pool.get_connection()
+        connection.send_command("EVAL", "redis.call('set', KEYS[1], 1) while true do end", 1, "key")
+        with anyio.fail_after(60):
+            while (await cluster.status()).healthy:
+                await anyio.sleep(0.05)
+        await cluster.reset()
     await assert_pristine(cluster)
 
 

@@ -12,6 +12,7 @@ import pytest
 import valkey_bootstrap
 from tests.support.asking import nodes_known_to
 from tests.support.clients.checker import Checker
+from tests.support.commands.pace import FAILOVER_TIMEOUT
 from tests.support.external_servers import Servers
 from tests.support.waiting import until
 from valkey_bootstrap import Cluster
@@ -121,7 +122,7 @@ async def test_a_primary_whose_files_were_deleted_while_it_ran(tmp_path: Path, f
 async def test_a_server_that_was_given_up_takes_nothing_back(tmp_path: Path) -> None:
     with closing(Servers(tmp_path)) as servers:
         # The others forget it for a minute by default, which would take too long here.
-        short = ("cluster-blacklist-ttl", "1", "cluster-node-timeout", "1000")
+        short = ("cluster-blacklist-ttl", "1", "cluster-node-timeout", str(FAILOVER_TIMEOUT))
         first, _, last = started = [servers.start(*short) for _ in range(3)]
         cluster = await valkey_bootstrap.form(*(server.address for server in started))
         last.end()

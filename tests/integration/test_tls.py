@@ -411,10 +411,13 @@ def test_keys_move_between_containers_over_tls(contained: Containers) -> None:
 @pytest.mark.docker
 def test_a_container_is_started_again_with_its_certificate(contained: Containers) -> None:
     assert contained.ok("doctor").endswith("is healthy: 2 nodes, 1 warning\n")
+    address = "127.0.0.1", contained.ports()[1]
+    before = ssl.get_server_certificate(address)
     contained.kill(contained.node(1))
     assert contained("status", "--exit-code").returncode == 7
     contained.ok(*TWO)
     contained.ok("status", "--exit-code")
+    assert ssl.get_server_certificate(address) == before
 
 
 def test_a_frozen_server_is_not_taken_for_a_wrong_address(processes) -> None:

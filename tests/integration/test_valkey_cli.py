@@ -13,6 +13,7 @@ import pytest
 import redis
 
 from tests.support.asking import Line, ask, nodes_known_to, setting
+from tests.support.commands.pace import FAILOVER_TIMEOUT
 from tests.support.commands.real import Command
 from tests.support.external_servers import Server, Servers
 from tests.support.paths import PROJECT
@@ -260,7 +261,9 @@ def test_a_primary_that_is_gone_is_given_up_last(world: Witness) -> None:
     """It ends the cluster of the other tests, and so it comes last."""
     (replica,) = [port for port in (7004, 7005, 7006) if world.line(port).primary == world.line(7003).id]
     world.command.ok("remove-node", "-c", world.server(7001).address, world.server(replica).address, "--fewer-replicas")
-    world.command.ok("call", "-c", world.server(7001).address, "--", "CONFIG", "SET", "cluster-node-timeout", "1000")
+    world.command.ok(
+        "call", "-c", world.server(7001).address, "--", "CONFIG", "SET", "cluster-node-timeout", str(FAILOVER_TIMEOUT)
+    )
     world.server(7003).end()
     until(lambda: "fail" in world.line(7003).flags)
     world.ok("fix --cluster-fix-with-unreachable-primaries")

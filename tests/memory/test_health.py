@@ -30,7 +30,7 @@ def test_a_cluster_whose_new_replicas_copy_data_is_healthy_but_not_ready(
     command: Memory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     command.ok("--nodes", 6, "--replicas", 1)
-    assert command.json("wait", "--timeout", 1)["health"] == "ok"
+    assert command.json("wait")["health"] == "ok"
     change_views(monkeypatch, lambda view: replace(view, link=view.link and "down"))
     assert command.json("status")["health"] == "ok"
     told = command.fails(6, "wait", "--timeout", 1)

@@ -11,6 +11,7 @@ from functools import partial
 
 import anyio
 import pytest
+import trio
 
 import valkey_bootstrap
 from valkey_bootstrap import UsageError
@@ -114,7 +115,6 @@ threading.Thread(target=clean_up).start()
 
 
 def test_another_event_loop_is_refused() -> None:
-    trio = pytest.importorskip("trio")
     for call in (valkey_bootstrap.clusters, partial(valkey_bootstrap.form, "127.0.0.1:1")):
         with pytest.raises(UsageError, match="needs an event loop of asyncio"):
             trio.run(call)

@@ -26,6 +26,9 @@ def test_the_deadline_begins_after_the_pull():
 
     async def create_slowly():
         options = CreateOptions(timeout=TIMEOUT)
-        return await create(ClusterSpec(), Access(servers.connector), runtime=SlowPull(servers), options=options)
+        began = anyio.current_time()
+        created = await create(ClusterSpec(), Access(servers.connector), runtime=SlowPull(servers), options=options)
+        assert created.made
+        assert anyio.current_time() > began + TIMEOUT, "nothing was pulled"
 
-    assert anyio.run(create_slowly).made
+    anyio.run(create_slowly)

@@ -85,7 +85,7 @@ class Command(Commands):
     def assert_nothing_left(self) -> None:
         """No server, no file."""
         # A child that saves the data of a killed server ends a moment later.
-        until(lambda: not self.processes(), 5)
+        until(lambda: not self.processes())
         assert not self.root.exists() or list(self.root.iterdir()) == []
 
 
