@@ -14,7 +14,7 @@ import pytest
 import redis
 
 from tests.support.asking import ask
-from tests.support.commands.real import Command
+from tests.support.commands.real import Command, folder_of
 from tests.support.needs import find_server, require_root
 from tests.support.network.free_ports import free_block
 from tests.support.waiting import until
@@ -77,9 +77,10 @@ def test_it_can_be_the_first_process_of_a_container(command: Command) -> None:
         inside = ["nsenter", "-t", str(serve.pid), "-p", "-m", sys.executable, "-m", "valkey_bootstrap"]
         for verb in ("stop", "start"):
             subprocess.run([*inside, verb, "--node", "1"], env=command.env(), check=True, capture_output=True)
-        one, two = serve.children()
-        two.kill()
-        until(lambda: serve.children() == [one])
+        # Process ids start again at some point, so their order does not tell which server is the later one.
+        servers = {folder_of(child).name: child for child in serve.children()}
+        servers["valkey1"].kill()
+        until(lambda: serve.children() == [servers["valkey0"]])
         assert ask(base, "WAITAOF", 1, 0, 60_000)[0] == 1
         # Everything is killed, as by a container engine. The next container has the same process ids.
         serve.kill()
