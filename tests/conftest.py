@@ -25,6 +25,9 @@ for _signum, _handler in (
 # They would inherit blocked signals, too. To unblock these, a command has to start its servers in a slower way.
 signal.pthread_sigmask(signal.SIG_SETMASK, ())
 
+# By default, Python looks for garbage after every 700 objects, which takes a tenth of a worker's time.
+gc.set_threshold(10_000)
+
 
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "only(word, ...): has only the variants whose ids contain one of these words")
@@ -59,12 +62,6 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         for item in items:
             weights[_group(item)] = max(_weight(item), weights.get(_group(item), 0))
         items.sort(key=lambda item: weights[_group(item)], reverse=True)
-
-
-def pytest_collection_finish() -> None:
-    """Keep the garbage collector away from modules and tests, which stay. Otherwise it takes a tenth of the time."""
-    gc.freeze()
-    gc.set_threshold(10_000)
 
 
 def _group(item: pytest.Item) -> str:
