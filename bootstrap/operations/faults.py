@@ -100,10 +100,9 @@ async def cause(
         damage = replace(damage, faults=[*damage.faults, fault], owners=held | damage.owners)
 
         with reporter.phase("fault", f"Breaking {listing(names)}", f"{listing(names)}: {EFFECTS[kind]}") as phase:
-            for name, primary in lost_primaries.items():
-                copied = await _let_replicas_copy(clients, primary, nodes, phase.progress)
-                if not copied and _has_replica(primary):
-                    reporter.warn(f"no replica of {name} has confirmed its last writes: they may be lost")
+            await together(
+                partial(_secure_last_writes, name, nodes, clients, phase.progress, reporter) for name in lost_primaries
+            )
             await store_damage(cluster.runtime, cluster.name, damage)
             try:
                 await _inflict(cluster, clients, fault, nodes, victims.key or "")
@@ -172,6 +171,16 @@ def refuse_without_successor(names: Collection[str], nodes: Mapping[str, NodeVie
             f"no replica can take over: that needs the votes of most primaries, and {voters} of {primaries} are left"
         )
         raise Conflict(message, code="no-successor", hint=hint)
+
+
+async def _secure_last_writes(
+    name: str, nodes: Mapping[str, NodeView], clients: Clients, tell: Callable[[int, str], None], reporter: Reporter
+) -> None:
+    """Let the replicas of a primary copy its last writes, and warn if none of them confirms these."""
+    primary = nodes[name]
+    copied = await _let_replicas_copy(clients, primary, nodes, tell)
+    if not copied and _has_replica(primary):
+        reporter.warn(f"no replica of {name} has confirmed its last writes: they may be lost")
 
 
 async def _let_replicas_copy(
