@@ -73,7 +73,7 @@ def test_replies(reader: str, reply: object) -> None:
 @pytest.mark.slow
 def test_guided_by_coverage() -> None:
     if importlib.util.find_spec("atheris") is None:
-        pytest.skip("atheris has no wheel for this machine")
+        pytest.skip("no atheris: scripts/fuzz installs it, if it has a wheel for this machine")
     done = subprocess.run(
         [sys.executable, "-P", "scripts/_fuzz.py", "--seconds", "10"],
         cwd=PROJECT, env={**os.environ, "PYTHONPATH": str(PROJECT)}, capture_output=True, text=True, check=False,

@@ -97,6 +97,7 @@ async def test_a_server_is_recognised_behind_a_link(tmp_path: Path) -> None:
         assert record.running == {"t0"}
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="elsewhere, a server is found by its working folder")
 async def test_a_server_is_found_before_it_has_entered_its_folder(tmp_path: Path) -> None:
     """The command was killed right after it started the server, which has not read its configuration yet."""
     runtime = await prepared(tmp_path / "s")
