@@ -204,7 +204,7 @@ def test_status_by_name(side_by_side: tuple[Containers, ...]) -> None:
     asking = Command(side_by_side[0].command.root, {"VALKEY_BOOTSTRAP_RUNTIME": "auto"})
     for each in side_by_side:
         status = asking.json("status", "--name", each.name)
-        assert (status["name"], status["runtime"], status["health"]) == (each.name, "docker", "ok")
+        assert (status["name"], status["runtime"], status["health"]) == (each.name, "docker", "ok"), status["doubts"]
         assert f'Cluster "{each.name}" is healthy: 2 of 2 nodes answered' in asking.ok("status", "--name", each.name)
     assert "clusters: " in asking.fails(2, "status")
 
