@@ -88,6 +88,13 @@ def running(folder: Path, program: str = SAVING, *, child: bool = False) -> Iter
             server.kill()
 
 
+def spawn_sleeper(program: Path, folder: Path) -> int:
+    """Write a program that only sleeps, start it as the server of a folder, and return its process id."""
+    program.write_text("#!/bin/sh\nexec sleep 60\n")
+    program.chmod(0o700)
+    return daemons.spawn(str(program), folder / "valkey.conf", folder)
+
+
 async def test_a_server_is_recognised_behind_a_link(tmp_path: Path) -> None:
     (tmp_path / "real").mkdir()
     (tmp_path / "link").symlink_to("real")
@@ -101,11 +108,8 @@ async def test_a_server_is_recognised_behind_a_link(tmp_path: Path) -> None:
 async def test_a_server_is_found_before_it_has_entered_its_folder(tmp_path: Path) -> None:
     """The command was killed right after it started the server, which has not read its configuration yet."""
     runtime = await prepared(tmp_path / "s")
-    slow_server = tmp_path / "server"
-    slow_server.write_text("#!/bin/sh\nexec sleep 60\n")
-    slow_server.chmod(0o700)
     folder = tmp_path / "s/t/t0"
-    pid = daemons.spawn(str(slow_server), folder / "valkey.conf", folder)
+    pid = spawn_sleeper(tmp_path / "server", folder)
     (folder / daemons.PROCESS_FILE).unlink()
     (record,) = await runtime.inventory("t")
     assert record.running == {"t0"}
@@ -177,11 +181,8 @@ async def test_servers_that_cannot_be_seen_from_here_keep_their_files(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     runtime = await prepared(tmp_path / "s")
-    server = tmp_path / "server"
-    server.write_text("#!/bin/sh\nexec sleep 60\n")
-    server.chmod(0o700)
     folder = tmp_path / "s/t/t0"
-    pid = daemons.spawn(str(server), folder / "valkey.conf", folder)
+    pid = spawn_sleeper(tmp_path / "server", folder)
     (record,) = await runtime.inventory("t")
     assert record.running == {"t0"}
     shutil.copytree(tmp_path / "s", tmp_path / "copy")
