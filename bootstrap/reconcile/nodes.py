@@ -247,9 +247,10 @@ def read_poll(replies: Sequence[Reply]) -> View:
     if isinstance(functions, ServerError) and functions.text.startswith("LOADING"):
         # Since Valkey 8, a server answers all other commands while it loads its data, but does not know all keys yet.
         return _refused(functions)
+    cluster_info = {"cluster_state": HIDDEN} if hidden else parse_info(str(cluster))
+    state = cluster_info.get("cluster_state", "fail")
     try:
-        state = HIDDEN if hidden else parse_info(str(cluster)).get("cluster_state", "fail")
-        return make_view(info, state, str(nodes), slots, functions)
+        return make_view({**info, **cluster_info}, state, str(nodes), slots, functions)
     except ValueError as error:
         return Silent(f"its replies cannot be read: {error}", "garbage")
 

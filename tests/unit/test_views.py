@@ -200,6 +200,16 @@ def test_a_restarted_node_that_has_heard_of_no_other_has_no_links(pong: int, lin
     assert make_view(info, "ok", lines, [], []).links == links
 
 
+@pytest.mark.parametrize(("counted", "links"), [("", 0), ("cluster_stats_messages_pong_received:2", 1)])
+def test_a_new_node_has_links_if_its_last_pong_came_in_its_first_second(counted: str, links: int) -> None:
+    """It started at 1000.3 and formed its cluster until 1000.8. Its next ping is due at 1002.2."""
+    other = LINE.replace("a" * 40, "b" * 40).replace("myself,", "").split()
+    lines = "\n".join([LINE, " ".join([*other[:5], "1000800", *other[6:]])])
+    server = "uptime_in_seconds:2\r\nserver_time_usec:1002100000"
+    view = read_poll([server, "", "", "cluster_enabled:1", f"cluster_state:ok\r\n{counted}", lines, [], []])
+    assert view.links == links
+
+
 @pytest.mark.parametrize("count", [0, 2])
 def test_a_node_is_itself_exactly_once(count: int) -> None:
     lines = [LINE.replace("a" * 40, str(number) * 40) for number in range(count)]

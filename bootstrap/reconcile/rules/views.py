@@ -242,7 +242,7 @@ def _pairs(flat: object) -> dict[str, object]:
 
 
 def make_view(info: Mapping[str, str], state: str, nodes: str, slots: object, libraries: object) -> NodeView:
-    """Make a view from the fields of INFO, and the replies to CLUSTER NODES, CLUSTER SLOTS and FUNCTION LIST."""
+    """Make a view from the fields of INFO and CLUSTER INFO, and the replies to the other commands of a poll."""
     peers = parse_nodes(nodes)
     own = [peer.id for peer in peers.values() if "myself" in peer.flags]
     if len(own) != 1:
@@ -274,7 +274,12 @@ def _heard_of_none(info: Mapping[str, str], nodes: str) -> bool:
 
     It reports links as connected while it still looks for the others at addresses that they had before. The time of the
     last pong, which it stores in its `nodes.conf`, becomes the time of its start.
+
+    Neither witness is enough alone. `CONFIG RESETSTAT` resets the number of pongs. And the start is known only to the
+    second, so that the real pongs of a new server's first second look like stored ones.
     """
+    if int(info.get("cluster_stats_messages_pong_received", 0)):
+        return False
     uptime = int(info.get("uptime_in_seconds", 0))
     if uptime < 2:
         return False
