@@ -11,7 +11,7 @@ from pathlib import PurePath
 
 import anyio
 
-from valkey_bootstrap.concurrency import together
+from valkey_bootstrap.concurrency import each, together
 from valkey_bootstrap.errors import Conflict, NodeFailed, NotConverged, PortTaken
 from valkey_bootstrap.events import PhaseReporter, Reporter
 from valkey_bootstrap.operations.damage import lift_faults
@@ -33,6 +33,9 @@ from valkey_bootstrap.runtimes.base import Record, Runtime
 
 Files = Callable[[PlannedNode], Mapping[str, bytes]]
 """Returns the files with which a node is started: name -> content."""
+
+LISTEN_SECONDS = 10.0
+"""How long a server that already runs may refuse connections, and still count as starting."""
 
 
 def first_files(node: PlannedNode) -> dict[str, bytes]:
@@ -64,6 +67,7 @@ async def start_nodes(
         for name, server in (await runtime.inspect(plan.name)).items():
             if server.state == "paused" and (only is None or name in only):
                 await runtime.control(plan.name, name, "resume")
+        await _await_listening(formation, [name for name in record.running if only is None or name in only])
     if not disposable:
         await refuse_deleted_files(record, clients)
     idle = [node for node in (*plan.primaries, *plan.replicas) if node.name not in record.running]
@@ -90,6 +94,25 @@ async def start_nodes(
         if lost := [node for node in idle if node not in others or node.name in damaged]:
             await _start_without_data(replace(start, nodes=lost), record, damaged)
     return len(idle)
+
+
+async def _await_listening(formation: Formation, running: Collection[str]) -> None:
+    """Wait for servers that run, but do not listen yet: a killed command may have started them a moment ago.
+
+    This raises no error. The steps that follow need these servers, and say what is wrong with them.
+    """
+    with anyio.move_on_after(min(LISTEN_SECONDS, formation.deadline.at - anyio.current_time())):
+        starting = await _refusing_connections(formation.clients, running)
+        if starting:
+            formation.reporter.emit("note.made", message=f"waiting for {listing(starting, 3)} to accept connections")
+        while starting:
+            await anyio.sleep(0.02)
+            starting = await _refusing_connections(formation.clients, starting)
+
+
+async def _refusing_connections(clients: Clients, names: Collection[str]) -> list[str]:
+    _, errors = await each(names, lambda name: clients.run(name, ("PING",)))
+    return sorted(name for name, error in errors.items() if error.code == "unreachable")
 
 
 async def _start_readable(start: _Start) -> dict[str, str]:

@@ -7,6 +7,7 @@ import signal
 import pytest
 
 from tests.support.commands.rigs import fields, nth
+from tests.support.needs import find_server
 from tests.support.waiting import errors_until, until
 
 pytestmark = pytest.mark.servers
@@ -84,6 +85,24 @@ def test_a_signal_at_each_moment(rig, signum, moment):
 def test_a_signal_after_any_event(rig, signum, first):
     interrupted = (signal_and_repeat(rig, nth(number), signum) for number in range(first, 100, 4))
     assert not all(interrupted), "a creation has 100 events or more"
+
+
+def waits_for_connections(event):
+    return event.get("message", "").endswith("to accept connections")
+
+
+@pytest.mark.parametrize("finish", ["create", "start"])
+def test_servers_of_a_killed_creation_that_do_not_listen_yet_are_waited_for(processes, tmp_path, finish):
+    gate, server = tmp_path / "gate", tmp_path / "server"
+    held = f'[ "$1" = --version ] || until [ -e "{gate}" ]; do sleep 0.02; done'
+    server.write_text(f'#!/bin/sh\n{held}\nexec "{find_server("valkey-9.1")}" "$@"\n')
+    server.chmod(0o700)
+    creation = ("--nodes", 1, "--server", server)
+    killed = processes.disturbed(*creation, when=from_on("node.started"), then=lambda process: process.kill())
+    assert killed[0] == -signal.SIGKILL
+    again = creation if finish == "create" else ("start",)
+    code, events = processes.disturbed(*again, when=waits_for_connections, then=lambda _: gate.touch())
+    assert (code, events[-1]["event"]) == (0, "cluster.ready")
 
 
 @pytest.mark.sampled("process-node.started", "process-meet")
