@@ -223,7 +223,7 @@ def test_a_blocked_bus_port(command: Command, target: tuple[str, ...], words: st
     require_root()
     base = free_block(3)
     with blocked(base + 10001, *target):
-        told = refused(command, 6, "--nodes", 3, "--replicas", 0, "--base-port", base, "--timeout", 5)
+        told = refused(command, 6, "--nodes", 3, "--replicas", 0, "--base-port", base, "--timeout", 10)
     assert f"valkey1: its bus port 127.0.0.1:{base + 10001} {words}" in told
     assert "(not-converged)" in told
     assert "firewall" in told.partition("hint: ")[2]

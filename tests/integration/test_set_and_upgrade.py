@@ -198,7 +198,7 @@ def broken_server(rig, folder):
     if rig.runtime == "process":
         (folder / "server").write_text(f'#!/bin/sh\nexec {find_server("valkey-9.1")} "$@" --masterauth wrong\n')
         (folder / "server").chmod(0o755)
-        yield "--server", folder / "server", "--timeout", 5
+        yield "--server", folder / "server", "--timeout", 10
         return
     container = rig.engine.containers.create(image_of("valkey-9.1"), ["nothing"])
     image = container.commit(f"{rig.name}-broken", changes="ENV PATH=/nowhere VALKEY_VERSION=9.1.5")

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import os
-
 from hypothesis import settings
 
-PART = 1 if os.environ.get("VALKEY_BOOTSTRAP_TESTS_THOROUGH") else 4
+from tests.support.needs import THOROUGH
+
+PART = 1 if THOROUGH else 4
 
 
 def examples(number: int) -> settings:
