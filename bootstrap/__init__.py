@@ -38,17 +38,17 @@ if TYPE_CHECKING:
     from valkey_bootstrap.exports.client_access import ClientAccess
     from valkey_bootstrap.exports.client_access import ClientAccess as Contact  # noqa: F401
     from valkey_bootstrap.exports.clients import snippet
-    from valkey_bootstrap.operations.call import Answer
-    from valkey_bootstrap.operations.configure import Settings
-    from valkey_bootstrap.operations.doctor import Diagnosis
-    from valkey_bootstrap.operations.faults import Fault
-    from valkey_bootstrap.operations.load import Loaded
-    from valkey_bootstrap.operations.reshape import ShapeChange
-    from valkey_bootstrap.operations.reshape import ShapeChange as Scaled  # noqa: F401
-    from valkey_bootstrap.operations.save import Saved
-    from valkey_bootstrap.operations.security import Certificates, Login
-    from valkey_bootstrap.operations.status import NodeStatus, Status
-    from valkey_bootstrap.operations.upgrade import Upgrade
+    from valkey_bootstrap.operations.lookup.call import Answer
+    from valkey_bootstrap.operations.maintain.configure import Settings
+    from valkey_bootstrap.operations.maintain.faults import Fault
+    from valkey_bootstrap.operations.maintain.upgrade import Upgrade
+    from valkey_bootstrap.operations.observe.doctor import Diagnosis
+    from valkey_bootstrap.operations.observe.status import NodeStatus, Status
+    from valkey_bootstrap.operations.reshape.change import ShapeChange
+    from valkey_bootstrap.operations.reshape.change import ShapeChange as Scaled  # noqa: F401
+    from valkey_bootstrap.operations.security.protection import Certificates, Login
+    from valkey_bootstrap.operations.transfer.load import Loaded
+    from valkey_bootstrap.operations.transfer.save import Saved
     from valkey_bootstrap.planning.addressing import Address
     from valkey_bootstrap.planning.moves import SlotMove
     from valkey_bootstrap.planning.plan import Node, Plan, PlannedNode
@@ -71,16 +71,16 @@ _NAMES = {
     "valkey_bootstrap.exports.client_access": "ClientAccess",
     "valkey_bootstrap.api": "Changing Cluster attach cluster clusters create delete form plan",
     "valkey_bootstrap.doctor.evidence": "Finding",
-    "valkey_bootstrap.operations.call": "Answer",
-    "valkey_bootstrap.operations.configure": "Settings",
-    "valkey_bootstrap.operations.upgrade": "Upgrade",
-    "valkey_bootstrap.operations.load": "Loaded",
-    "valkey_bootstrap.operations.save": "Saved",
-    "valkey_bootstrap.operations.faults": "Fault",
-    "valkey_bootstrap.operations.doctor": "Diagnosis",
-    "valkey_bootstrap.operations.security": "Certificates Login",
-    "valkey_bootstrap.operations.reshape": "ShapeChange",
-    "valkey_bootstrap.operations.status": "NodeStatus Status",
+    "valkey_bootstrap.operations.lookup.call": "Answer",
+    "valkey_bootstrap.operations.maintain.configure": "Settings",
+    "valkey_bootstrap.operations.maintain.upgrade": "Upgrade",
+    "valkey_bootstrap.operations.transfer.load": "Loaded",
+    "valkey_bootstrap.operations.transfer.save": "Saved",
+    "valkey_bootstrap.operations.maintain.faults": "Fault",
+    "valkey_bootstrap.operations.observe.doctor": "Diagnosis",
+    "valkey_bootstrap.operations.security.protection": "Certificates Login",
+    "valkey_bootstrap.operations.reshape.change": "ShapeChange",
+    "valkey_bootstrap.operations.observe.status": "NodeStatus Status",
     "valkey_bootstrap.planning.addressing": "Address",
     "valkey_bootstrap.planning.moves": "SlotMove",
     "valkey_bootstrap.planning.plan": "Node Plan PlannedNode",

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeAlias, TypedD
 from valkey_bootstrap.concurrency import to_the_end
 from valkey_bootstrap.errors import NodeFailed, NotConverged, RuntimeUnavailable, UsageError
 from valkey_bootstrap.events import Observer, Reporter
-from valkey_bootstrap.operations.security import Certificates, Login
+from valkey_bootstrap.operations.security.protection import Certificates, Login
 from valkey_bootstrap.planning.addressing import Address, Audience
 from valkey_bootstrap.planning.plan import Node, Plan
 from valkey_bootstrap.planning.site import Site
@@ -36,19 +36,19 @@ if TYPE_CHECKING:
     from redis.asyncio.cluster import RedisCluster
 
     from valkey_bootstrap.exports.clients import Client
-    from valkey_bootstrap.operations.call import Answer, Which
-    from valkey_bootstrap.operations.configure import Settings
-    from valkey_bootstrap.operations.created import Created
-    from valkey_bootstrap.operations.damage import Kind
-    from valkey_bootstrap.operations.doctor import Diagnosis
-    from valkey_bootstrap.operations.faults import Fault
-    from valkey_bootstrap.operations.load import Loaded
-    from valkey_bootstrap.operations.reshape import ShapeChange
-    from valkey_bootstrap.operations.reshape_requests import Request, Weights
-    from valkey_bootstrap.operations.save import Saved
-    from valkey_bootstrap.operations.sources import Sources
-    from valkey_bootstrap.operations.status import Status
-    from valkey_bootstrap.operations.upgrade import Upgrade
+    from valkey_bootstrap.operations.forming.created import Created
+    from valkey_bootstrap.operations.lookup.call import Answer, Which
+    from valkey_bootstrap.operations.maintain.configure import Settings
+    from valkey_bootstrap.operations.maintain.faults import Fault
+    from valkey_bootstrap.operations.maintain.upgrade import Upgrade
+    from valkey_bootstrap.operations.observe.doctor import Diagnosis
+    from valkey_bootstrap.operations.observe.status import Status
+    from valkey_bootstrap.operations.reshape.change import ShapeChange
+    from valkey_bootstrap.operations.reshape.requests import Request, Weights
+    from valkey_bootstrap.operations.state.fault_log import Kind
+    from valkey_bootstrap.operations.transfer.load import Loaded
+    from valkey_bootstrap.operations.transfer.save import Saved
+    from valkey_bootstrap.operations.transfer.sources import Sources
     from valkey_bootstrap.runtimes.base import Record
 
 
@@ -210,7 +210,7 @@ class Cluster(Handle):
 
     async def status(self) -> Status:
         """Ask every node for its state, and return the cluster's status. This changes nothing."""
-        from valkey_bootstrap.operations.status import read_status
+        from valkey_bootstrap.operations.observe.status import read_status
 
         return await read_status(await self._present())
 
@@ -225,7 +225,7 @@ class Cluster(Handle):
         Raises:
             RuntimeUnavailable: the runtime of a managed cluster, such as its container engine, cannot be asked.
         """
-        from valkey_bootstrap.operations.doctor import examine
+        from valkey_bootstrap.operations.observe.doctor import examine
 
         return await examine(await self._present(), Reporter(self.name, observer), quick=quick)
 
@@ -240,7 +240,7 @@ class Cluster(Handle):
         Raises:
             NotConverged: the time was not enough.
         """
-        from valkey_bootstrap.operations.wait import wait_healthy
+        from valkey_bootstrap.operations.observe.wait import wait_healthy
 
         cluster = await self._present()
 
@@ -256,7 +256,7 @@ class Cluster(Handle):
         Raises:
             UsageError: there is no such node, or the servers are external, so that their logs cannot be read.
         """
-        from valkey_bootstrap.operations.logs import read_log
+        from valkey_bootstrap.operations.lookup.logs import read_log
 
         return await read_log(await self._present(), node, tail=tail)
 
@@ -284,7 +284,7 @@ class Cluster(Handle):
         Raises:
             UsageError: the command is empty, or there is no such node.
         """
-        from valkey_bootstrap.operations.call import call
+        from valkey_bootstrap.operations.lookup.call import call
 
         return await call(self._deployment, command, which, timeout=timeout)
 
@@ -304,7 +304,7 @@ class Cluster(Handle):
             NodeFailed: a node refused a command.
             NotConverged: the nodes did not agree in time.
         """
-        from valkey_bootstrap.operations.failover import failover
+        from valkey_bootstrap.operations.reshape.failover import failover
 
         return await failover(self._deployment, node, Reporter(self.name, observer), timeout=timeout)
 
@@ -336,8 +336,8 @@ class Cluster(Handle):
             NodeFailed: a server died, refused a command or does not answer.
             NotConverged: nothing has changed for `timeout` seconds.
         """
-        from valkey_bootstrap.operations.form import parse_targets
-        from valkey_bootstrap.operations.reshape_requests import AddNodes
+        from valkey_bootstrap.operations.lookup.server_addresses import parse_targets
+        from valkey_bootstrap.operations.reshape.requests import AddNodes
 
         request = AddNodes(len(servers) or number, primary, _refs(replica_of), parse_targets(servers))
         return await self._reshape(request, **how)
@@ -365,7 +365,7 @@ class Cluster(Handle):
             UsageError, NodeFailed, NotConverged: see `add_node`.
             Conflict: the removal needs `fewer_replicas` or `lose_data`; for other reasons see `add_node`.
         """
-        from valkey_bootstrap.operations.reshape_requests import RemoveNodes
+        from valkey_bootstrap.operations.reshape.requests import RemoveNodes
 
         request = RemoveNodes(nodes, fewer_replicas, lose_data)
         return await self._reshape(request, **how)
@@ -388,7 +388,7 @@ class Cluster(Handle):
         Raises:
             UsageError, Conflict, NodeFailed, NotConverged: see `add_node`.
         """
-        from valkey_bootstrap.operations.reshape_requests import Rebalance
+        from valkey_bootstrap.operations.reshape.requests import Rebalance
 
         exact = {ref: _exact(weight, "bad-weight") for ref, weight in (weights or {}).items()}
         return await self._reshape(Rebalance(exact, _exact(threshold, "usage")), **how)
@@ -414,7 +414,7 @@ class Cluster(Handle):
         Raises:
             UsageError, Conflict, NodeFailed, NotConverged: see `add_node`.
         """
-        from valkey_bootstrap.operations.reshape_requests import Reshard
+        from valkey_bootstrap.operations.reshape.requests import Reshard
 
         return await self._reshape(Reshard(to, merge(slots), count, _refs(sources)), **how)
 
@@ -437,12 +437,12 @@ class Cluster(Handle):
             SpecError: a cluster cannot have these numbers of nodes and replicas.
             UsageError, Conflict, NodeFailed, NotConverged: see `add_node`.
         """
-        from valkey_bootstrap.operations.reshape_requests import Scale
+        from valkey_bootstrap.operations.reshape.requests import Scale
 
         return await self._reshape(Scale(nodes, replicas), **how)
 
     async def _reshape(self, request: Request, **how: Unpack[Changing]) -> ShapeChange:
-        from valkey_bootstrap.operations.reshape import reshape
+        from valkey_bootstrap.operations.reshape.change import reshape
 
         if unknown := how.keys() - Changing.__annotations__.keys():
             raise TypeError(f"unexpected keyword argument {min(unknown)!r}")
@@ -484,13 +484,13 @@ class Cluster(Handle):
             Conflict: another command works on the cluster until the timeout, or another program has taken the port of a
                 removed node.
         """
-        from valkey_bootstrap.operations.reset import reset
+        from valkey_bootstrap.operations.lifecycle.reset import reset
 
         plan, reporter = self._first.plan if self._first else None, Reporter(self.name, observer)
         self._deployment = await reset(self._deployment, plan, reporter, timeout=timeout)
         self.created = self._first
         if self._first and self._first.sources:
-            from valkey_bootstrap.operations.load import fill
+            from valkey_bootstrap.operations.transfer.load import fill
 
             data = await self._first.sources.read(reporter, timeout)
             await fill(self._deployment, data, reporter, timeout=timeout, again=self._first.plan.layout)
@@ -511,7 +511,7 @@ class Cluster(Handle):
             Conflict: another command is working on the cluster.
             NodeFailed: some servers did not stop.
         """
-        from valkey_bootstrap.operations.stop import stop
+        from valkey_bootstrap.operations.lifecycle.stop import stop
 
         return await stop(self._deployment, nodes, Reporter(self.name, observer))
 
@@ -529,7 +529,7 @@ class Cluster(Handle):
             NodeFailed: a server did not start.
             NotConverged: the nodes were not ready in time.
         """
-        from valkey_bootstrap.operations.start import start, start_some
+        from valkey_bootstrap.operations.lifecycle.start import start, start_some
 
         if nodes:
             return await start_some(self._deployment, nodes, Reporter(self.name, observer), timeout=timeout)
@@ -557,7 +557,7 @@ class Cluster(Handle):
             NodeFailed: a server did not stop or start.
             NotConverged: a server was not part of the cluster in time.
         """
-        from valkey_bootstrap.operations.restart import restart
+        from valkey_bootstrap.operations.maintain.restart import restart
 
         return await restart(self._deployment, nodes, Reporter(self.name, observer), timeout=timeout)
 
@@ -568,7 +568,7 @@ class Cluster(Handle):
             UsageError: the servers are external.
             Conflict: another command is working on the cluster.
         """
-        from valkey_bootstrap.operations.configure import list_settings
+        from valkey_bootstrap.operations.maintain.configure import list_settings
 
         return await list_settings(self._deployment)
 
@@ -595,7 +595,7 @@ class Cluster(Handle):
             UsageError: a server refuses a name or a value, this tool decides the setting, or the servers are external.
             Conflict, NodeFailed, NotConverged: see `restart`.
         """
-        from valkey_bootstrap.operations.configure import configure
+        from valkey_bootstrap.operations.maintain.configure import configure
 
         keys, reporter = [str(key) for key in _refs(unset)], Reporter(self.name, observer)
         return await configure(self._deployment, settings or {}, keys, reporter, timeout=timeout)
@@ -613,13 +613,13 @@ class Cluster(Handle):
             UsageError: the password is empty, or the servers are external.
             Conflict: a node does not answer, an older password is not retired yet, or another command is working.
         """
-        from valkey_bootstrap.operations.passwords import change_password
+        from valkey_bootstrap.operations.maintain.passwords import change_password
 
         self._deployment = await change_password(self._deployment, password, Reporter(self.name, observer))
 
     async def retire_old_password(self, *, observer: Observer | None = None) -> None:
         """Refuse the password from before `change_password`. Clients that are logged in stay so."""
-        from valkey_bootstrap.operations.passwords import retire_old_password
+        from valkey_bootstrap.operations.maintain.passwords import retire_old_password
 
         self._deployment = await retire_old_password(self._deployment, Reporter(self.name, observer))
 
@@ -651,7 +651,7 @@ class Cluster(Handle):
             Conflict: the new server cannot read the data; for other reasons see `restart`.
             NodeFailed, NotConverged: see `restart`.
         """
-        from valkey_bootstrap.operations.upgrade import Target, upgrade
+        from valkey_bootstrap.operations.maintain.upgrade import Target, upgrade
 
         target, reporter = Target(image, server, pull), Reporter(self.name, observer)
         return await upgrade(self._deployment, target, reporter, timeout=timeout, dry_run=dry_run)
@@ -678,7 +678,7 @@ class Cluster(Handle):
             NodeFailed: a server sends no whole snapshot.
             NotConverged: the pause ran out before all snapshots had begun.
         """
-        from valkey_bootstrap.operations.save import save
+        from valkey_bootstrap.operations.transfer.save import save
 
         reporter = Reporter(self.name, observer)
         return await save(self._deployment, Path(folder), reporter, same_moment=same_moment, timeout=timeout)
@@ -708,7 +708,7 @@ class Cluster(Handle):
             Conflict: a primary does not answer, or another command is working on the cluster.
             NodeFailed: a server refused a key or a command, or keys are missing at the end.
         """
-        from valkey_bootstrap.operations.load import load
+        from valkey_bootstrap.operations.transfer.load import load
 
         if (found := sources_of(sources, login)) is None:
             raise UsageError("no source is given")
@@ -751,7 +751,7 @@ class Cluster(Handle):
         timeout: float = 60.0,
         observer: Observer | None = None,
     ) -> Fault:
-        from valkey_bootstrap.operations.faults import Victims, cause
+        from valkey_bootstrap.operations.maintain.faults import Victims, cause
 
         if self._shared:
             hint = "leave out --valkey-shared, or take a cluster from `valkey_cluster_factory`"
@@ -765,13 +765,13 @@ class Cluster(Handle):
         Raises:
             UsageError, Conflict, NodeFailed, NotConverged: see `start`.
         """
-        from valkey_bootstrap.operations.faults import heal
+        from valkey_bootstrap.operations.maintain.faults import heal
 
         return await heal(self._deployment, observer, timeout=timeout)
 
     async def delete(self) -> None:
         """Delete a managed cluster: its servers, their data, and everything else that was created for them."""
-        from valkey_bootstrap.operations.delete import delete_own
+        from valkey_bootstrap.operations.lifecycle.delete import delete_own
 
         await delete_own(self._deployment)
 
@@ -841,7 +841,7 @@ async def cluster(
         yield Cluster(made.deployment, made)
     finally:
         if made.made and not keep:
-            from valkey_bootstrap.operations.delete import delete_temporary
+            from valkey_bootstrap.operations.lifecycle.delete import delete_temporary
 
             await to_the_end(lambda: delete_temporary(made.deployment))
 
@@ -931,10 +931,10 @@ async def form(
         timeout: seconds until the cluster must be ready.
 
     Raises:
-        BootstrapError: see `operations.form.form`.
+        BootstrapError: see `operations.forming.form.form`.
     """
-    from valkey_bootstrap.operations.form import form as run
-    from valkey_bootstrap.operations.form import parse_servers
+    from valkey_bootstrap.operations.forming.form import form as run
+    from valkey_bootstrap.operations.lookup.server_addresses import parse_servers
 
     targets = parse_servers(servers, shards, replicas)
     made = await run(targets, replicas, access_with(login), observer=observer, timeout=timeout, wait=wait)
@@ -964,8 +964,8 @@ async def attach(
         NodeFailed: no server answered at the given addresses.
         RuntimeUnavailable: a runtime that may have the cluster cannot be asked.
     """
-    from valkey_bootstrap.operations.cluster_query import ClusterQuery, is_address
-    from valkey_bootstrap.operations.find import find_any, open_found
+    from valkey_bootstrap.operations.lookup.cluster_query import ClusterQuery, is_address
+    from valkey_bootstrap.operations.lookup.find import find_any, open_found
 
     if len(where) > 1 and not all(map(is_address, where)):
         raise UsageError("give one name, or the addresses of some nodes", code="bad-address")
@@ -995,7 +995,7 @@ async def delete(name: str, *, runtime: RuntimeKind = "auto", state_root: str | 
         UsageError: both a cluster of containers and one of local processes have this name. `runtime` chooses one.
         RuntimeUnavailable: an engine that may have the cluster cannot be asked.
     """
-    from valkey_bootstrap.operations.delete import delete_named
+    from valkey_bootstrap.operations.lifecycle.delete import delete_named
 
     return await delete_named(name, await list_clusters(runtime, state_root=state_root, name=name))
 
@@ -1022,7 +1022,7 @@ def sources_of(given: Source | Sequence[Source], login: Credentials | str | None
     """Return one or several sources of data, None for none. Nothing is read yet."""
     if not given:
         return None
-    from valkey_bootstrap.operations.sources import Sources
+    from valkey_bootstrap.operations.transfer.sources import Sources
 
     places = [given] if isinstance(given, str | os.PathLike) else given
     return Sources([os.fspath(place) for place in places], access_with(login))
@@ -1044,8 +1044,8 @@ def _exact(number: float, code: str) -> Fraction:
 
 
 async def _create(spec: ClusterSpec, observer: Observer | None, login: Login | str | None, **options: Any) -> Created:
-    from valkey_bootstrap.operations.create import CreateOptions
-    from valkey_bootstrap.operations.create import create as run
+    from valkey_bootstrap.operations.lifecycle.create import CreateOptions
+    from valkey_bootstrap.operations.lifecycle.create import create as run
 
     how = CreateOptions(login=login if isinstance(login, Login) else Login(login), **options)
     return await run(spec, access_with(), observer=observer, options=how)

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from redis.asyncio.cluster import RedisCluster as AsyncRedisCluster
     from redis.cluster import RedisCluster
 
-    from valkey_bootstrap.operations.faults import Fault
+    from valkey_bootstrap.operations.maintain.faults import Fault
     from valkey_bootstrap.planning.addressing import Audience
 
 __all__ = ["Cluster", "attach", "cluster", "clusters", "create", "delete", "form", "plan"]

@@ -221,7 +221,7 @@ class Pool:
         """Reset a cluster that another worker created by this plan."""
         from valkey_bootstrap import blocking
         from valkey_bootstrap.events import Reporter
-        from valkey_bootstrap.operations.reset import reset
+        from valkey_bootstrap.operations.lifecycle.reset import reset
 
         found = blocking.attach(_name(suffix), runtime=spec.runtime, state_root=spec.state_root)
         deployment, reporter = found._deployment, Reporter(found.name, None)  # noqa: SLF001 - the handle has no plan
@@ -229,7 +229,7 @@ class Pool:
 
     def _make(self, spec: ClusterSpec, login: Login, data: Data, suffix: str) -> Cluster:
         from valkey_bootstrap import RuntimeUnavailable, api, blocking
-        from valkey_bootstrap.operations.create import CreateOptions, create
+        from valkey_bootstrap.operations.lifecycle.create import CreateOptions, create
 
         spec = replace(spec, name=_name(suffix))
         options = CreateOptions(_timeout(self.config), owner=self.run.owner, login=login, sources=api.sources_of(data))
@@ -283,7 +283,7 @@ class Pool:
     def close(self) -> None:
         """Delete the clusters of this process, but not the shared one. The first error is raised at the end."""
         from valkey_bootstrap import BootstrapError, blocking
-        from valkey_bootstrap.operations.delete import delete_temporary
+        from valkey_bootstrap.operations.lifecycle.delete import delete_temporary
 
         errors: list[BootstrapError] = []
         for key, cluster in list(self.own.items()):

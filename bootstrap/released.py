@@ -25,7 +25,10 @@ T = TypeVar("T")
 
 # 6cdf782: the package was called `bootstrap`. That name still leads to the same modules.
 
-_MOVED = {"bootstrap.operations.deployment": "valkey_bootstrap.reconcile.deployment"}
+_MOVED = {
+    "bootstrap.operations.create": "valkey_bootstrap.operations.lifecycle.create",
+    "bootstrap.operations.deployment": "valkey_bootstrap.reconcile.deployment",
+}
 """Modules that the docs named -> where their contents are now."""
 
 
@@ -68,7 +71,7 @@ def share_modules() -> None:
 
 _NAMES = {
     "Contact": "valkey_bootstrap.exports.client_access.ClientAccess",
-    "Scaled": "valkey_bootstrap.operations.reshape.ShapeChange",
+    "Scaled": "valkey_bootstrap.operations.reshape.change.ShapeChange",
 }
 OLD_NAMES = tuple(_NAMES)
 

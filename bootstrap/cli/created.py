@@ -14,7 +14,7 @@ from valkey_bootstrap.released import FLOOR
 if TYPE_CHECKING:
     from valkey_bootstrap.api import Cluster
     from valkey_bootstrap.events import Event, Observer
-    from valkey_bootstrap.operations.created import Created
+    from valkey_bootstrap.operations.forming.created import Created
 
 
 def observe_creation(frame: Frame) -> Observer:

@@ -9,7 +9,7 @@ from itertools import pairwise, takewhile
 import click
 
 from valkey_bootstrap.errors import UsageError
-from valkey_bootstrap.operations.cluster_query import is_address, quoted
+from valkey_bootstrap.operations.lookup.cluster_query import is_address, quoted
 
 
 def explain(error: click.ClickException, typed: Sequence[str], verbs: Collection[str]) -> UsageError:

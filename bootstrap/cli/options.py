@@ -18,7 +18,7 @@ from valkey_bootstrap.events import Event
 from valkey_bootstrap.planning.spec import DEFAULT_IMAGE, SPEC_FLAGS, ClusterSpec, RuntimeKind, parse_spec
 
 if TYPE_CHECKING:
-    from valkey_bootstrap.operations.security import Certificates, Login
+    from valkey_bootstrap.operations.security.protection import Certificates, Login
     from valkey_bootstrap.reconcile.nodes import Credentials
     from valkey_bootstrap.runtimes.base import Record
 
@@ -442,7 +442,7 @@ def read_password(file: Path | None) -> str | None:
 
 def take_login(flags: dict[str, Any]) -> Login:
     """Remove the login of a new cluster from a command's flags, and return it."""
-    from valkey_bootstrap.operations.security import Login
+    from valkey_bootstrap.operations.security.protection import Login
 
     password_file, acl_file = flags.pop("password_file"), flags.pop("acl_file")
     generate = flags.pop("generate_password")
@@ -452,7 +452,7 @@ def take_login(flags: dict[str, Any]) -> Login:
 
 def take_certificates(flags: dict[str, Any]) -> Certificates | None:
     """Remove the certificates for a new cluster from a command's flags, and return them; None if there are none."""
-    from valkey_bootstrap.operations.security import Certificates
+    from valkey_bootstrap.operations.security.protection import Certificates
 
     files = {name: flags.pop(name) for name in ("tls_ca", "tls_cert", "tls_key")}
     passphrase = _passphrase(flags.pop("tls_key_password_file"))

@@ -18,7 +18,7 @@ from valkey_bootstrap.planning.text import listing, plural
 
 if TYPE_CHECKING:
     from valkey_bootstrap.events import Timeline
-    from valkey_bootstrap.operations.status import Status
+    from valkey_bootstrap.operations.observe.status import Status
     from valkey_bootstrap.reconcile.nodes import Credentials
     from valkey_bootstrap.runtimes.base import Record
 

@@ -13,8 +13,8 @@ from valkey_bootstrap.planning.slots import count
 from valkey_bootstrap.planning.text import listing, plural
 
 if TYPE_CHECKING:
-    from valkey_bootstrap.operations.status import NodeStatus
-    from valkey_bootstrap.operations.watch import Load, Sample
+    from valkey_bootstrap.operations.observe.status import NodeStatus
+    from valkey_bootstrap.operations.observe.watch import Load, Sample
     from valkey_bootstrap.reconcile.rules.history import Incident
 
 Line = tuple[str, dict[str, object]]

@@ -22,12 +22,12 @@ from valkey_bootstrap.cli import options, render, signals, style
 from valkey_bootstrap.cli.options import OutputOptions
 from valkey_bootstrap.cli.progress import choose, log_events
 from valkey_bootstrap.errors import UsageError
-from valkey_bootstrap.operations.cluster_query import ClusterQuery, corrected, is_address, split_addresses
+from valkey_bootstrap.operations.lookup.cluster_query import ClusterQuery, corrected, is_address, split_addresses
 from valkey_bootstrap.planning.text import listing
 
 if TYPE_CHECKING:
     from valkey_bootstrap.api import Cluster
-    from valkey_bootstrap.operations.status import Status
+    from valkey_bootstrap.operations.observe.status import Status
     from valkey_bootstrap.planning.plan import Node
     from valkey_bootstrap.reconcile.deployment import Deployment
 
@@ -141,7 +141,7 @@ class ClusterFrame(Frame):
     async def find(self, *, every_seed: bool = False) -> Deployment:
         """Look up the cluster and its nodes, anew at each call."""
         from valkey_bootstrap.api import access_with
-        from valkey_bootstrap.operations.find import find_any, open_found
+        from valkey_bootstrap.operations.lookup.find import find_any, open_found
         from valkey_bootstrap.reconcile.deployment import deployment_of_others
 
         found = self._external or await find_any(self.query, self._runtime, state_root=self._state_root)

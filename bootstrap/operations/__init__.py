@@ -1,1 +1,1 @@
-"""Holds one module for each operation on a cluster. Most operations take a `Deployment`."""
+"""Holds the things that users can do with a cluster, in packages by purpose. Most of them take a `Deployment`."""

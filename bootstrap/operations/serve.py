@@ -12,13 +12,13 @@ import anyio
 from valkey_bootstrap.concurrency import to_the_end
 from valkey_bootstrap.errors import Conflict, NodeFailed, NotConverged
 from valkey_bootstrap.events import Observer, Reporter
-from valkey_bootstrap.operations.create import CreateOptions, create
-from valkey_bootstrap.operations.created import Created
-from valkey_bootstrap.operations.formation import Deadline, Formation
-from valkey_bootstrap.operations.plans import plan_with, prepared, refuse_differences
-from valkey_bootstrap.operations.security import open_deployment
-from valkey_bootstrap.operations.start import start_existing
-from valkey_bootstrap.operations.stop import stop_servers
+from valkey_bootstrap.operations.forming.created import Created
+from valkey_bootstrap.operations.forming.formation import Deadline, Formation
+from valkey_bootstrap.operations.forming.plans import plan_with, prepared, refuse_differences
+from valkey_bootstrap.operations.lifecycle.create import CreateOptions, create
+from valkey_bootstrap.operations.security.protection import open_deployment
+from valkey_bootstrap.operations.servers.starting import start_existing
+from valkey_bootstrap.operations.servers.stopping import stop_servers
 from valkey_bootstrap.planning.addressing import local_addresses
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.plan import Node

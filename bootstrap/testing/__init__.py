@@ -28,7 +28,7 @@ Tests change servers and cause faults in these ways:
 
 from __future__ import annotations
 
-from valkey_bootstrap.operations.create import create
+from valkey_bootstrap.operations.lifecycle.create import create
 from valkey_bootstrap.reconcile.deployment import Access
 from valkey_bootstrap.testing.answers import FAKE_SERVER, FakeServer
 from valkey_bootstrap.testing.runtime import FakeRuntime, FakeVantage

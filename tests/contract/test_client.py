@@ -11,8 +11,8 @@ import pytest
 from tests.support.contract_world import World, eventually, view_of
 from tests.support.server_module import build_module
 from valkey_bootstrap.events import Reporter
-from valkey_bootstrap.operations.reset import reset
-from valkey_bootstrap.operations.status import read_status
+from valkey_bootstrap.operations.lifecycle.reset import reset
+from valkey_bootstrap.operations.observe.status import read_status
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.plan import PlannedNode
 from valkey_bootstrap.planning.slots import covering_key, key_slot

@@ -60,7 +60,7 @@ sys.exit(5)
 SLOW_DELETION = """
 import pathlib, sys
 import anyio
-import valkey_bootstrap.operations.delete as module
+import valkey_bootstrap.operations.lifecycle.delete as module
 from valkey_bootstrap.cli import main
 
 delete, released = module.delete_claimed, pathlib.Path(sys.argv.pop(1))

@@ -167,7 +167,7 @@ def test_sources_that_do_not_fit_are_refused_before_a_cluster_exists(standalone,
 KILLED_CREATION = """
 import json, os, signal, sys
 from valkey_bootstrap import blocking
-from valkey_bootstrap.operations import load
+from valkey_bootstrap.operations.transfer import load
 
 def die_after_a_batch(event):
     if event.name == "phase.progressed" and event.fields["phase"] == "fill":

@@ -25,7 +25,7 @@ def shared(tmp_path_factory):
 @pytest.fixture
 def cluster(shared, monkeypatch):
     """Two empty primaries, whose pause does not end by itself during a test."""
-    monkeypatch.setattr("valkey_bootstrap.operations.save.PAUSE_SECONDS", 600)
+    monkeypatch.setattr("valkey_bootstrap.operations.transfer.save.PAUSE_SECONDS", 600)
     shared.reset()
     return shared
 
@@ -60,7 +60,7 @@ def test_writes_are_paused_on_request_until_all_snapshots_have_begun(
 
 
 def test_a_pause_that_runs_out_is_an_error(cluster, tmp_path, monkeypatch):
-    monkeypatch.setattr("valkey_bootstrap.operations.save.PAUSE_SECONDS", 1e-6)
+    monkeypatch.setattr("valkey_bootstrap.operations.transfer.save.PAUSE_SECONDS", 1e-6)
     with pytest.raises(TimeoutError, match="ran out"):
         cluster.save(tmp_path, same_moment=True)
     assert list(tmp_path.iterdir()) == []
@@ -93,7 +93,7 @@ def test_a_full_disk_leaves_no_file(cluster, tmp_path, monkeypatch):
     def full(_file, _piece):
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr("valkey_bootstrap.operations.save._write", full)
+    monkeypatch.setattr("valkey_bootstrap.operations.transfer.save._write", full)
     with pytest.raises(UsageError, match="No space left") as caught:
         cluster.save(tmp_path)
     assert (caught.value.code, list(tmp_path.iterdir())) == ("bad-folder", [])

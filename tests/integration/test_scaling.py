@@ -35,7 +35,7 @@ from tests.support.needs import VERSIONS, find_server
 # A module, since tests that are imported by name would be collected here as well.
 from tests.support.tls import Tls, assert_only_tls, main_server, server_with_tls
 from tests.support.waiting import await_end
-from valkey_bootstrap.operations.certificates import hosts_of
+from valkey_bootstrap.operations.security.certificates import hosts_of
 
 pytestmark = pytest.mark.servers
 

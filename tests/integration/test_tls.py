@@ -34,7 +34,7 @@ from tests.support.needs import VERSIONS, find_server, skip_or_fail
 from tests.support.network.free_ports import free_block
 from tests.support.tls import WITHOUT_TLS, Tls, assert_only_tls, main_server, server_with_tls
 from tests.support.waiting import until
-from valkey_bootstrap.operations.certificates import hosts_of, make_authority, make_certificate
+from valkey_bootstrap.operations.security.certificates import hosts_of, make_authority, make_certificate
 from valkey_bootstrap.planning.slots import key_slot
 
 pytestmark = pytest.mark.servers

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from unittest.mock import Mock
 
-from valkey_bootstrap.operations import reshape_managed
+from valkey_bootstrap.operations.reshape import managed
 
 
 def test_only_a_change_that_starts_servers_is_surveyed_and_planned(command, monkeypatch):
     command.ok("--nodes", 6, "--replicas", 1)
-    survey, build_plan = Mock(wraps=reshape_managed.survey), Mock(wraps=reshape_managed.build_plan)
-    monkeypatch.setattr(reshape_managed, "survey", survey)
-    monkeypatch.setattr(reshape_managed, "build_plan", build_plan)
+    survey, build_plan = Mock(wraps=managed.survey), Mock(wraps=managed.build_plan)
+    monkeypatch.setattr(managed, "survey", survey)
+    monkeypatch.setattr(managed, "build_plan", build_plan)
     command.ok("reshard", "--to", "valkey1", "--count", 10)
     assert (survey.call_count, build_plan.call_count) == (0, 0)
     command.ok("add-node")

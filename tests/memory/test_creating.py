@@ -18,7 +18,7 @@ import pytest
 
 from tests.support.commands.in_memory import Memory
 from valkey_bootstrap.errors import PortTaken
-from valkey_bootstrap.operations.formation import Deadline, form_and_prove
+from valkey_bootstrap.operations.forming.formation import Deadline, form_and_prove
 from valkey_bootstrap.planning.plan import Facts, Plan, PlannedNode
 from valkey_bootstrap.planning.ports import ENDED, taken_error
 from valkey_bootstrap.testing import FakeRuntime
@@ -264,10 +264,12 @@ def test_a_server_waits_for_a_port_that_only_an_ended_connection_holds(
 def test_a_timeout_says_what_the_nodes_report(command: Memory, monkeypatch: pytest.MonkeyPatch, causes: str) -> None:
     # Nodes that disagree must not be asked for as long as the doctor would.
     monkeypatch.setattr("valkey_bootstrap.doctor.gather.GOSSIP_SECONDS", {"belief": 600})
-    monkeypatch.setattr("valkey_bootstrap.operations.timed_out.SETTLE_SECONDS", 0)
+    monkeypatch.setattr("valkey_bootstrap.operations.observe.timeout_causes.SETTLE_SECONDS", 0)
     if causes == "late":
-        monkeypatch.setattr("valkey_bootstrap.operations.timed_out.EVIDENCE_SECONDS", 1)
-        monkeypatch.setattr("valkey_bootstrap.operations.timed_out.gather", lambda *_: anyio.sleep_forever())
+        monkeypatch.setattr("valkey_bootstrap.operations.observe.timeout_causes.EVIDENCE_SECONDS", 1)
+        monkeypatch.setattr(
+            "valkey_bootstrap.operations.observe.timeout_causes.gather", lambda *_: anyio.sleep_forever()
+        )
     command.ok("--nodes", 6)
     command.servers.hold_gossip(looks=10**9)
     command.ok("call", "--node", "valkey3", "CLUSTER", "FAILOVER", "TAKEOVER")
@@ -277,9 +279,9 @@ def test_a_timeout_says_what_the_nodes_report(command: Memory, monkeypatch: pyte
 
 
 def test_a_creation_that_ran_out_of_time_asks_for_more(command: Memory, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("valkey_bootstrap.operations.timed_out.SETTLE_SECONDS", 0)
+    monkeypatch.setattr("valkey_bootstrap.operations.observe.timeout_causes.SETTLE_SECONDS", 0)
     monkeypatch.setattr(
-        "valkey_bootstrap.operations.create.form_and_prove",
+        "valkey_bootstrap.operations.lifecycle.create.form_and_prove",
         lambda formation: form_and_prove(replace(formation, deadline=Deadline(at=0, seconds=2))),
     )
     told = command.fails(6, "--nodes", 6)

@@ -6,7 +6,7 @@ import pytest
 
 import valkey_bootstrap
 from valkey_bootstrap import NodeFailed, NotConverged
-from valkey_bootstrap.operations.faults import layout_before, missing_effect
+from valkey_bootstrap.operations.maintain.faults import layout_before, missing_effect
 from valkey_bootstrap.planning.layout import Shard, make_layout
 from valkey_bootstrap.reconcile.rules.views import Silent
 
@@ -92,7 +92,7 @@ def test_a_cluster_whose_change_is_unfinished_gets_no_fault(command):
 
 
 async def test_a_fault_begins_when_the_replicas_have_the_last_writes(command, monkeypatch):
-    monkeypatch.setattr("valkey_bootstrap.operations.faults.COPY_SECONDS", 600)
+    monkeypatch.setattr("valkey_bootstrap.operations.maintain.faults.COPY_SECONDS", 600)
     cluster, simulation = await create(), command.servers.simulation
     simulation.held = True
     simulation.put(PRIMARY, KEY, "last")
@@ -102,7 +102,7 @@ async def test_a_fault_begins_when_the_replicas_have_the_last_writes(command, mo
 
 
 async def test_a_fault_that_waits_for_no_successor_waits_for_the_last_writes(command, monkeypatch):
-    monkeypatch.setattr("valkey_bootstrap.operations.faults.COPY_SECONDS", 600)
+    monkeypatch.setattr("valkey_bootstrap.operations.maintain.faults.COPY_SECONDS", 600)
     cluster, simulation = await create(), command.servers.simulation
     simulation.held = True
     simulation.put(PRIMARY, KEY, "last")
@@ -132,7 +132,7 @@ def test_a_silent_node_of_another_shard_is_no_reason_to_warn(command, replicas):
 
 
 async def test_a_replica_that_stays_behind_does_not_prevent_a_fault(command, monkeypatch):
-    monkeypatch.setattr("valkey_bootstrap.operations.faults.COPY_SECONDS", 0.01)
+    monkeypatch.setattr("valkey_bootstrap.operations.maintain.faults.COPY_SECONDS", 0.01)
     cluster, simulation = await create(), command.servers.simulation
     simulation.held = True
     simulation.put(PRIMARY, KEY, "last")

@@ -136,7 +136,7 @@ def test_an_open_slot_that_only_a_replica_has_is_closed_through_its_primary(comm
 
 
 def test_a_replica_that_was_never_in_sync_can_be_removed(command: Memory, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("valkey_bootstrap.operations.reshape.CALM_SECONDS", 0.1)
+    monkeypatch.setattr("valkey_bootstrap.operations.reshape.change.CALM_SECONDS", 0.1)
     for where in (*THREE, "10.0.0.4:6379"):
         command.servers.add(where, Address.parse(where))
     command.ok("form", *THREE)

@@ -281,7 +281,7 @@ def test_a_node_that_died_during_a_change_can_be_removed(command: Memory, name: 
 def test_a_node_that_died_while_its_keys_moved_can_be_removed(
     in_memory: MakeMemory, monkeypatch: pytest.MonkeyPatch, dead: str
 ) -> None:
-    monkeypatch.setattr("valkey_bootstrap.operations.reshape.CALM_SECONDS", 0.1)
+    monkeypatch.setattr("valkey_bootstrap.operations.reshape.change.CALM_SECONDS", 0.1)
     three = in_memory(BY_KEYS)
     three.ok("--nodes", 3)
     three.fill(3000)
@@ -327,7 +327,7 @@ def test_a_dead_primary_is_removed_only_after_its_replica_has_taken_over(command
 def test_the_replica_of_a_dead_primary_takes_over_if_the_servers_cannot_arrange_that(
     command: Memory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("valkey_bootstrap.operations.reshape.CALM_SECONDS", 0.1)
+    monkeypatch.setattr("valkey_bootstrap.operations.reshape.change.CALM_SECONDS", 0.1)
     filled(command)
     assert command.killed_after(20, "scale", "--nodes", 9)
     for node in command.servers:
@@ -340,7 +340,7 @@ def test_the_replica_of_a_dead_primary_takes_over_if_the_servers_cannot_arrange_
 
 def test_a_primary_that_only_answers_late_is_not_replaced(command: Memory, monkeypatch: pytest.MonkeyPatch) -> None:
     """Its replica may lack its last writes, and the node would be deleted as one without slots."""
-    monkeypatch.setattr("valkey_bootstrap.operations.reshape.CALM_SECONDS", 0.1)
+    monkeypatch.setattr("valkey_bootstrap.operations.reshape.change.CALM_SECONDS", 0.1)
     filled(command)
     removal = ("remove-node", "valkey1", "--fewer-replicas")
     assert command.killed_after(1, *removal)
@@ -558,7 +558,7 @@ def test_an_external_server_that_is_busy_when_it_leaves(
     command: Memory, monkeypatch: pytest.MonkeyPatch, loads: int | None, error: str
 ) -> None:
     """A primary that has given its last slot away follows the new owner, and copies its data."""
-    monkeypatch.setattr("valkey_bootstrap.operations.reshape_servers.REMOVE_SECONDS", 0.5)
+    monkeypatch.setattr("valkey_bootstrap.operations.reshape.servers.REMOVE_SECONDS", 0.5)
     cluster = external(command)
     command.fill()
     leaving, send = command.servers["127.0.0.1:7002"], FakeClient.send

@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives import serialization
 import valkey_bootstrap
 from tests.support.commands.in_memory import Memory
 from valkey_bootstrap import UsageError
-from valkey_bootstrap.operations.certificates import hosts_of, make_authority, make_certificate
+from valkey_bootstrap.operations.security.certificates import hosts_of, make_authority, make_certificate
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.configuration import KEY_FILE
 from valkey_bootstrap.reconcile.nodes import Credentials, Unreachable

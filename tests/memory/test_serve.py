@@ -17,7 +17,7 @@ from valkey_bootstrap.api import access_with
 from valkey_bootstrap.cli.options import OutputOptions
 from valkey_bootstrap.cli.verbs.serve import HealthyFile, _Foreground
 from valkey_bootstrap.events import Event, Observer
-from valkey_bootstrap.operations.create import Created, CreateOptions
+from valkey_bootstrap.operations.lifecycle.create import Created, CreateOptions
 from valkey_bootstrap.operations.serve import Poll, served, watch
 from valkey_bootstrap.planning.site import ServerInfo
 

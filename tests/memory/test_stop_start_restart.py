@@ -480,7 +480,7 @@ async def test_a_block_leaves_a_later_cluster_of_the_same_name(command: Memory) 
 async def test_a_block_whose_cluster_is_not_deleted_in_time_ends_with_an_error(
     command: Memory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("valkey_bootstrap.operations.delete.DELETE_SECONDS", 0.05)
+    monkeypatch.setattr("valkey_bootstrap.operations.lifecycle.delete.DELETE_SECONDS", 0.05)
     with pytest.raises(NotConverged) as caught:
         async with valkey_bootstrap.cluster(name="shop", nodes=3, runtime="process"):
             monkeypatch.setattr(command.runtime, "remove", lambda _: anyio.sleep_forever())

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from tests.support.hypothesis_examples import examples
 from valkey_bootstrap.errors import Conflict
-from valkey_bootstrap.operations.reshape_requests import RequestContext, Scale, decide
+from valkey_bootstrap.operations.reshape.requests import RequestContext, Scale, decide
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.layout import Layout, Shard, make_layout
 from valkey_bootstrap.planning.moves import THRESHOLD

@@ -12,7 +12,7 @@ import anyio
 
 from tests.support.planned_nodes import member
 from valkey_bootstrap.errors import Taken
-from valkey_bootstrap.operations.create import Created, create
+from valkey_bootstrap.operations.lifecycle.create import Created, create
 from valkey_bootstrap.planning.addressing import Address, ports_used
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.configuration import CONFIG_FILE, render_config

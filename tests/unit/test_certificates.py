@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives import serialization
 
 from tests.support.certificates import CLIENT, MIDDLE, NODE, REFUSED, ROOT, SERVER, Owner
 from valkey_bootstrap import UsageError
-from valkey_bootstrap.operations.certificates import check_dates, check_trust, unlocked
+from valkey_bootstrap.operations.security.certificates import check_dates, check_trust, unlocked
 from valkey_bootstrap.reconcile.nodes import Credentials
 
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from valkey_bootstrap.errors import UsageError
-from valkey_bootstrap.operations.cluster_query import (
+from valkey_bootstrap.operations.lookup.cluster_query import (
     ClusterQuery,
     KnownCluster,
     choose_cluster,

@@ -14,7 +14,7 @@ import pytest
 
 from valkey_bootstrap.errors import BootstrapError, Conflict, NodeFailed, NotConverged, PortTaken, SpecError, UsageError
 from valkey_bootstrap.events import Event, Reporter
-from valkey_bootstrap.operations.create import Created, CreateOptions, create
+from valkey_bootstrap.operations.lifecycle.create import Created, CreateOptions, create
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.reconcile.deployment import Access
 from valkey_bootstrap.reconcile.rules.agreement import agree

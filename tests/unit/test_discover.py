@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from valkey_bootstrap.operations.discover import bus_port_hint
+from valkey_bootstrap.operations.lookup.discover import bus_port_hint
 from valkey_bootstrap.planning.addressing import Address
 
 

@@ -18,7 +18,7 @@ from valkey_bootstrap.cli.render import created_text, environment_text
 from valkey_bootstrap.exports.client_access import FIRST_NODES, ClientAccess, make_client_access
 from valkey_bootstrap.exports.clients import CLIENTS, Client, snippet, snippet_lines
 from valkey_bootstrap.exports.compose import compose_file
-from valkey_bootstrap.operations.status import make_status
+from valkey_bootstrap.operations.observe.status import make_status
 from valkey_bootstrap.planning.addressing import Address, Audience, NodeAddresses, local_addresses
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.reconcile.client import connector

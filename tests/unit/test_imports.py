@@ -10,6 +10,7 @@ import sys
 import threading
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler
+from importlib.util import find_spec
 from socketserver import ThreadingUnixStreamServer
 from tempfile import TemporaryDirectory
 from urllib.parse import parse_qs, urlsplit
@@ -28,7 +29,8 @@ EMPTY = {"/_ping": "OK", "/networks": [], "/containers/json": [], "/volumes": {"
 NOT_NEEDED = {
     "cryptography", "dns", "docker", "filelock", "importlib.metadata", "redis", "requests", "rich", "structlog",
     *(["psutil"] if sys.platform == "linux" else []),
-    "valkey_bootstrap.operations.create", "valkey_bootstrap.planning.build", "valkey_bootstrap.reconcile.loop",
+    "valkey_bootstrap.operations.lifecycle.create", "valkey_bootstrap.planning.build",
+    "valkey_bootstrap.reconcile.loop",
 }  # fmt: skip
 
 
@@ -69,6 +71,11 @@ def loaded_by(*arguments):
     variables = {name: value for name, value in os.environ.items() if not name.startswith("VALKEY_BOOTSTRAP")}
     line = [sys.executable, "-c", program, *arguments]
     return set(subprocess.run(line, env=variables, capture_output=True, text=True, check=True).stdout.split())
+
+
+def test_the_modules_that_must_not_be_loaded_exist():
+    """After a move, the next test would pass without meaning."""
+    assert [name for name in NOT_NEEDED if find_spec(name) is None] == []
 
 
 @pytest.mark.servers

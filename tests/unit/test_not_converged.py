@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from valkey_bootstrap import ClusterSpec, Site
-from valkey_bootstrap.operations.timed_out import not_converged
+from valkey_bootstrap.operations.observe.timeout_causes import not_converged
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.testing.simulation import Simulation, settle

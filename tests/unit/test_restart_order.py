@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 from valkey_bootstrap import plan
-from valkey_bootstrap.operations.restart import restart_order
+from valkey_bootstrap.operations.maintain.restart import restart_order
 from valkey_bootstrap.reconcile.rules.views import Silent
 from valkey_bootstrap.testing.simulation import healthy_views
 

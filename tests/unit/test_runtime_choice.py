@@ -11,8 +11,8 @@ import pytest
 
 from valkey_bootstrap import runtimes
 from valkey_bootstrap.errors import RuntimeUnavailable, UsageError
-from valkey_bootstrap.operations.cluster_query import ClusterQuery
-from valkey_bootstrap.operations.find import find_any
+from valkey_bootstrap.operations.lookup.cluster_query import ClusterQuery
+from valkey_bootstrap.operations.lookup.find import find_any
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.runtimes import choose_runtime
 from valkey_bootstrap.runtimes.base import Record

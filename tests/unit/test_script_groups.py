@@ -2,7 +2,7 @@
 
 import pytest
 
-from valkey_bootstrap.operations.run_script import _groups
+from valkey_bootstrap.operations.transfer.run_script import _groups
 
 
 @pytest.mark.parametrize(

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from valkey_bootstrap.operations.certificates import make_authority, make_certificate
-from valkey_bootstrap.operations.security import (
+from valkey_bootstrap.operations.security.certificates import make_authority, make_certificate
+from valkey_bootstrap.operations.security.protection import (
     Certificates,
     Login,
     certificate_files,

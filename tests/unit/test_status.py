@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from valkey_bootstrap.doctor.diagnose import diagnose
 from valkey_bootstrap.doctor.evidence import Evidence
-from valkey_bootstrap.operations.status import make_status
+from valkey_bootstrap.operations.observe.status import make_status
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.plan import Node
 from valkey_bootstrap.planning.site import Site

@@ -11,12 +11,12 @@ from valkey_bootstrap.cli import options, style
 from valkey_bootstrap.cli.mistakes import late_options
 from valkey_bootstrap.cli.verb import ClusterFrame, Exit, typed
 from valkey_bootstrap.errors import NodeFailed, UsageError
-from valkey_bootstrap.operations.cluster_query import is_address, misplaced
+from valkey_bootstrap.operations.lookup.cluster_query import is_address, misplaced
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
 
 if TYPE_CHECKING:
     from valkey_bootstrap.api import Cluster
-    from valkey_bootstrap.operations.call import Answer
+    from valkey_bootstrap.operations.lookup.call import Answer
 
 
 @click.command(

@@ -17,8 +17,8 @@ from valkey_bootstrap.planning.text import harmless, listing, plural
 
 if TYPE_CHECKING:
     from valkey_bootstrap.api import Cluster
-    from valkey_bootstrap.operations.configure import Settings
-    from valkey_bootstrap.operations.status import Status
+    from valkey_bootstrap.operations.maintain.configure import Settings
+    from valkey_bootstrap.operations.observe.status import Status
 
 _TIMEOUT = options.timeout_option("Give up if a server has not joined again after this many seconds.")
 

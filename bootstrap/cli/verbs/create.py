@@ -15,7 +15,7 @@ from valkey_bootstrap.cli.mistakes import late_verb
 from valkey_bootstrap.cli.signals import CARRY_ON
 from valkey_bootstrap.cli.verb import ClusterFrame, Frame, from_environment, refuse_count, refuse_several, typed
 from valkey_bootstrap.errors import UsageError
-from valkey_bootstrap.operations.cluster_query import quoted
+from valkey_bootstrap.operations.lookup.cluster_query import quoted
 
 if TYPE_CHECKING:
     from valkey_bootstrap.planning.plan import Plan
@@ -45,7 +45,7 @@ def create(dry_run: bool, survey: bool, retain: bool, timeout: float, **flags: A
     if survey and not dry_run:
         raise UsageError("--survey needs --dry-run", hint="add --dry-run")
     if dry_run:
-        from valkey_bootstrap.operations.security import with_user
+        from valkey_bootstrap.operations.security.protection import with_user
 
         spec = with_user(spec, login)
         if sources["from_"]:
@@ -101,7 +101,8 @@ def form(
         raise UsageError("no server is given", hint="give the HOST:PORT of each, or --shard HOST:PORT,HOST:PORT")
     frame, login = Frame(flags), options.take_credentials(flags)
     if dry_run:
-        from valkey_bootstrap.operations.form import parse_servers, plan_form
+        from valkey_bootstrap.operations.forming.form import plan_form
+        from valkey_bootstrap.operations.lookup.server_addresses import parse_servers
 
         show_plan(plan_form(parse_servers(servers, shards, replicas), replicas), frame.output)
         return
@@ -128,7 +129,7 @@ def announce(ports: tuple[int, ...], host: str | None, timeout: float, **flags: 
     This is for a cluster in one container, if Docker chose the published ports. It needs Valkey 9.0 or newer.
     """
     from valkey_bootstrap.api import Cluster
-    from valkey_bootstrap.operations.announce import announce as announce_ports
+    from valkey_bootstrap.operations.lifecycle.announce import announce as announce_ports
 
     frame = ClusterFrame(flags)
     made = frame.on_deployment(lambda found: announce_ports(found, ports, frame.progress, host=host, timeout=timeout))
@@ -159,7 +160,7 @@ def _assumed_plan(spec: ClusterSpec) -> Plan:
 
 
 async def _surveyed_plan(spec: ClusterSpec, given: frozenset[str]) -> Plan:
-    from valkey_bootstrap.operations.plans import plan_here
+    from valkey_bootstrap.operations.forming.plans import plan_here
     from valkey_bootstrap.reconcile.deployment import record_of
     from valkey_bootstrap.runtimes import choose_runtime
 

@@ -12,7 +12,7 @@ from valkey_bootstrap.cli import options
 from valkey_bootstrap.cli.signals import report
 from valkey_bootstrap.cli.verb import Frame, take_clusters, typed
 from valkey_bootstrap.errors import BootstrapError, UsageError
-from valkey_bootstrap.operations.cluster_query import ClusterQuery, no_cluster, similar_name
+from valkey_bootstrap.operations.lookup.cluster_query import ClusterQuery, no_cluster, similar_name
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
 from valkey_bootstrap.planning.spec import ClusterSpec, RuntimeKind
 from valkey_bootstrap.runtimes import list_clusters
@@ -62,8 +62,8 @@ class _Deletion:
         self._missing: list[str] = []
 
     async def delete_listed(self, *, only_orphans: bool) -> None:
-        from valkey_bootstrap.operations.delete import delete as delete_in
-        from valkey_bootstrap.operations.find import raise_first
+        from valkey_bootstrap.operations.lifecycle.delete import delete as delete_in
+        from valkey_bootstrap.operations.lookup.find import raise_first
 
         inventory = await list_clusters(self._runtime, state_root=self._state_root)
         raise_first(inventory.errors)
@@ -91,7 +91,7 @@ class _Deletion:
 
     async def _explain_missing(self, query: ClusterQuery) -> None:
         """A name without a cluster gets a note. It is an error only if it looks like a typing mistake."""
-        from valkey_bootstrap.operations.find import known_cluster
+        from valkey_bootstrap.operations.lookup.find import known_cluster
 
         inventory = await list_clusters(self._runtime, state_root=self._state_root)
         others = [known_cluster(each.record) for each in inventory.found]
@@ -106,7 +106,7 @@ class _Deletion:
 
     async def _name_of(self, query: ClusterQuery) -> str:
         """Return the name of the cluster that is meant. If a name is given, the cluster need not exist."""
-        from valkey_bootstrap.operations.find import find_any
+        from valkey_bootstrap.operations.lookup.find import find_any
 
         if query.name:
             ClusterSpec(name=query.name).check()

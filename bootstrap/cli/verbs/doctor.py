@@ -18,7 +18,7 @@ from valkey_bootstrap.planning.text import listing, plural
 if TYPE_CHECKING:
     from valkey_bootstrap.doctor.evidence import Finding
     from valkey_bootstrap.exports.clients import Client
-    from valkey_bootstrap.operations.doctor import Diagnosis
+    from valkey_bootstrap.operations.observe.doctor import Diagnosis
 
 
 @click.command(short_help="Find out what is wrong with a cluster.")

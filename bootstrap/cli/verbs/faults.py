@@ -11,7 +11,7 @@ from valkey_bootstrap.cli.verb import ClusterFrame
 
 if TYPE_CHECKING:
     from valkey_bootstrap.api import Cluster
-    from valkey_bootstrap.operations.faults import Fault
+    from valkey_bootstrap.operations.maintain.faults import Fault
 
 _WAITS = """It returns when a replica has taken over from each primary among them, and all other nodes serve clients.
     Where no replica can take over, it is refused, unless you add --no-wait."""

@@ -13,7 +13,7 @@ from valkey_bootstrap.planning.text import plural
 
 if TYPE_CHECKING:
     from valkey_bootstrap.api import Cluster
-    from valkey_bootstrap.operations.status import Status
+    from valkey_bootstrap.operations.observe.status import Status
 
 
 @click.command(short_help="Stop the servers of a cluster, and keep the data.")

@@ -51,8 +51,8 @@ def logs(node: str | None, follow: bool, tail: int | None, export: str | None, *
 
 
 async def show_logs(deployment: Deployment, ref: str | None, *, follow: bool, tail: int | None) -> None:
-    from valkey_bootstrap.operations.find import find_node
-    from valkey_bootstrap.operations.logs import runtime_with_logs
+    from valkey_bootstrap.operations.lookup.find import find_node
+    from valkey_bootstrap.operations.lookup.logs import runtime_with_logs
 
     runtime = runtime_with_logs(deployment)
     nodes = [await find_node(deployment, ref)] if ref is not None else list(deployment.nodes)
@@ -90,8 +90,8 @@ async def _export(deployment: Deployment, folder: str) -> str:
     Raises:
         UsageError: the servers are external, or the folder cannot be written.
     """
-    from valkey_bootstrap.operations.logs import runtime_with_logs
-    from valkey_bootstrap.operations.rollback import save_logs
+    from valkey_bootstrap.operations.lifecycle.rollback import save_logs
+    from valkey_bootstrap.operations.lookup.logs import runtime_with_logs
 
     try:
         return await save_logs(runtime_with_logs(deployment), deployment.name, folder)

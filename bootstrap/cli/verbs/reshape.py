@@ -11,13 +11,13 @@ from valkey_bootstrap.cli import options, render, style
 from valkey_bootstrap.cli.signals import CARRY_ON, Interrupted
 from valkey_bootstrap.cli.verb import ClusterFrame, no_node, refuse_count, typed
 from valkey_bootstrap.errors import UsageError
-from valkey_bootstrap.operations.cluster_query import corrected, is_address, quoted, with_option
+from valkey_bootstrap.operations.lookup.cluster_query import corrected, is_address, quoted, with_option
 from valkey_bootstrap.planning.slots import SLOTS, expand, format_ranges
 from valkey_bootstrap.planning.text import plural
 
 if TYPE_CHECKING:
     from valkey_bootstrap.api import Changing, Cluster
-    from valkey_bootstrap.operations.reshape import ShapeChange
+    from valkey_bootstrap.operations.reshape.change import ShapeChange
 
 F = TypeVar("F", bound=Callable[..., Any])
 

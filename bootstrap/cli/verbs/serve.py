@@ -22,7 +22,7 @@ from valkey_bootstrap.released import NO_NAMES
 if TYPE_CHECKING:
     from valkey_bootstrap.cli.options import OutputOptions
     from valkey_bootstrap.operations import serve as operation
-    from valkey_bootstrap.operations.created import Created
+    from valkey_bootstrap.operations.forming.created import Created
     from valkey_bootstrap.planning.plan import Node
 
 OF_CONTAINERS = {
@@ -58,7 +58,7 @@ def serve(timeout: float, healthy_file: Path | None, **flags: Any) -> None:
     spec, given = options.read_spec({**flags, "runtime": "process"}, output)
     mark = HealthyFile(healthy_file)
     from valkey_bootstrap.api import Cluster, access_with, sources_of
-    from valkey_bootstrap.operations.create import CreateOptions
+    from valkey_bootstrap.operations.lifecycle.create import CreateOptions
     from valkey_bootstrap.operations.serve import served
 
     how = CreateOptions(

@@ -53,7 +53,7 @@ def status(exit_code: bool, watch: bool, **flags: Any) -> None:
 
     -v adds the ids of the nodes, and the addresses that they announce to clients.
     """
-    from valkey_bootstrap.operations.status import read_status
+    from valkey_bootstrap.operations.observe.status import read_status
 
     frame = ClusterFrame(flags)
     if watch:
@@ -68,7 +68,7 @@ def status(exit_code: bool, watch: bool, **flags: Any) -> None:
 
 def _watch(frame: ClusterFrame) -> None:
     from valkey_bootstrap.cli.screen import Screen
-    from valkey_bootstrap.operations.watch import watch
+    from valkey_bootstrap.operations.observe.watch import watch
 
     if frame.output.format == "json":
         raise UsageError("--watch has no JSON form", hint="leave out --watch, and repeat the command")
@@ -87,7 +87,7 @@ def _watch(frame: ClusterFrame) -> None:
 @options.output_options("text", "json")
 def wait(nodes: int | None, serving: bool, timeout: float, **flags: Any) -> None:
     """Wait until all nodes answer and agree that the cluster is healthy. Nothing is changed."""
-    from valkey_bootstrap.operations.wait import wait_healthy
+    from valkey_bootstrap.operations.observe.wait import wait_healthy
 
     refuse_count(flags["words"], nodes)
     frame = ClusterFrame(flags)

@@ -15,8 +15,8 @@ import pytest
 
 from tests.support.commands.real import Command
 from tests.support.commands.rigs import Rig
-from valkey_bootstrap.operations.rollback import ROLLBACK_SECONDS
-from valkey_bootstrap.operations.timed_out import EVIDENCE_SECONDS
+from valkey_bootstrap.operations.lifecycle.rollback import ROLLBACK_SECONDS
+from valkey_bootstrap.operations.observe.timeout_causes import EVIDENCE_SECONDS
 from valkey_bootstrap.reconcile.tuning import RESTORE_SECONDS
 
 CLOSING_SECONDS = RESTORE_SECONDS + EVIDENCE_SECONDS + ROLLBACK_SECONDS

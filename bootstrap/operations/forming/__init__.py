@@ -1,0 +1,1 @@
+"""Plans a cluster, and forms it on servers that run."""

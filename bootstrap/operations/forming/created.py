@@ -1,0 +1,64 @@
+"""What `create` and `form` tell their caller: the plan at the beginning, and the result."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from valkey_bootstrap.events import Reporter, Timeline
+from valkey_bootstrap.operations.observe.status import Status, make_status
+from valkey_bootstrap.planning.plan import Plan
+from valkey_bootstrap.reconcile.deployment import Deployment
+from valkey_bootstrap.reconcile.rules.views import Views
+
+if TYPE_CHECKING:
+    from valkey_bootstrap.operations.transfer.sources import Sources
+else:
+    Sources = object  # for `typing.get_type_hints`; loading the module would slow down every creation
+
+
+@dataclass(frozen=True, slots=True)
+class Created:
+    """What `create` or `form` did.
+
+    Args:
+        views: what every node reported at the last poll, which showed that the cluster is ready.
+        made: whether this call created the cluster.
+        changed: whether this call changed something.
+        seconds: how long the call took.
+        proven: whether the cluster was proven ready. Only `serve` also goes on with one that is not.
+        sources: the data that the cluster begins with.
+    """
+
+    deployment: Deployment
+    plan: Plan
+    views: Views
+    made: bool
+    changed: bool
+    seconds: float
+    timeline: Timeline
+    proven: bool = True
+    sources: Sources | None = None
+
+    @property
+    def status(self) -> Status:
+        """The status of the cluster when it was ready."""
+        return make_status(self.deployment, self.views)
+
+
+def announce_plan(plan: Plan, reporter: Reporter, *, exists: bool) -> None:
+    """Report the plan: its numbers of nodes, the choices that were made for the caller, and the warnings."""
+    reporter.emit(
+        "plan.made",
+        nodes=len(plan.nodes),
+        primaries=len(plan.primaries),
+        replicas=len(plan.replicas),
+        runtime=plan.runtime,
+        server=f"{plan.server.path} ({plan.server})" if plan.network else str(plan.server),
+        summary=plan.arithmetic,
+        exists=exists,
+    )
+    for note in plan.notes:
+        reporter.emit("note.made", message=note)
+    for warning in plan.warnings:
+        reporter.warn(warning)

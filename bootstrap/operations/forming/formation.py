@@ -1,0 +1,276 @@
+"""Forms a planned cluster on running servers, and proves it, within a deadline. `create`, `form` and `reset` use it."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+import anyio
+
+from valkey_bootstrap.concurrency import beside
+from valkey_bootstrap.errors import Conflict, NodeFailed
+from valkey_bootstrap.events import Reporter
+from valkey_bootstrap.operations.forming.forwarded_ports import without_forwarded
+from valkey_bootstrap.planning.plan import Plan
+from valkey_bootstrap.planning.slots import expand, slots_text
+from valkey_bootstrap.reconcile.clients import TRIES, Clients
+from valkey_bootstrap.reconcile.deployment import Access, Deployment
+from valkey_bootstrap.reconcile.loop import look_seconds, poll_seconds, run_steps
+from valkey_bootstrap.reconcile.probe import read_holders, refused_writes
+from valkey_bootstrap.reconcile.proof import Proof, prove
+from valkey_bootstrap.reconcile.rules.admission import Fault, FaultKind, admit
+from valkey_bootstrap.reconcile.rules.agreement import agree
+from valkey_bootstrap.reconcile.rules.placeholder import hide_state
+from valkey_bootstrap.reconcile.rules.topology import unowned_slots
+from valkey_bootstrap.reconcile.rules.views import Views, only_loading, seen
+from valkey_bootstrap.reconcile.tuning import (
+    Opening,
+    Window,
+    fast_window,
+    foreign_window,
+    in_use,
+    own_window,
+    patient_window,
+    restore,
+    while_forming,
+)
+from valkey_bootstrap.runtimes.base import Vantage
+
+if TYPE_CHECKING:
+    from valkey_bootstrap.operations.observe.timeout_causes import Inquiry
+
+
+@dataclass(slots=True)
+class Deadline:
+    """A point in time, and the seconds that were allowed until then, for the error message."""
+
+    at: float
+    seconds: float
+
+    @classmethod
+    def after(cls, seconds: float) -> Deadline:
+        return cls(anyio.current_time() + seconds, seconds)
+
+    def begin_again(self) -> None:
+        """Allow all seconds from now on."""
+        self.at = anyio.current_time() + self.seconds
+
+
+@dataclass(frozen=True, slots=True)
+class Formation:
+    """Everything that is needed to form a cluster: the plan, connections to its servers, and the deadline."""
+
+    plan: Plan  # with its symbols replaced by `fill_symbols`
+    clients: Clients  # to all nodes, by their control addresses
+    access: Access  # for the addresses that the nodes announce
+    reporter: Reporter
+    deadline: Deadline
+    vantages: Sequence[Vantage]  # the places from which addresses are dialled to find the cause of a failure
+    managed: bool  # whether this tool started the servers
+    fresh: bool = False  # whether the cluster is new, so that its servers have never run before
+    by_shards: bool = False  # see `admit`
+
+    def inquiry(self) -> Inquiry:
+        # Imported here, because most formations do not need the doctor.
+        from valkey_bootstrap.operations.observe.timeout_causes import Inquiry
+
+        return Inquiry(self.plan, self.clients, self.access.credentials, self.vantages, self.managed)
+
+
+async def form_and_prove(formation: Formation, command: str = "") -> tuple[Views, bool]:
+    """Complete a cluster, and prove that it is ready. Return the last views, and whether it had to be formed.
+
+    Some settings are changed meanwhile. For external servers, `command` restores them if this one is killed. A complete
+    cluster is only verified, and no key is written to it.
+    """
+    async with _deadline(formation):
+        views, formed = await _form(formation, command)
+    if agree(views).of("open"):
+        views = await _finish_moves(formation, views, command)
+    return views, formed
+
+
+async def _form(formation: Formation, command: str) -> tuple[Views, bool]:
+    """Do what `form_and_prove` does, without its deadline. Slots may still be half moved afterwards."""
+    plan, clients, reporter = formation.plan, formation.clients, formation.reporter
+    connect = formation.access.connect
+    views = await _loaded(clients, reporter)
+    suspected = admit(plan, views, managed=formation.managed, by_shards=formation.by_shards)
+    if faults := await without_forwarded(suspected, plan.nodes, views, connect):
+        raise refusal(faults, plan.name if formation.managed else "")
+    window = await _window(formation, command, in_use if _serves(views) else while_forming)
+    if not formation.fresh and _complete(plan, views):
+        # An interrupted command may have left the temporary settings for forming a cluster.
+        await restore(window, clients, reporter)
+        views = await prove(plan, clients, connect, reporter, Proof(exact=False, write=False))
+        await _check_writes(formation, views)
+        return views, False
+    nodes, holders = seen(views), await read_holders(clients, views)
+    if any(view.keys for view in nodes.values()) and (lost := expand(unowned_slots(nodes)) - holders.keys()):
+        reporter.warn(f"no server has keys of {slots_text(lost)}, which had no owner: they are empty now")
+    # A new cluster must have exactly the planned shards. In an existing one, nodes and slots may have moved.
+    # A cluster that holds keys is in use, so the proof does not write to it.
+    proof = Proof(
+        exact=formation.fresh or all(view.blank for view in nodes.values()),
+        write=not any(view.keys for view in nodes.values()),
+        moving=True,
+        holders=holders,
+    )
+    async with fast_window(window, clients, reporter) as tempo:
+        views = await prove(plan, clients, connect, reporter, proof, tempo)
+    if not proof.write:
+        await _check_writes(formation, views)
+    return views, True
+
+
+async def _window(formation: Formation, command: str, opening: Opening) -> Window:
+    if formation.managed:
+        return own_window(formation.plan, opening)
+    return await foreign_window(formation.clients, formation.reporter, command, opening)
+
+
+async def hide(formation: Formation, node: str) -> None:
+    """Hide the state of a new server from clients; see `hide_state`. With an ACL file it may have further users.
+
+    Then its state is not hidden, and it only reports ``ok`` when that is true, two seconds after its start.
+    """
+    [answer] = await formation.clients.run(node, ("CONFIG", "GET", "aclfile"))
+    if answer == ["aclfile", ""]:
+        await run_steps(formation.clients, formation.reporter, hide_state(node, formation.plan.spec.user))
+
+
+async def _finish_moves(formation: Formation, views: Views, command: str) -> Views:
+    """Finish slot moves that were interrupted. Return the views of the last poll."""
+    from valkey_bootstrap.reconcile.move_slots import settle
+
+    plan, clients, reporter = formation.plan, formation.clients, formation.reporter
+    cluster = Deployment(plan.name, None, formation.access, plan.nodes)
+    with reporter.phase("settle", "Finishing interrupted moves", "Finished interrupted moves") as phase:
+        window = await _window(formation, command, in_use)
+        async with patient_window(window, clients, reporter, views):
+            while agree(views).of("open") and await settle(
+                cluster, clients, views, phase, timeout=formation.deadline.seconds
+            ):
+                views = await clients.poll()
+    return views
+
+
+async def _loaded(clients: Clients, reporter: Reporter) -> Views:
+    """Poll all nodes. If some of them still load their data, wait for them."""
+    views = await clients.poll_patiently()
+    if only_loading(views):
+        with reporter.phase("load", "Waiting until all data is loaded", "All data is loaded"):
+            views = await until_loaded(clients, views)
+    return views
+
+
+async def until_loaded(clients: Clients, views: Views) -> Views:
+    """Poll again and again while some nodes still load their data. `views` are from the last poll."""
+    while only_loading(views):
+        await anyio.sleep(poll_seconds(len(views)))
+        views = await clients.poll_patiently()
+    return views
+
+
+async def _check_writes(formation: Formation, views: Views) -> None:
+    """Raise `NodeFailed` if primaries refuse writes. Nothing is written, so this also suits a cluster in use."""
+    watcher = "" if formation.managed else formation.access.credentials.username or ""
+    tries = 1
+    while refused := await refused_writes(formation.clients, views, watcher):
+        if tries == TRIES:
+            node, reason = next(iter(refused.items()))
+            login = () if formation.managed else formation.access.credentials.flags
+            doctor = shlex.join(["valkey-bootstrap", "doctor", formation.reporter.cluster, *login])
+            raise NodeFailed(
+                f"all servers run, but {node} refuses writes: {reason}",
+                code="proof-failed",
+                nodes={name: f"refuses writes: {text}" for name, text in refused.items()},
+                hint=f"see how to repair it: `{doctor}`",
+            )
+        # A primary may need a second after its start to count its replicas (`min-replicas-to-write`).
+        await anyio.sleep(1)
+        tries += 1
+
+
+def _serves(views: Views) -> bool:
+    """Return whether clients may be using the cluster: a primary that holds keys accepts commands for them."""
+    return any(view.keys and view.state == "ok" and view.myself.role == "primary" for view in seen(views).values())
+
+
+def _complete(plan: Plan, views: Views) -> bool:
+    """Return whether the cluster is healthy, and each of its nodes has slots or a primary."""
+    found = agree(views, plan.announced)
+    return found.healthy and found.layout is not None and all(shard.slots for shard in found.layout.shards)
+
+
+@asynccontextmanager
+async def _deadline(formation: Formation) -> AsyncIterator[None]:
+    """Raise an error that says what is missing and why: at the deadline, or earlier if waiting cannot help."""
+
+    async def watch() -> None:
+        await anyio.sleep(look_seconds(len(formation.plan.nodes)))
+        raise await formation.inquiry().lasting_cause()
+
+    with anyio.move_on_after(formation.deadline.at - anyio.current_time()) as scope:
+        async with beside(watch):
+            yield
+    if scope.cancelled_caught:
+        raise await formation.inquiry().explain_timeout(formation.deadline.seconds, formation.reporter)
+
+
+def refusal(faults: Sequence[Fault], cluster: str = "") -> Conflict | NodeFailed:
+    """Return one error that lists all faults of all nodes. `cluster` is "" for external servers."""
+    nodes: dict[str, str] = {}
+    for fault in faults:
+        nodes[fault.node] = f"{nodes[fault.node]}; {fault.text}" if fault.node in nodes else fault.text
+    node, text = next(iter(nodes.items()))
+    message = f"{node} {text}" if len(nodes) == 1 else f"{len(nodes)} servers cannot be used"
+    # The fault whose kind comes first in `_REFUSALS` decides the code and the hint. Nodes that could not be asked come
+    # first, because the other faults may disappear once these nodes answer.
+    kind = min((fault.kind for fault in faults), key=list(_REFUSALS).index)
+    code, hint = _REFUSALS[kind]
+    if kind in ("login", "unreachable") and cluster:
+        named = dict.fromkeys(f"--node {fault.node}" for fault in faults if fault.kind == kind)
+        restored = "a restart restores users and passwords unless `ACL SAVE` stored others"
+        why = "restart what hangs" if kind == "unreachable" else restored
+        hint = f"{why}: `valkey-bootstrap restart {cluster} {' '.join(named)}`"
+    if code in ("not-empty", "other-shards"):
+        # External servers are named by their addresses, which `status` takes.
+        first = next(fault.node for fault in faults if fault.kind == kind)
+        hint = f"see what is wrong: `valkey-bootstrap doctor {cluster}`" if cluster else hint.format(node=first)
+    error = NodeFailed if kind in ("unreachable", "login", "protected") else Conflict
+    return error(message, code=code, nodes=nodes, hint=hint)
+
+
+_OTHER_CLUSTER = (
+    "see its cluster: `valkey-bootstrap status {node}`; to use the server for another one, reset it first with "
+    "`CLUSTER RESET`, which can delete its data"
+)
+_REFUSALS: Mapping[FaultKind, tuple[str, str]] = {
+    "login": ("login-failed", "give the password with --password-file or VALKEY_BOOTSTRAP_PASSWORD"),
+    "protected": (
+        "protected-mode",
+        "start them with a password, and give it with --password-file; or in a safe network with `protected-mode no`",
+    ),
+    "unreachable": ("unreachable", "start the servers, or correct the addresses"),
+    "mode": ("no-cluster-mode", "start the servers with `cluster-enabled yes`"),
+    "version": ("server-too-old", "use Valkey 7.2 or newer, or Redis 7.0"),
+    "copy": ("same-node-id", "stop these servers, delete the `nodes.conf` in the folder of each, and start them again"),
+    "twice": ("same-node-twice", "give every server once"),
+    "loopback": (
+        "loopback-address",
+        "give an address at which the other nodes reach it; `ip -4 address` lists the addresses of this machine",
+    ),
+    "port": (
+        "announced-port-differs",
+        "give the address and port at which the other nodes reach it, or announce a port that is forwarded to it",
+    ),
+    "shard": ("other-shards", "name the shards as they are: `valkey-bootstrap status {node}` shows them"),
+    "keys": ("not-empty", "use empty servers; to see what these belong to: `valkey-bootstrap status {node}`"),
+    "functions": ("not-empty", "use empty servers; `FUNCTION FLUSH` deletes functions that are not needed any more"),
+    "slots": ("not-empty", _OTHER_CLUSTER),
+    "peers": ("not-empty", _OTHER_CLUSTER),
+}

@@ -1,0 +1,1 @@
+"""Creates, starts, stops, resets and deletes managed clusters."""

@@ -1,0 +1,125 @@
+"""Changes the addresses that local processes announce to clients, for a container that publishes other ports."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+import anyio
+
+from valkey_bootstrap.errors import NotConverged, UsageError
+from valkey_bootstrap.events import Observer, Reporter
+from valkey_bootstrap.operations.forming.created import Created
+from valkey_bootstrap.operations.forming.formation import Deadline, Formation
+from valkey_bootstrap.operations.forming.plans import prepared, refuse_unfinished
+from valkey_bootstrap.operations.security.protection import certify, load_secrets
+from valkey_bootstrap.operations.servers.new_certificates import renew
+from valkey_bootstrap.planning.addressing import LOOPBACK, Address, local_addresses
+from valkey_bootstrap.planning.build import build_plan
+from valkey_bootstrap.planning.configuration import client_port_setting, client_settings
+from valkey_bootstrap.planning.plan import Plan
+from valkey_bootstrap.planning.site import ServerInfo
+from valkey_bootstrap.planning.text import plural
+from valkey_bootstrap.reconcile.clients import Clients
+from valkey_bootstrap.reconcile.deployment import (
+    Deployment,
+    managed,
+)
+from valkey_bootstrap.reconcile.loop import poll_seconds
+from valkey_bootstrap.reconcile.rules.agreement import Agreement, agree
+from valkey_bootstrap.reconcile.rules.views import Views, seen
+from valkey_bootstrap.reconcile.tuning import fast_window, in_use, own_window
+from valkey_bootstrap.runtimes.base import Record, Runtime
+
+
+async def announce(
+    cluster: Deployment, ports: Sequence[int], observer: Observer | None, *, host: str | None, timeout: float
+) -> Created:
+    """Make the nodes send clients to other ports, for example those at which a container engine published them.
+
+    The nodes still connect to each other at the real ports. The new addresses are recorded, so that servers keep them
+    when they are started again. `ports` are in the order of the nodes. Without `host`, the present one stays.
+    """
+    reporter = Reporter(cluster.name, observer)
+    async with managed(cluster).claimed() as deployment, deployment.clients() as clients:
+        runtime, record, spec = deployment.runtime, deployment.record, deployment.spec
+        refuse_unfinished(record)
+        replace(spec, announce_host=host, bind=LOOPBACK).check()
+        site = await runtime.survey(record)
+        _check_ports(record, ports, site.server)
+        nodes = tuple(
+            replace(node, addresses=local_addresses(node.port, Address(host or node.addresses.host.host, port)))
+            for node, port in zip(record.nodes, ports, strict=True)
+        )
+        plan = await prepared(build_plan(spec, site, kept=replace(record.kept, nodes=nodes)), runtime)
+        if spec.tls:
+            deadline, vantages = Deadline.after(timeout), runtime.vantages(record)
+            formation = Formation(plan, clients, deployment.access, reporter, deadline, vantages, managed=True)
+            await _renew_certificates(formation, record, runtime)
+        # Recorded first: if this command is killed, the next start of a server announces the new address.
+        await runtime.amend(plan)
+        total = plural(len(ports), "address", "addresses")
+        with reporter.phase("announce", f"Announcing {total}", f"Announced {total}", total=len(ports)):
+            views = await _announce(plan, clients, reporter, timeout)
+        made = await deployment.refreshed()
+    return Created(made, plan, views, made=False, changed=True, seconds=reporter.elapsed, timeline=reporter.timeline)
+
+
+def _check_ports(record: Record, ports: Sequence[int], server: ServerInfo) -> None:
+    if record.network is not None:
+        raise UsageError(
+            "the nodes run in containers of their own, whose ports are the same inside and outside",
+            code="announce-impossible",
+            hint=f"see their addresses: `valkey-bootstrap status {record.name} -v`",
+        )
+    own = [node.port for node in record.nodes]
+    if len(ports) != len(own):
+        raise UsageError(
+            f"{plural(len(ports), 'port')} given for {plural(len(own), 'node')}",
+            hint=f"the nodes use the ports {' '.join(map(str, own))}: give the published port of each, in this order",
+        )
+    if list(ports) != own and not server.has(client_port_setting(tls=False)):
+        raise UsageError(
+            f"{server} cannot send clients to other ports than its own: that needs Valkey 9.0",
+            code="announce-impossible",
+            hint=f"publish the same ports as inside: `docker run -p {own[0]}-{own[-1]}:{own[0]}-{own[-1]}`",
+        )
+
+
+async def _renew_certificates(formation: Formation, record: Record, runtime: Runtime) -> None:
+    """Make the running servers load certificates that are valid for the new addresses."""
+    plan = formation.plan
+    running = formation.clients.only(record.running)
+    stored = await load_secrets(plan, runtime, formation.access, running, starting=())
+    # `start` renews the certificates of all others.
+    answering = seen(await formation.clients.poll_patiently())
+    secrets = await certify(stored, [node for node in plan.nodes if node.name in answering])
+    await renew(formation, record, runtime, secrets, stored)
+    await runtime.store_secrets(plan.name, secrets.files)
+
+
+async def _announce(plan: Plan, clients: Clients, reporter: Reporter, timeout: float) -> Views:
+    """Set the addresses on the running servers, and wait until each server sends clients to the new ones."""
+    views = await clients.poll_patiently()
+    running = clients.only(seen(views))
+    commands = {}
+    for node in plan.nodes:
+        assert node.addresses.announced is not None, "it was just decided for all nodes"
+        port = node.port
+        settings = client_settings(node.addresses.announced, port, plan.server, tls=plan.spec.tls)
+        commands[node.name] = [("CONFIG", "SET", *(word for pair in settings.items() for word in pair))]
+    agreement = Agreement(None, ())
+    with anyio.move_on_after(timeout):
+        async with fast_window(own_window(plan, in_use), running, reporter):
+            await running.run_checked({name: commands[name] for name in running.names})
+            while True:
+                views = await clients.poll()
+                agreement = agree(views, {name: plan.announced[name] for name in running.names})
+                if not agreement.of("address"):
+                    return views
+                await anyio.sleep(poll_seconds(len(plan.nodes)))
+    raise NotConverged(
+        f"some nodes still send clients to the old addresses after {timeout:g} s",
+        nodes=Agreement(None, agreement.of("address")).by_node(),
+        hint=f"see what is wrong: `valkey-bootstrap doctor {plan.name}`",
+    )

@@ -1,0 +1,92 @@
+"""Deletes clusters that this tool created, including those whose creation was interrupted."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager
+from math import inf
+
+import anyio
+
+from valkey_bootstrap.errors import Conflict, NodeFailed, NotConverged
+from valkey_bootstrap.operations.lookup.find import only, raise_first
+from valkey_bootstrap.planning.text import listing
+from valkey_bootstrap.reconcile.deployment import Deployment, managed
+from valkey_bootstrap.runtimes import Inventory
+from valkey_bootstrap.runtimes.base import Runtime
+
+DELETE_SECONDS = 60.0
+"""How long deleting a temporary cluster may take."""
+
+
+async def delete(runtime: Runtime, name: str) -> bool:
+    """Delete a cluster's servers and everything that belongs to them. Return whether the cluster existed."""
+    async with runtime.claim(name):
+        return await delete_claimed(runtime, name)
+
+
+async def delete_claimed(runtime: Runtime, name: str) -> bool:
+    """Do the work of `delete`, while the caller holds the claim on the cluster's name."""
+    existed = bool(await runtime.inventory(name))
+    if left := await runtime.remove(name):
+        raise NodeFailed(
+            f'parts of "{name}" could not be removed: {listing(left)}',
+            code="left-behind",
+            hint=f"try again: `valkey-bootstrap delete {name}`; or remove them by hand",
+        )
+    return existed
+
+
+@asynccontextmanager
+async def claim_in_turn(runtime: Runtime, name: str, *, until: float) -> AsyncIterator[None]:
+    """Claim a cluster's name for the block. Wait for another operation until the event loop's time is `until`."""
+    async with AsyncExitStack() as stack:
+        while True:
+            try:
+                await stack.enter_async_context(runtime.claim(name))
+                break
+            except Conflict:
+                if anyio.current_time() > until:
+                    raise
+                await anyio.sleep(0.1)
+        yield
+
+
+async def delete_own(deployment: Deployment, *, until: float = 0.0) -> bool:
+    """Delete the cluster that a handle stands for.
+
+    If it was deleted before, and another cluster has its name by now, that one stays. `until` says how long to wait for
+    another operation on the cluster, see `claim_in_turn`.
+    """
+    cluster = managed(deployment, "delete them")
+    runtime, name = cluster.runtime, cluster.name
+    async with claim_in_turn(runtime, name, until=until):
+        if any(record.created_at != cluster.record.created_at for record in await runtime.inventory(name)):
+            return False
+        return await delete_claimed(runtime, name)
+
+
+async def delete_temporary(deployment: Deployment) -> bool:
+    """Delete a cluster that existed only for a block or a command, also if this task is cancelled meanwhile.
+
+    If another operation is still working on the cluster, wait for its end first.
+    """
+    with anyio.move_on_after(DELETE_SECONDS, shield=True):
+        return await delete_own(deployment, until=inf)
+    raise NotConverged(
+        f'the cluster "{deployment.name}" was not deleted within {DELETE_SECONDS:g} s',
+        code="left-behind",
+        hint=f"delete it: `valkey-bootstrap delete {deployment.name}`",
+    )
+
+
+async def delete_named(name: str, inventory: Inventory) -> bool:
+    """Delete the cluster of this name in the runtime that has it.
+
+    If no runtime has a record of the cluster, an interrupted command may still have left parts of it. These are
+    removed from every runtime.
+    """
+    if inventory.found:
+        return await delete(only(inventory.found, name).runtime, name)
+    raise_first(inventory.errors)
+    return any([await delete(runtime, name) for runtime in inventory.answered])

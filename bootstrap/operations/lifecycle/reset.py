@@ -1,0 +1,254 @@
+"""Resets a managed cluster to the state after its creation, so that a test does not see data of an earlier test.
+
+Afterwards every server runs, every node has its planned role, and no data is left. Settings that were changed at run
+time are not reset.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+
+import anyio
+
+from valkey_bootstrap.concurrency import each
+from valkey_bootstrap.errors import NodeFailed
+from valkey_bootstrap.events import Reporter
+from valkey_bootstrap.operations.forming.formation import Deadline, Formation, form_and_prove, hide
+from valkey_bootstrap.operations.forming.plans import plan_again, plan_with, prepared
+from valkey_bootstrap.operations.lifecycle.delete import claim_in_turn
+from valkey_bootstrap.operations.servers.starting import start_existing
+from valkey_bootstrap.operations.servers.stopping import delete_nodes
+from valkey_bootstrap.operations.state.fault_log import lift_faults
+from valkey_bootstrap.planning.moves import SlotMove
+from valkey_bootstrap.planning.plan import Plan, PlannedNode
+from valkey_bootstrap.planning.scaling import moves_between
+from valkey_bootstrap.planning.text import plural
+from valkey_bootstrap.reconcile.clients import Clients
+from valkey_bootstrap.reconcile.deployment import (
+    Deployment,
+    Managed,
+    managed,
+)
+from valkey_bootstrap.reconcile.loop import FAILOVER_SECONDS, Loop, run_steps
+from valkey_bootstrap.reconcile.nodes import ServerError
+from valkey_bootstrap.reconcile.rules.agreement import agree
+from valkey_bootstrap.reconcile.rules.commands import Command
+from valkey_bootstrap.reconcile.rules.next_steps import Goal
+from valkey_bootstrap.reconcile.rules.placeholder import start_over
+from valkey_bootstrap.reconcile.rules.topology import current_layout
+from valkey_bootstrap.reconcile.rules.views import LATE, LOADING, NodeView, Silent, View, Views, seen
+from valkey_bootstrap.runtimes.base import Record, Runtime
+
+AGREE_SECONDS = 0.5
+"""How long nodes may disagree before the cluster is formed again. After a failover, gossip is sometimes late."""
+
+FOLLOW_MILLISECONDS = 1500
+"""How long replicas may take to apply the flush of their primary. It is shorter than the timeout of a client."""
+
+_EVERYWHERE: tuple[Command, ...] = (("CLIENT", "UNPAUSE"), ("SCRIPT", "FLUSH", "SYNC"))
+_ON_PRIMARIES: tuple[Command, ...] = (*_EVERYWHERE, ("FUNCTION", "FLUSH", "SYNC"))
+
+
+async def reset(deployment: Deployment, plan: Plan | None, reporter: Reporter, *, timeout: float) -> Deployment:
+    """Make a cluster what its plan says: all servers run, all nodes have their planned roles, and no data is left.
+
+    A healthy cluster needs one poll and one round of commands. If slots have moved, the same servers are formed into a
+    new cluster, and get new node ids. Nodes that were added are removed with their data, and removed ones are created
+    again, also if that change was interrupted. Without `plan`, the record counts.
+    """
+    cluster = managed(deployment, "delete their data")
+    deadline, runtime = Deadline.after(timeout), cluster.runtime
+    # A failed test may have left an operation running.
+    async with claim_in_turn(runtime, cluster.name, until=deadline.at):
+        cluster = await cluster.refreshed()
+        if plan is not None and (plan.spec.settings, plan.spec.user, plan.server.path) != _configuration(cluster):
+            # What `set` and `upgrade` have changed stays.
+            first = replace(cluster, record=replace(cluster.record, nodes=plan.nodes))
+            plan = await prepared(await plan_with(first, nodes=len(plan.nodes), replicas=plan.spec.replicas), runtime)
+        if plan is None or await _undo_changes(plan, cluster.record, runtime):
+            cluster = await cluster.refreshed()
+            plan = await plan_again(cluster, reporter)
+        async with cluster.clients() as clients:
+            await lift_faults(runtime, cluster.record, clients)
+            # Stopped servers are not polled. On a network of containers, that would only end with a timeout.
+            states = {server.state for server in (await runtime.inspect(cluster.name)).values()}
+            views = await clients.poll() if states == {"running"} else {}
+            if _is_as_planned(plan, views):
+                # If this fails, a failover may have ended since the poll. The repair shows whether something else is
+                # wrong.
+                with suppress(NodeFailed):
+                    await _empty(plan, clients, views)
+                    return cluster
+            vantages = runtime.vantages(cluster.record)
+            formation = Formation(plan, clients, cluster.access, reporter, deadline, vantages, managed=True)
+            views = await _Repair(formation, runtime).run()
+            await _empty(plan, clients, views)
+    return cluster
+
+
+def _configuration(cluster: Managed) -> tuple[Mapping[str, str], str | None, str]:
+    spec = cluster.spec
+    return spec.settings, spec.user, cluster.record.server_path
+
+
+async def _undo_changes(plan: Plan, record: Record, runtime: Runtime) -> bool:
+    """Remove added nodes, and record the planned ones again. Return whether a command had changed them."""
+
+    def members(nodes: Sequence[PlannedNode]) -> set[object]:
+        return {(node.name, node.port, node.primary, node.slots) for node in nodes}
+
+    if record.underway is None and members(record.nodes) == members(plan.nodes):
+        return False
+    planned = {(node.name, node.port) for node in plan.nodes}
+    await delete_nodes(runtime, plan.name, [n.name for n in record.nodes if (n.name, n.port) not in planned])
+    await runtime.amend(plan)
+    return True
+
+
+def _is_as_planned(plan: Plan, views: Views) -> bool:
+    found = agree(views, plan.announced)
+    return found.healthy and found.layout == plan.layout
+
+
+def _hanging(views: Views) -> list[str]:
+    """Return the servers that cannot be asked, and have to start again. Those that still load their data need time.
+
+    If all servers refuse the caller, for example for a wrong password, the servers are not at fault.
+    """
+    silent = {name: view for name, view in views.items() if isinstance(view, Silent)}
+    if len(silent) == len(views) and not any(view.code in ("busy", *LATE) for view in silent.values()):
+        return []
+    return [name for name, view in silent.items() if not view.reason.startswith(LOADING)]
+
+
+@dataclass(frozen=True, slots=True)
+class _Repair:
+    """Repairs a cluster that differs from its plan, while the caller holds the claim on the cluster's name."""
+
+    formation: Formation
+    runtime: Runtime
+
+    async def run(self) -> Views:
+        """Restore the planned cluster, and return the views of the last poll.
+
+        Failovers are enough if all servers run and only roles have changed. Otherwise the cluster is formed again.
+        """
+        plan, clients = self.formation.plan, self.formation.clients
+        started = await start_existing(self.formation, self.runtime, disposable=True)
+        views = await clients.poll_patiently()
+        busy = [name for name, view in views.items() if isinstance(view, Silent) and view.code == "busy"]
+        if busy:
+            # The client of the script gets an error. If the server were killed, the client would send the script again.
+            await each(busy, lambda name: clients.run(name, ("SCRIPT", "KILL"), ("FUNCTION", "KILL")))
+            views = await clients.poll_patiently()
+        if hanging := _hanging(views):
+            # Clients may be paused, or the script has written: then no command ends it.
+            await each(hanging, lambda name: self.runtime.control(plan.name, name, "kill"))
+            started += await start_existing(self.formation, self.runtime, disposable=True)
+        if not started and (restored := await self._restore_roles(views)) is not None:
+            return restored
+        # Form the cluster again. This always works, and is no slower than repairing lost nodes, slots or epochs.
+        await each(clients.names, lambda name: hide(self.formation, name))
+        while True:
+            last = anyio.current_time() > self.formation.deadline.at
+            try:
+                if await self._start_over() or last:
+                    break
+            except NodeFailed as error:
+                # A replica with keys has taken over meanwhile, so that it is a primary now.
+                if last or "containing keys" not in "".join(error.nodes.values()):
+                    raise
+        views, _ = await form_and_prove(self.formation)
+        return views
+
+    async def _start_over(self) -> bool:
+        """Give all servers new ids and their planned slots. Return whether none of them knows another node now.
+
+        They are not reset at the same moment. One that is late may meet one that is done, which then keeps the old id
+        as an owner of slots for ever. Servers send MEET by themselves to a node that has not connected for some time.
+        """
+        plan, clients, reporter = self.formation.plan, self.formation.clients, self.formation.reporter
+        # Primaries are emptied first, because a primary with keys refuses CLUSTER RESET. A replica drops its keys.
+        await each(clients.names, self._clear)
+        await run_steps(clients, reporter, start_over(plan.nodes))
+        # A server may accept a connection while it answers the first poll, and read its MEET only afterwards.
+        await clients.poll()
+        return all(view.alone for view in seen(await clients.poll_patiently()).values())
+
+    async def _clear(self, name: str) -> None:
+        """Delete all data of a primary. A replica refuses that."""
+        node = next(node for node in self.formation.plan.nodes if node.name == name)
+        # With this setting, a primary refuses writes until its replicas are in sync. They may just have been started.
+        key = "min-replicas-to-write"
+        allow, restore = (("CONFIG", "SET", key, value) for value in ("0", node.setting(key, "0")))
+        await self.formation.clients.run(name, allow, *_ON_PRIMARIES, ("FLUSHALL", "SYNC"), restore)
+
+    async def _restore_roles(self, views: Views) -> Views | None:
+        """Restore the planned roles by failovers, and return the views of the last poll.
+
+        The result is None if slots have moved or have no owner, or if nodes do not agree. Then it is faster to form the
+        cluster again.
+        """
+        plan, clients, reporter = self.formation.plan, self.formation.clients, self.formation.reporter
+        current = current_layout(seen(views))
+        if current.slots < plan.layout.slots or moves_between(current, plan.layout):
+            return None
+        if agree(views).of("unknown"):
+            # A forgotten node can be met again, but its ban spreads by gossip for a minute and removes it once more.
+            # Only a new id is safe from that.
+            return None
+        with anyio.move_on_after(AGREE_SECONDS) as scope:
+
+            def progressed() -> None:
+                scope.deadline = anyio.current_time() + FAILOVER_SECONDS
+
+            async def move(_moves: Sequence[SlotMove]) -> None:
+                scope.cancel()
+
+            loop = Loop(clients, reporter, _tell_nothing, plan.announced, move=move, progressed=progressed)
+            return await loop.run(Goal(plan.nodes, plan.layout))
+        return None
+
+
+def _tell_nothing(*_look: object) -> None:
+    """Report nothing, because restoring roles is not a phase of its own."""
+
+
+async def _empty(plan: Plan, clients: Clients, views: Views) -> None:
+    """Delete all keys, functions and scripts, also on the replicas."""
+    primaries = {shard.primary: len(shard.replicas) for shard in plan.layout.shards}
+    commands: dict[str, list[Command]] = {}
+    for name in clients.names:
+        replicas = primaries.get(name)
+        commands[name] = list(_EVERYWHERE if replicas is None else (*_ON_PRIMARIES, *_flushes(views[name])))
+        if replicas:
+            commands[name].append(("WAIT", str(replicas), str(FOLLOW_MILLISECONDS)))
+    replies = await clients.run_checked(commands)
+    late = _late_replicas(primaries, replies)
+    if late:
+        raise NodeFailed(
+            f"replicas did not delete their keys within {FOLLOW_MILLISECONDS / 1000:g} s", code="replicas-late",
+            nodes=late, hint=f"see what is wrong: `valkey-bootstrap doctor {plan.name}`",
+        )  # fmt: skip
+
+
+def _flushes(view: View) -> Iterator[Command]:
+    # Flush each database by itself. Where snapshots are configured, FLUSHALL writes one to disk before it answers.
+    databases = {"db0", *(view.keys if isinstance(view, NodeView) else ())}
+    for database in sorted(databases):
+        yield ("SELECT", database.removeprefix("db"))
+        yield ("FLUSHDB", "SYNC")
+    yield ("SELECT", "0")
+
+
+def _late_replicas(primaries: Mapping[str, int], replies: Mapping[str, object]) -> dict[str, str]:
+    """Return the primaries that have late replicas, each with the number of replicas that were in time."""
+    found = {}
+    for name, replicas in primaries.items():
+        answers = replies[name]
+        assert isinstance(answers, (list, tuple))
+        if replicas and not isinstance(answers[-1], ServerError) and answers[-1] < replicas:
+            found[name] = f"{answers[-1]} of {plural(replicas, 'replica')} did"
+    return found

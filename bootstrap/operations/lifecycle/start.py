@@ -1,0 +1,98 @@
+"""Starts the servers of a managed cluster that do not run. The record says how the cluster was created."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from dataclasses import replace
+
+import anyio
+
+from valkey_bootstrap.events import Observer, Reporter
+from valkey_bootstrap.operations.forming.created import Created
+from valkey_bootstrap.operations.forming.formation import Deadline, Formation
+from valkey_bootstrap.operations.forming.plans import plan_again
+from valkey_bootstrap.operations.lifecycle.create import CreateOptions, create_claimed
+from valkey_bootstrap.operations.lookup.find import find_node
+from valkey_bootstrap.operations.observe.status import Status, make_status, not_in_time, with_stopped
+from valkey_bootstrap.operations.security.protection import open_deployment, own_login
+from valkey_bootstrap.operations.servers.starting import start_existing
+from valkey_bootstrap.planning.spec import ClusterSpec
+from valkey_bootstrap.planning.text import listing
+from valkey_bootstrap.reconcile.deployment import Deployment, existing_record, managed
+from valkey_bootstrap.reconcile.loop import Loop
+from valkey_bootstrap.reconcile.rules.agreement import Agreement, DoubtKind
+from valkey_bootstrap.reconcile.rules.commands import Step
+from valkey_bootstrap.reconcile.rules.next_steps import Goal, Next
+from valkey_bootstrap.reconcile.rules.views import Views, seen
+from valkey_bootstrap.reconcile.tuning import fast_window, in_use, own_window
+
+NOTHING_GIVEN = frozenset[str]()
+"""The user gave no field of the specification, so an existing cluster keeps all of its recorded values."""
+
+
+async def start(deployment: Deployment, observer: Observer | None, *, timeout: float) -> Created:
+    """Start all servers of a cluster that do not run, and prove that the cluster is ready.
+
+    This also completes a creation that was interrupted, since the record has the requested specification.
+    """
+    async with managed(deployment).claimed() as cluster:
+        name, access, runtime = cluster.name, cluster.access, cluster.runtime
+        options = CreateOptions(timeout, login=own_login(cluster.spec.user, access), given=NOTHING_GIVEN)
+        created = await create_claimed(ClusterSpec(name=name), access, runtime, Reporter(name, observer), options)
+        # The caller may use another login than the cluster's own.
+        return replace(created, deployment=await open_deployment(await existing_record(name, runtime), runtime, access))
+
+
+async def start_some(cluster: Deployment, refs: Sequence[str | int], reporter: Reporter, *, timeout: float) -> Status:
+    """Start some servers, and wait until they are part of the cluster again. Other servers may stay stopped."""
+    async with managed(cluster).claimed() as deployment, deployment.clients() as clients:
+        names = {(await find_node(deployment, ref)).name for ref in refs}
+        plan = await plan_again(deployment, reporter)
+        deadline = Deadline.after(timeout)
+        formation = Formation(plan, clients, deployment.access, reporter, deadline, (), managed=True)
+        await start_existing(formation, deployment.runtime, only=names)
+        await _join(formation, names, names | deployment.record.running)
+        return make_status(deployment, await with_stopped(deployment, await clients.poll()))
+
+
+async def _join(formation: Formation, names: Collection[str], running: Collection[str]) -> None:
+    """Bring started nodes back into their cluster, of which other nodes may be stopped."""
+    plan, reporter, deadline = formation.plan, formation.reporter, formation.deadline
+    members = [node for node in plan.nodes if node.name in running]
+    goal = Goal(members, absent=[node for node in plan.nodes if node not in members])
+    joined, clients = anyio.CancelScope(), formation.clients.only(running)
+
+    def tell(agreement: Agreement, todo: Next, _steps: Sequence[Step]) -> None:
+        # Other nodes may have problems that no command solves.
+        if not todo.steps and not _lacking(agreement, names, loop.last):
+            joined.cancel()
+
+    loop = Loop(clients, reporter, tell, plan.announced)
+    with reporter.phase("join", "Joining", "Joined the cluster"):
+        with anyio.move_on_after(deadline.at - anyio.current_time()):
+            async with fast_window(own_window(plan, in_use), clients, reporter):
+                with joined:
+                    await loop.run(goal)
+            return
+        text = f"{listing(sorted(names))} did not join the cluster within {deadline.seconds:g} s"
+        raise not_in_time(f"`valkey-bootstrap doctor {plan.name}`", text, loop, goal)
+
+
+def _lacking(agreement: Agreement, names: Collection[str], views: Views) -> bool:
+    """Return whether the started nodes are not part of the cluster yet.
+
+    They and the other nodes must know each other and their roles. If each slot has an owner that runs, the cluster must
+    also serve it: a primary refuses to for two seconds after its start (`CLUSTER_WRITABLE_DELAY`), and the other nodes
+    may report it as failing for longer.
+    """
+    nodes = seen(views)
+    ids = {view.id for view in nodes.values()}
+    kinds: tuple[DoubtKind, ...] = ("silent", "unknown", "belief", "replication", "hidden", "address")
+    if not agreement.of("silent", "coverage"):
+        kinds += ("state", "flag", "link")
+    return any(
+        doubt.kind == "state" or doubt.node in names or doubt.about in names
+        for doubt in agreement.of(*kinds)
+        # A replica cannot be in sync while its primary is stopped.
+        if not (doubt.kind == "replication" and nodes[doubt.node].myself.primary not in ids)
+    )

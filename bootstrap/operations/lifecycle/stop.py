@@ -1,0 +1,26 @@
+"""Stops servers of a managed cluster. Their data stays, and `start` starts them again."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from valkey_bootstrap.events import Reporter
+from valkey_bootstrap.operations.lookup.find import find_node
+from valkey_bootstrap.operations.servers.keeping_keys import save_again
+from valkey_bootstrap.operations.servers.stopping import stop_servers
+from valkey_bootstrap.operations.servers.unsaved_settings import warn_of_lost_settings
+from valkey_bootstrap.reconcile.deployment import Deployment, managed
+
+
+async def stop(cluster: Deployment, refs: Sequence[str | int], reporter: Reporter) -> tuple[str, ...]:
+    """Stop the running servers of a cluster, or those of `refs`, and return their names."""
+    async with managed(cluster).claimed() as deployment:
+        runtime, record = deployment.runtime, deployment.record
+        chosen = {(await find_node(deployment, ref)).name for ref in refs} or {node.name for node in deployment.nodes}
+        running = [name for name in deployment.addresses if name in chosen & record.running]
+        async with deployment.clients() as clients:
+            await save_again(runtime, record, clients)
+            await warn_of_lost_settings(deployment, clients.only(running), reporter)
+        if running and deployment.saves_nothing:
+            reporter.warn("these servers save nothing: keys that no running replica has are lost")
+        return await stop_servers(runtime, deployment.name, running)

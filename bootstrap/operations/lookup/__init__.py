@@ -1,0 +1,1 @@
+"""Finds the clusters and nodes that a user names, and asks them."""

@@ -1,0 +1,109 @@
+"""Runs one command on many nodes at once."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any, Literal
+
+from valkey_bootstrap.concurrency import each
+from valkey_bootstrap.errors import UsageError
+from valkey_bootstrap.operations.lookup.host_names import by_host_names
+from valkey_bootstrap.operations.observe.status import NodeStatus, make_status
+from valkey_bootstrap.planning.plan import Node, Role
+from valkey_bootstrap.planning.slots import expand, key_slot
+from valkey_bootstrap.reconcile.clients import Clients, error_text
+from valkey_bootstrap.reconcile.deployment import Deployment, resolve_node
+from valkey_bootstrap.reconcile.nodes import Reply, ServerError, harmless_reply
+from valkey_bootstrap.reconcile.rules.commands import Command
+from valkey_bootstrap.reconcile.rules.views import Silent, Views, seen
+
+Which = Literal["all", "primaries", "replicas", "owner"]
+
+
+@dataclass(frozen=True, slots=True)
+class Answer:
+    """A node's answer to a command.
+
+    Args:
+        node: the node's name.
+        role: the role that the node itself reported just before the command. For a node that does not answer it is the
+            role that other nodes report, or None if they do not know the node.
+        reply: text, a number, None, or a list of these. It is None, too, if there is an error.
+        error: the server's error reply, or the reason why the server could not be asked; "" if there is a reply.
+    """
+
+    node: str
+    role: Role | None
+    reply: Reply
+    error: str = ""
+
+    def as_dict(self) -> dict[str, Any]:
+        return {"name": self.node, "role": self.role, "reply": self.reply, "error": self.error or None}
+
+
+async def call(
+    deployment: Deployment, command: Command, which: Which | int | Sequence[str | int] = "all", *, timeout: float
+) -> list[Answer]:
+    """Run a command on several nodes side by side.
+
+    A node that refuses the command or does not answer raises no error: its answer says so.
+
+    Args:
+        which: ``all``, ``primaries``, ``replicas``, or one or several nodes as `resolve_node` takes them. ``owner`` is
+            the primary that has the command's first key; for commands without a key, it stands for all nodes.
+        timeout: seconds that a node may take to answer. One that is silent already gets only the usual time.
+    """
+    if not command:
+        hint = f"put the command at the end: `valkey-bootstrap call -c {deployment.name} PING`"
+        raise UsageError("the command for the nodes is missing", hint=hint)
+    deployment = await deployment.refreshed()
+    async with deployment.clients() as clients:
+        views = await clients.poll()
+        nodes = make_status(deployment, views).nodes
+        roles = {node.name: node.role for node in nodes}
+        if which == "owner":
+            which = await _owner(command, nodes, clients, views) or "all"
+        chosen = [node.name for node in await _chosen(deployment, which, roles, views)]
+        limits = {name: None if isinstance(view, Silent) else timeout for name, view in views.items()}
+        replies, errors = await each(chosen, lambda name: clients.read(name, command, within=limits[name]))
+    return [
+        Answer(name, roles[name], None, error_text(name, errors[name]))
+        if name in errors
+        else _answer(name, roles, replies[name])
+        for name in chosen
+    ]
+
+
+async def _owner(command: Command, nodes: Sequence[NodeStatus], clients: Clients, views: Views) -> Sequence[str]:
+    """Return the primary that has the first key of a command. The result is empty if there is no key or no owner.
+
+    A server finds the keys, since it also knows the commands of its modules. If the keys are in several slots, the
+    primary refuses the command, and says so.
+    """
+    found, _ = await each(seen(views), lambda name: clients.read(name, ("COMMAND", "GETKEYS", *command)))
+    keys = next((keys for [keys] in found.values() if isinstance(keys, list)), [])
+    slots = {key_slot(key.encode(errors="surrogateescape")) for key in keys[:1]}
+    return [node.name for node in nodes if not slots.isdisjoint(expand(node.slots))]
+
+
+async def _chosen(
+    deployment: Deployment, which: Which | int | Sequence[str | int], roles: dict[str, Role | None], views: Views
+) -> Sequence[Node]:
+    if which == "all":
+        return deployment.nodes
+    if which in ("primaries", "replicas"):
+        role = "primary" if which == "primaries" else "replica"
+        return [node for node in deployment.nodes if roles[node.name] == role]
+    ids = {name: getattr(view, "id", "") for name, view in views.items()}
+    refs = [which] if isinstance(which, str | int) else which
+    names = await by_host_names(deployment, refs)
+    found = [resolve_node(names.get(ref, ref), deployment.nodes, ids) for ref in refs]
+    return list(dict.fromkeys(found))
+
+
+def _answer(name: str, roles: dict[str, Role | None], replies: Sequence[Reply]) -> Answer:
+    reply = harmless_reply(replies[0])
+    if isinstance(reply, ServerError):
+        return Answer(name, roles[name], None, reply.text)
+    return Answer(name, roles[name], reply)

@@ -1,0 +1,137 @@
+"""Finds the cluster and the nodes that a command or a program means."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from valkey_bootstrap.errors import RuntimeUnavailable, UsageError
+from valkey_bootstrap.operations.lookup.cluster_query import ClusterQuery, KnownCluster, choose_cluster
+from valkey_bootstrap.operations.lookup.host_names import by_host_names
+from valkey_bootstrap.operations.observe.status import make_status
+from valkey_bootstrap.operations.security.protection import open_deployment
+from valkey_bootstrap.planning.addressing import Address
+from valkey_bootstrap.planning.plan import Node
+from valkey_bootstrap.planning.text import listing
+from valkey_bootstrap.reconcile.deployment import Access, Deployment, resolve_node
+from valkey_bootstrap.runtimes import Found, list_clusters
+from valkey_bootstrap.runtimes.base import Record
+
+DIAL_SECONDS = 1.0
+"""How long a server may take to accept a connection, before its address counts as free."""
+
+
+async def find_any(
+    query: ClusterQuery, runtime: str = "auto", *, state_root: str | None = None, stopped: bool = True
+) -> Found | tuple[str, ...]:
+    """Return the managed cluster that is meant, or the given addresses if they belong to none.
+
+    Args:
+        stopped: whether an address also stands for a stopped cluster, as long as no other server answers there. This
+            may be another cluster than the caller thinks, so callers that delete data must not accept it.
+
+    Raises:
+        UsageError: no cluster or several clusters fit.
+        Conflict: the record of the cluster cannot be read.
+        RuntimeUnavailable: an engine cannot be asked, and no cluster was found or no name is given.
+    """
+    if query.name:
+        # Looking up one name is faster than listing all clusters. It also raises an error for a record that cannot be
+        # read. A list leaves such a cluster out.
+        inventory = await list_clusters(runtime, state_root=state_root, name=query.name)
+        if inventory.found:
+            return only(inventory.found, query.name)
+    try:
+        inventory = await list_clusters(runtime, state_root=state_root)
+    except RuntimeUnavailable:
+        if query.clusters and not query.name:
+            # The addresses alone are enough to reach external servers.
+            return query.clusters
+        raise
+    known = [known_cluster(each.record) for each in inventory.found]
+    try:
+        chosen = choose_cluster(query, known, complete=not inventory.errors)
+    except UsageError as error:
+        if error.code == "which-cluster" and known:
+            for each in inventory.errors:
+                each.hint = f"name the cluster, for example `-c {known[0].name}`; or {each.hint}"
+        raise_first(inventory.errors)
+        if inventory.stopped_engine and error.code == "no-such-cluster":
+            what = f'"{query.name}"' if query.name else "it"
+            error.hint = f"start Docker if {what} runs in containers; {'' if known else 'or '}{error.hint}"
+        raise
+    if isinstance(chosen, tuple):
+        return (await _stopped_at(chosen, inventory.found) if stopped else None) or chosen
+    found = only([each for each in inventory.found if each.record.name == chosen], chosen)
+    if found.record.error:
+        raise found.record.error
+    return found
+
+
+async def open_found(found: Found | tuple[str, ...], access: Access, *, every_seed: bool = False) -> Deployment:
+    """Return the deployment of a cluster that `find_any` found.
+
+    Raises:
+        Unreachable: no server answers at these addresses.
+    """
+    if isinstance(found, Found):
+        return await open_deployment(found.record, found.runtime, access)
+    from valkey_bootstrap.operations.lookup.discover import discover
+    from valkey_bootstrap.operations.lookup.server_addresses import parse_targets
+
+    return await discover([target.address for target in parse_targets(found)], access, every_seed=every_seed)
+
+
+async def _stopped_at(addresses: Sequence[str], found: Sequence[Found]) -> Found | None:
+    """Return the stopped cluster that has these addresses, None if there are several or if a server answers there."""
+    stopped = [each for each in found if not each.record.running and _spellings(each.record).issuperset(addresses)]
+    if len(stopped) != 1:
+        return None
+    from valkey_bootstrap.runtimes.dialling import LocalVantage
+
+    for address in map(Address.parse, addresses):
+        if (await LocalVantage().dial(address.host, address.port, timeout=DIAL_SECONDS)).outcome == "open":
+            return None
+    return stopped[0]
+
+
+def known_cluster(record: Record) -> KnownCluster:
+    """Return the name and the addresses by which a command line can refer to a recorded cluster."""
+    return KnownCluster(record.name, _spellings(record) if record.running else frozenset())
+
+
+def _spellings(record: Record) -> frozenset[str]:
+    return frozenset().union(*(node.addresses.spellings for node in record.nodes))
+
+
+def only(found: Sequence[Found], name: str) -> Found:
+    """Return the one cluster of this name. Raises `UsageError` if several runtimes have one."""
+    if len(found) == 1:
+        return found[0]
+    kinds = listing([each.record.runtime for each in found])
+    raise UsageError(
+        f'there are {len(found)} clusters "{name}": {kinds}',
+        code="which-cluster",
+        hint=f"choose one with --runtime {found[0].record.runtime} or --runtime {found[1].record.runtime}",
+    )
+
+
+def raise_first(errors: Sequence[RuntimeUnavailable]) -> None:
+    """Raise `RuntimeUnavailable` if an engine could not be asked.
+
+    The engine may have clusters, so that "there is no cluster" would be a guess.
+    """
+    if errors:
+        raise errors[0]
+
+
+async def find_node(deployment: Deployment, ref: str | int) -> Node:
+    """Return the node that a name, an index, a ``host:port`` or the beginning of a node id refers to."""
+    ref = (await by_host_names(deployment, [ref])).get(ref, ref)
+    try:
+        return resolve_node(ref, deployment.nodes)
+    except UsageError:
+        # The reference may be a node id. The nodes are asked for their ids only now, since a name has to work even if
+        # no node answers.
+        async with deployment.clients() as clients:
+            rows = make_status(deployment, await clients.poll()).nodes
+        return resolve_node(ref, deployment.nodes, {row.name: row.id for row in rows})

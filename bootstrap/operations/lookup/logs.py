@@ -1,0 +1,18 @@
+"""Reads the logs of a managed cluster."""
+
+from __future__ import annotations
+
+from valkey_bootstrap.operations.lookup.find import find_node
+from valkey_bootstrap.reconcile.deployment import Deployment, managed
+from valkey_bootstrap.runtimes.base import Runtime
+
+
+def runtime_with_logs(deployment: Deployment) -> Runtime:
+    """Return the runtime that has the logs of a cluster. Raises `UsageError` for external servers."""
+    where = f"`valkey-bootstrap call -c {deployment.name} CONFIG GET logfile`"
+    return managed(deployment, "read their logs", hint=f"find the log files with {where}").runtime
+
+
+async def read_log(deployment: Deployment, ref: str | int, *, tail: int | None) -> str:
+    runtime = runtime_with_logs(deployment)
+    return await runtime.logs(deployment.name, (await find_node(deployment, ref)).name, tail=tail)

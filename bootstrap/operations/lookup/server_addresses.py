@@ -1,0 +1,62 @@
+"""Parses the addresses by which users name external servers."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+
+from valkey_bootstrap.errors import UsageError
+from valkey_bootstrap.planning.addressing import Address
+from valkey_bootstrap.planning.placement import Place
+
+
+@dataclass(frozen=True, slots=True)
+class Target:
+    """A server as the user names it: ``HOST:PORT``, or ``HOST:PORT@MACHINE[/ZONE]`` to declare its failure domain."""
+
+    address: Address
+    machine: str = ""
+    zone: str = ""
+    shard: int | None = None  # its number, if the user named the shards
+
+    @classmethod
+    def parse(cls, text: str) -> Target:
+        """Parse the text that names a server. Raises `ValueError` if it does not have that form."""
+        where, _, domain = text.partition("@")
+        machine, _, zone = domain.partition("/")
+        return cls(Address.parse(where), machine, zone)
+
+    @property
+    def place(self) -> Place:
+        """The failure domain. If no machine is declared, each host counts as one, as in valkey-cli."""
+        return Place(self.machine or self.address.host, self.zone)
+
+    def __str__(self) -> str:
+        domain = f"{self.machine}/{self.zone}" if self.zone else self.machine
+        return f"{self.address}@{domain}" if domain else str(self.address)
+
+
+def parse_targets(texts: Sequence[str]) -> tuple[Target, ...]:
+    """Parse the texts that name servers. Raises one `UsageError` that lists all wrong ones."""
+    found, wrong = [], []
+    for text in texts:
+        try:
+            found.append(Target.parse(text))
+        except ValueError as error:
+            wrong.append(str(error))
+    if wrong:
+        raise UsageError("; ".join(wrong), code="bad-address", hint="give HOST:PORT, or HOST:PORT@MACHINE/ZONE")
+    return tuple(found)
+
+
+def parse_servers(servers: Sequence[str], shards: Sequence[Sequence[str]], replicas: int | None) -> tuple[Target, ...]:
+    """Parse the servers of `form`, which are given one by one or in shards."""
+    if not shards:
+        return parse_targets(servers)
+    if servers or replicas is not None:
+        other = f"{servers[0]}, which is in no shard" if servers else "--replicas"
+        hint = "give each primary with its replicas: --shard HOST:PORT,HOST:PORT"
+        raise UsageError(f"--shard cannot be combined with {other}", hint=hint)
+    # A shard without servers is reported as a wrong address.
+    listed = [shard.split(",") if isinstance(shard, str) else shard or [""] for shard in shards]
+    return tuple(replace(each, shard=number) for number, texts in enumerate(listed) for each in parse_targets(texts))

@@ -1,0 +1,1 @@
+"""Restarts, configures, upgrades, breaks and heals the servers of a managed cluster."""

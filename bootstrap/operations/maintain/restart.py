@@ -1,0 +1,223 @@
+"""Restarts the servers of a managed cluster one after the other, while clients keep working."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+
+import anyio
+
+from valkey_bootstrap.concurrency import to_the_end
+from valkey_bootstrap.errors import BootstrapError, Conflict
+from valkey_bootstrap.events import Reporter
+from valkey_bootstrap.operations.forming.formation import Deadline, Formation
+from valkey_bootstrap.operations.forming.plans import plan_again
+from valkey_bootstrap.operations.lookup.find import find_node
+from valkey_bootstrap.operations.observe.status import Status, make_status, not_healthy, not_in_time
+from valkey_bootstrap.operations.reshape.failover import best_replica, promoted
+from valkey_bootstrap.operations.security.protection import load_secrets
+from valkey_bootstrap.operations.servers.keeping_keys import save_again
+from valkey_bootstrap.operations.servers.starting import start_existing
+from valkey_bootstrap.operations.servers.stopping import stop_servers
+from valkey_bootstrap.operations.servers.unsaved_settings import warn_of_lost_settings
+from valkey_bootstrap.planning.configuration import NODES_FILE, saves_nothing
+from valkey_bootstrap.planning.plan import Plan
+from valkey_bootstrap.planning.site import ServerInfo
+from valkey_bootstrap.planning.text import listing, plural
+from valkey_bootstrap.reconcile.clients import Clients
+from valkey_bootstrap.reconcile.deployment import Deployment, Managed, managed
+from valkey_bootstrap.reconcile.loop import Loop
+from valkey_bootstrap.reconcile.rules.agreement import Agreement, DoubtKind, agree, summarize
+from valkey_bootstrap.reconcile.rules.next_steps import Goal
+from valkey_bootstrap.reconcile.rules.topology import current_layout, lost_nodes
+from valkey_bootstrap.reconcile.rules.views import Silent, Views, seen
+from valkey_bootstrap.reconcile.tuning import fast_window, in_use, own_window
+
+Tell = Callable[[str], None]
+"""Reports what is still missing."""
+
+_PASSING: tuple[DoubtKind, ...] = ("belief", "replication", "hidden", "link", "flag", "state")
+"""The doubts that a restart or a hand-over causes for a moment. A killed command may have left them."""
+
+
+async def restart(deployment: Deployment, refs: Sequence[str | int], reporter: Reporter, *, timeout: float) -> Status:
+    """Restart all servers of a cluster, or those of `refs`, which need not answer."""
+    async with managed(deployment).claimed() as cluster, cluster.clients() as clients:
+        views = await clients.poll_patiently()
+        names = list(dict.fromkeys([(await find_node(cluster, ref)).name for ref in refs] or seen(views)))
+        refuse_unhealthy(cluster, views, names)
+        rolling = Rolling(cluster, await plan_again(cluster, reporter), clients, reporter, timeout)
+        await rolling.check(names, views)
+        await warn_of_lost_settings(cluster, clients.only(seen(views).keys() & names), reporter)
+        return make_status(cluster, await rolling.run(names))
+
+
+def refuse_unhealthy(cluster: Managed, views: Views, names: Collection[str], *, patient: bool = False) -> None:
+    """Raise `Conflict` unless a restart of the named nodes leaves a healthy cluster.
+
+    With `patient`, doubts that pass by themselves are no obstacle: `Rolling.run` waits for their end.
+    """
+    agreement, silent = agree(views, cluster.announced), views.keys() - seen(views).keys()
+    # A server that runs a script does not stop before the script ends.
+    busy = any(isinstance(view := views[name], Silent) and view.code == "busy" for name in names)
+    if silent and silent <= set(names) and (patient or not busy):
+        return
+    if not agreement.only(*(_PASSING if patient else ())):
+        raise not_healthy(cluster, agreement, len(views))
+
+
+def restart_order(names: Collection[str], views: Views) -> tuple[list[str], list[str]]:
+    """Return the nodes that restart at once, and those that follow one by one, replicas before primaries.
+
+    A primary can hand over only while all nodes agree. So nodes that do not answer come first, and so do replicas
+    that cannot follow a primary that answers. Those of a silent one may have the last copy of its keys.
+    """
+    nodes = seen(views)
+    ids = {view.id for view in nodes.values()}
+    stuck = {name for name, view in nodes.items() if view.link == "down" and view.myself.primary in ids}
+    working = {name: view.myself.role for name, view in nodes.items() if name not in stuck}
+    following = sorted((name for name in names if name in working), key=lambda name: working[name] == "primary")
+    return [name for name in names if name not in working], following
+
+
+def lone_primaries(plan: Plan, names: Collection[str], views: Views) -> list[str]:
+    """Return those of the named nodes that have slots and no replica.
+
+    Raises:
+        Conflict: they save nothing, so that a restart would delete the only copy of their keys.
+    """
+    nodes = seen(views)
+    silent = [node for node in plan.nodes if node.name not in nodes]
+    shards = current_layout(nodes, lost_nodes(silent, views)).shards
+    alone = [shard.primary for shard in shards if shard.slots and not shard.replicas and shard.primary in names]
+    holding = [name for name in alone if name not in nodes or nodes[name].keys or nodes[name].functions]
+    if holding and saves_nothing(plan.spec.settings):
+        raise Conflict(
+            f"a restart would delete the keys of {listing(holding)}: there is no replica, and nothing on disk",
+            code="data-loss",
+            hint=f"add a replica first: `valkey-bootstrap add-node -c {plan.name} --replica-of {holding[0]}`; or give "
+            f"up the keys: `valkey-bootstrap stop {plan.name}`, then `valkey-bootstrap start {plan.name}`",
+        )
+    return alone
+
+
+@dataclass(frozen=True, slots=True)
+class Rolling:
+    """Restarts servers so that they run as `plan` says. `timeout` counts for each of them.
+
+    `others` are the versions that nodes may run before their turn.
+    """
+
+    cluster: Managed
+    plan: Plan
+    clients: Clients
+    reporter: Reporter
+    timeout: float
+    others: Collection[ServerInfo] = ()
+
+    async def check(self, names: Collection[str], views: Views) -> None:
+        """Say before a server stops what would be lost or missing, such as keys, a password or a certificate."""
+        runtime, record = self.cluster.runtime, self.cluster.record
+        await save_again(runtime, record, self.clients)
+        if alone := lone_primaries(self.plan, record.running.intersection(names), views):
+            has, its = ("has", "its") if len(alone) == 1 else ("have", "their")
+            self.reporter.warn(f"{listing(alone)} {has} no replica: {its} slots are not available during the restart")
+        await load_secrets(self.plan, runtime, self.cluster.access, self.clients.only(record.running), starting=())
+
+    async def run(self, names: Collection[str]) -> Views:
+        """Restart servers, and return the views of the last poll. A primary first hands over to its best replica."""
+        at_once, following = restart_order(names, await self.clients.poll_patiently())
+        total = plural(len(names), "server")
+        with self.reporter.phase("restart", f"Restarting {total}", f"Restarted {total}", total=len(names)) as phase:
+            views = await self._restart(at_once, partial(phase.progress, 0))
+            for number, name in enumerate(following, len(at_once)):
+                views = await self._in_turn(name, partial(phase.progress, number))
+        return views
+
+    async def try_first(self, names: Collection[str], before: Rolling) -> list[str]:
+        """Restart the first of these servers, and return its name. If that fails, it runs again as it did `before`.
+
+        Several servers are the first if they do not work now.
+        """
+        at_once, following = restart_order(names, await self.clients.poll_patiently())
+        first = at_once or following[:1]
+        with self.reporter.phase("trial", f"Trying {listing(first)}", f"Tried {listing(first)}") as phase:
+            tell = partial(phase.progress, 0)
+            if not at_once:
+                await before.settle(tell)
+            # An older server may not understand the file that a newer one writes.
+            known = {name: await self.cluster.runtime.read(self.plan.name, name, NODES_FILE) for name in first}
+            try:
+                await (self._restart(at_once, tell) if at_once else self._in_turn(first[0], tell))
+            except BootstrapError as error:
+                await to_the_end(partial(before.put_back, known, tell))
+                error.hint = f"{listing(first)} runs as before, and no other node was touched"
+                raise
+        return first
+
+    async def settle(self, tell: Tell = lambda _: None) -> Views:
+        """Wait until every node agrees."""
+        return await self.reach(Goal(self.plan.nodes), tell)
+
+    async def put_back(self, known: Mapping[str, bytes], tell: Tell) -> None:
+        """Start nodes with the `nodes.conf` that they had, and record that no change is underway."""
+        await self.stop(list(known))
+        for name in filter(known.get, known):
+            await self.cluster.runtime.put(self.plan.name, name, {NODES_FILE: known[name]})
+        await self._restart(list(known), tell)
+        await self.cluster.runtime.amend(self.plan)
+
+    async def _in_turn(self, name: str, tell: Tell) -> Views:
+        views = await self.clients.poll_patiently()
+        nodes = seen(views)
+        if name in nodes and nodes[name].myself.slots and (replica := best_replica(name, views)) is not None:
+            # The old primary need not be in sync again: it stops now, and may be too old to read a full copy.
+            handed_over = Goal(self.plan.nodes, promoted(current_layout(nodes), replica))
+            views = await self.reach(handed_over, tell, may_remain=("replication", "hidden"))
+        # Clients may have written the first keys meanwhile.
+        alone, began = lone_primaries(self.plan, [name], views), anyio.current_time()
+        views = await self._restart([name], tell)
+        if alone:
+            self.reporter.warn(f"the slots of {name} were not available for {anyio.current_time() - began:.1f} s")
+        return views
+
+    async def _restart(self, names: Sequence[str], tell: Tell) -> Views:
+        """Restart servers at the same time, and wait until every node agrees."""
+        if names:
+            tell(listing(names, 3))
+            # An interruption must not leave a server stopped.
+            await to_the_end(partial(self._stop_and_start, names))
+        return await self.settle(tell)
+
+    async def stop(self, names: Sequence[str]) -> None:
+        running = (await self.cluster.refreshed()).record.running
+        await stop_servers(self.cluster.runtime, self.plan.name, [name for name in names if name in running])
+
+    async def _stop_and_start(self, names: Sequence[str]) -> None:
+        try:
+            await self.stop(names)
+        finally:
+            # If one of them does not stop, the others run again.
+            await self.start(names)
+
+    async def start(self, names: Collection[str] | None) -> None:
+        """Start those of these servers, or of all, that do not run, and wait until they answer."""
+        quiet, deadline = Reporter(self.plan.name), Deadline.after(self.timeout)
+        formation = Formation(self.plan, self.clients, self.cluster.access, quiet, deadline, (), managed=True)
+        await start_existing(formation, self.cluster.runtime, only=names)
+
+    async def reach(self, goal: Goal, tell: Tell, may_remain: Collection[DoubtKind] = ()) -> Views:
+        def tell_agreement(agreement: Agreement, *_: object) -> None:
+            tell(summarize(agreement, len(self.plan.nodes)))
+
+        loop = Loop(self.clients, self.reporter, tell_agreement, self.plan.announced, may_remain=may_remain)
+        plainest = min((self.plan.server, *self.others), key=lambda server: server.has("cluster-ping-interval"))
+        with anyio.move_on_after(self.timeout):
+            # The settings are changed again after each restart: the restarted server has its configured ones.
+            async with fast_window(
+                own_window(replace(self.plan, server=plainest), in_use), self.clients, self.reporter
+            ):
+                return await loop.run(goal)
+        text = f"the nodes did not agree after {self.timeout:g} s"
+        raise not_in_time(self.cluster.command("doctor"), text, loop, goal)

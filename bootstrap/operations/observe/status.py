@@ -1,0 +1,300 @@
+"""Reads the current state of a cluster: what its nodes report about themselves and each other, and any disagreement."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING, Any
+
+import anyio
+
+from valkey_bootstrap.concurrency import each
+from valkey_bootstrap.errors import Conflict, NotConverged, RuntimeUnavailable
+from valkey_bootstrap.operations.state.fault_log import read_damage
+from valkey_bootstrap.planning.addressing import NodeAddresses
+from valkey_bootstrap.planning.plan import FORMAT_VERSION, Node, Role
+from valkey_bootstrap.planning.slots import SlotRange, common
+from valkey_bootstrap.planning.text import listing
+from valkey_bootstrap.reconcile.clients import Clients
+from valkey_bootstrap.reconcile.deployment import Deployment, Managed, interrupted, is_filling
+from valkey_bootstrap.reconcile.nodes import Credentials
+from valkey_bootstrap.reconcile.probe import refused_writes
+from valkey_bootstrap.reconcile.rules.agreement import Agreement, Doubt, agree, met_at_loopback, summarize
+from valkey_bootstrap.reconcile.rules.pace import left_by_command
+from valkey_bootstrap.reconcile.rules.placeholder import never_met
+from valkey_bootstrap.reconcile.rules.serving import unserved
+from valkey_bootstrap.reconcile.rules.topology import is_at
+from valkey_bootstrap.reconcile.rules.verdict import SLOTS_MOVE, Gap, judge, lost_redundancy
+from valkey_bootstrap.reconcile.rules.views import LOADING, NodeView, Peer, Silent, Views, seen
+from valkey_bootstrap.reconcile.tuning import DEFAULTS, read_settings
+from valkey_bootstrap.released import LoginFields, takes_login_fields
+
+if TYPE_CHECKING:
+    from valkey_bootstrap.reconcile.loop import Loop
+    from valkey_bootstrap.reconcile.rules.next_steps import Goal
+
+MOVE_SECONDS = 1.0
+"""The pause before nodes that only disagree about slots are polled again. A single slot usually moves in less time."""
+
+STOPPED = "stopped"
+"""The health of a node whose server does not run."""
+
+
+@dataclass(frozen=True, slots=True)
+class NodeStatus:
+    """The current state of one node.
+
+    If the node does not answer, `id`, `role`, `slots` and `primary` are what other nodes report about it.
+
+    Args:
+        name, index, host, zone, addresses: see `Node`.
+        id: the node id, "" if unknown.
+        role: the node's role, None if unknown.
+        slots: the slot ranges that the node serves.
+        primary: the name of the primary that the node replicates. It is None for a primary.
+        health: ``ok``, or what is wrong with the node. A node that only reports another one as failing is ``ok``.
+    """
+
+    name: str
+    index: int
+    host: str
+    zone: str
+    addresses: NodeAddresses
+    id: str
+    role: Role | None
+    slots: tuple[SlotRange, ...]
+    primary: str | None
+    health: str
+
+    def as_dict(self) -> dict[str, Any]:
+        """Return the JSON form."""
+        return {
+            "name": self.name,
+            "index": self.index,
+            "id": self.id or None,
+            "role": self.role,
+            "slots": [list(pair) for pair in self.slots],
+            "primary": self.primary,
+            "host": self.host,
+            "zone": self.zone or None,
+            "addresses": self.addresses.as_dict(),
+            "health": self.health,
+        }
+
+
+@takes_login_fields
+@dataclass(frozen=True, slots=True)
+class Status(LoginFields):
+    """The current state of a cluster.
+
+    ``unfinished`` is a sentence for a cluster on which a command was interrupted, or is still at work. It names the
+    command that finishes the work. It is "" for all other clusters.
+
+    ``credentials`` is what a client needs to connect, without the password.
+
+    ``gaps`` says where the cluster has lost redundancy. A healthy cluster may have gaps.
+
+    ``unserved`` says why clients cannot write to every slot. It is "" if they can, even if the cluster is not healthy.
+
+    ``successors``: stopped primary -> the replica that took over from it, as far as that is known.
+
+    ``faults`` describes those that were caused on purpose, and are not healed yet.
+    """
+
+    name: str
+    runtime: str
+    nodes: tuple[NodeStatus, ...]
+    agreement: Agreement
+    credentials: Credentials = field(default_factory=Credentials)
+    unfinished: str = ""
+    gaps: tuple[Gap, ...] = ()
+    unserved: str = ""
+    successors: Mapping[str, str] = field(default_factory=dict, hash=False)
+    faults: tuple[str, ...] = ()
+
+    @property
+    def healthy(self) -> bool:
+        """Whether all nodes agree on one cluster, and nothing keeps it from serving clients."""
+        return self.agreement.healthy
+
+    @property
+    def stopped(self) -> tuple[str, ...]:
+        """The nodes whose servers do not run."""
+        return tuple(doubt.node for doubt in self.agreement.of("silent") if doubt.text == STOPPED)
+
+    def as_dict(self) -> dict[str, Any]:
+        """Return the JSON form: that of a plan, with ``id`` and ``health`` for each node and for the cluster."""
+        login = self.credentials
+        return {
+            "format_version": FORMAT_VERSION,
+            "name": self.name,
+            "runtime": self.runtime,
+            "health": "ok" if self.healthy else "not ok",
+            "serving": not self.unserved,
+            "login": {"user": login.user, "password_file": login.password_file or None} if login.user else None,
+            "tls": {"ca_file": login.ca_file or None} if login.tls else None,
+            "unfinished": self.unfinished or None,
+            "faults": list(self.faults),
+            "doubts": [{"node": d.node or None, "kind": d.kind, "text": d.text} for d in self.agreement.doubts],
+            "warnings": [str(gap) for gap in self.gaps],
+            "nodes": [node.as_dict() for node in self.nodes],
+        }
+
+
+async def read_status(deployment: Deployment) -> Status:
+    """Ask every node for its state, and change nothing. A node that does not answer raises no error."""
+    async with deployment.clients() as clients:
+        views = await clients.poll()
+        before: Views = {}
+        if (found := agree(views, deployment.announced)).of(*SLOTS_MOVE) and found.only("hidden", *SLOTS_MOVE):
+            await anyio.sleep(MOVE_SECONDS)
+            before, views = views, await clients.poll()
+        refusals = await refused_writes(clients, views, deployment.watcher)
+        unfinished = await unfinished_change(deployment, clients, views)
+        views = await with_stopped(deployment, views)
+        faults = tuple(map(str, (await read_damage(deployment.runtime, deployment.name)).faults))
+        return replace(make_status(deployment, views, refusals, before, unfinished=unfinished), faults=faults)
+
+
+async def with_stopped(deployment: Deployment, views: Views) -> Views:
+    """Return the views with `STOPPED` as the reason for each node whose server does not run.
+
+    Otherwise the reason would be the error of the failed connection, which depends on the network: a container that is
+    gone does not answer, and a local port refuses connections.
+    """
+    silent = [name for name, view in views.items() if isinstance(view, Silent)]
+    if deployment.runtime is None or not silent:
+        return views
+    running: set[str] = set(silent)
+    with suppress(RuntimeUnavailable):
+        records = await deployment.runtime.inventory(deployment.name)
+        running = {name for record in records for name in record.running}
+    return {**views, **{name: Silent(STOPPED) for name in silent if name not in running}}
+
+
+async def unfinished_change(deployment: Deployment, clients: Clients, views: Views) -> str:
+    """Return the sentence for `Status.unfinished`. `views` are what the nodes reported at the last poll."""
+    found = await interrupted(deployment, clients)
+    now, _ = await each(found.settings.keys() & seen(views).keys(), lambda name: read_settings(name, clients, DEFAULTS))
+    left = {name: left_by_command(values or {}, found.settings[name]) for name, values in now.items()}
+    if found.recorded or any(left.values()) or (deployment.runtime is not None and never_met(views)):
+        return f"a change of this cluster is not finished; if no other command is running, finish it: `{found.command}`"
+    if await is_filling(deployment):
+        return "its data is not loaded completely; if no other command is running, repeat `create` with its --from"
+    return ""
+
+
+def not_healthy(deployment: Deployment, agreement: Agreement, total: int) -> Conflict:
+    """Return the error for a change of a cluster whose nodes do not agree. `total` is the number of its nodes."""
+    doctor = deployment.command("doctor")
+    hint = f"{doctor} says what is wrong, and how to repair it"
+    silent = agreement.of("silent")
+    if silent and all(doubt.text.startswith(LOADING) for doubt in silent):
+        hint = f"wait until all data is loaded: {deployment.command('wait')}"
+    elif silent and isinstance(deployment, Managed):
+        hanging = " ".join([deployment.name, *(f"--node {doubt.node}" for doubt in silent)])
+        hint = (
+            f"start what is stopped: `{deployment.finishing}`; restart what hangs: `valkey-bootstrap restart "
+            f"{hanging}`; {doctor} says what else is wrong"
+        )
+    return Conflict(
+        f'the nodes of "{deployment.name}" do not agree: {summarize(agreement, total)}',
+        code="not-healthy",
+        hint=hint,
+        nodes=agreement.by_node(),
+    )
+
+
+def not_in_time(doctor: str, text: str, loop: Loop, goal: Goal) -> NotConverged:
+    """Return the error for a goal that was not reached in time.
+
+    Args:
+        doctor: the command line that says what is wrong, in backticks.
+        text: what did not happen within how many seconds. What is still missing follows after a colon.
+    """
+    from valkey_bootstrap.reconcile.rules.next_steps import next_steps
+
+    agreement = loop.agreement(goal)
+    missing = next_steps(goal, loop.last).waiting_for or summarize(agreement, len(goal.members))
+    return NotConverged(
+        f"{text}: {missing or 'it took a little longer'}",
+        nodes=agreement.by_node(),
+        hint=f"see what is wrong: {doctor}",
+    )
+
+
+def make_status(
+    deployment: Deployment,
+    views: Views,
+    refusals: Mapping[str, str] | None = None,
+    before: Views | None = None,
+    *,
+    unfinished: str = "",
+) -> Status:
+    """Return the status that follows from these views, and from the refused writes. This function is pure.
+
+    `judge` explains the arguments.
+    """
+    nodes = seen(views)
+    found = judge(views, {**met_at_loopback(nodes), **deployment.announced}, refusals, before)
+    # Without the servers' own lines, a status consists of values that `dataclasses.asdict` turns into JSON.
+    agreement = Agreement(found.layout, tuple(replace(doubt, peer=None) for doubt in found.told))
+    health = _health(agreement)
+    names = {view.id: name for name, view in nodes.items()}
+    for node in deployment.nodes:
+        if node.name not in nodes and (peer := _known_by_others(node, nodes)) is not None:
+            names.setdefault(peer.id, node.name)
+    rows = tuple(_row(node, nodes, names, health.get(node.name, "ok")) for node in deployment.nodes)
+    kind = deployment.runtime.kind if deployment.runtime else "none"
+    return Status(
+        deployment.name,
+        kind,
+        rows,
+        agreement,
+        replace(deployment.access.credentials, password=None),
+        unfinished,
+        lost_redundancy(views, agreement),
+        unserved(views, refusals or {}),
+        dict(_successors(deployment, nodes)),
+    )
+
+
+def _successors(deployment: Deployment, nodes: Mapping[str, NodeView]) -> Iterator[tuple[str, str]]:
+    """Yield each planned primary that does not answer, with the node that has its slots now."""
+    for node in deployment.record.nodes if isinstance(deployment, Managed) else ():
+        if node.name not in nodes:
+            yield from ((node.name, name) for name, view in nodes.items() if common(view.myself.slots, node.slots))
+
+
+def _health(agreement: Agreement) -> dict[str, str]:
+    """Node name -> what is wrong with it. A report that a node is failing counts for that node, not for its author."""
+    reports: dict[str, list[str]] = {}
+    for doubt in agreement.of("flag"):
+        reports.setdefault(doubt.about, []).append(doubt.node)
+    flags = [Doubt(name, "flag", f"reported as failing by {listing(by, 3)}", name) for name, by in reports.items()]
+    others = [doubt for doubt in agreement.doubts if doubt.kind != "flag"]
+    return Agreement(None, (*others, *flags)).by_node()
+
+
+def _row(node: Node, nodes: dict[str, NodeView], names: dict[str, str], health: str) -> NodeStatus:
+    view = nodes.get(node.name)
+    peer = view.myself if view is not None else _known_by_others(node, nodes)
+    return NodeStatus(
+        name=node.name,
+        index=node.index,
+        host=node.host,
+        zone=node.zone,
+        addresses=node.addresses,
+        id=peer.id if peer else "",
+        role=peer.role if peer else None,
+        slots=peer.slots if peer else (),
+        primary=names.get(peer.primary, peer.primary[:8]) if peer and peer.primary else None,
+        health=health,
+    )
+
+
+def _known_by_others(node: Node, nodes: dict[str, NodeView]) -> Peer | None:
+    """Return what another node reports about a node that does not answer."""
+    lines = (peer for view in nodes.values() for peer in view.peers.values())
+    return next((peer for peer in lines if is_at(peer, node.addresses)), None)

@@ -1,0 +1,161 @@
+"""Explains why a cluster was not ready in time: what each node lacks, and the likely causes.
+
+If waiting cannot cure a cause, the error comes long before the deadline.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+
+import anyio
+
+from valkey_bootstrap.doctor.diagnose import diagnose
+from valkey_bootstrap.doctor.evidence import Evidence, Finding
+from valkey_bootstrap.doctor.gather import SETTLE_SECONDS, gather
+from valkey_bootstrap.doctor.rules.lasting import lasting
+from valkey_bootstrap.errors import NotConverged
+from valkey_bootstrap.events import Reporter
+from valkey_bootstrap.operations.observe.doctor import known_of, with_engine_facts, with_runtime_facts
+from valkey_bootstrap.planning.plan import Plan
+from valkey_bootstrap.planning.text import listing
+from valkey_bootstrap.reconcile.clients import Clients
+from valkey_bootstrap.reconcile.deployment import Deployment
+from valkey_bootstrap.reconcile.loop import look_seconds
+from valkey_bootstrap.reconcile.nodes import Credentials
+from valkey_bootstrap.reconcile.rules.agreement import agree, summarize
+from valkey_bootstrap.reconcile.rules.placeholder import never_met
+from valkey_bootstrap.reconcile.rules.views import Silent, Views
+from valkey_bootstrap.runtimes.base import Vantage
+
+EVIDENCE_SECONDS = 8.0
+
+LOOKS = 3
+"""How many times in a row a cause must be found. Lost packets and late gossip look like some of these causes."""
+
+
+@dataclass(frozen=True, slots=True)
+class Inquiry:
+    """Looks for the causes why planned servers do not become a cluster."""
+
+    plan: Plan
+    clients: Clients
+    credentials: Credentials
+    vantages: Sequence[Vantage]
+    managed: bool
+
+    async def explain_timeout(self, seconds: float, reporter: Reporter) -> NotConverged:
+        """Return the error for a deadline that has passed, with the evidence that `EVIDENCE_SECONDS` allow."""
+        evidence = Evidence(dict.fromkeys(self.clients.names, Silent("does not answer", "no-answer")))
+        with anyio.move_on_after(EVIDENCE_SECONDS):
+            evidence = replace(self._known(), views=await self.clients.poll())
+            known, vantages = await self._with_containers()
+            # One pause lets handshakes end. With `before`, nodes get no further time to agree.
+            await anyio.sleep(SETTLE_SECONDS)
+            evidence = await gather(self.clients, replace(known, before=evidence.views), vantages, reporter)
+        return self._error(evidence, diagnose(evidence), seconds)
+
+    async def lasting_cause(self) -> NotConverged:
+        """Return the error as soon as a cause is certain that waiting cannot cure."""
+        evidence, found = await await_lasting(self.clients, self._known(), self.vantages)
+        # Only now, since most formations need no container engine.
+        known, vantages = await self._with_containers()
+        if known.servers:
+            known = replace(known, before=evidence.views)
+            evidence = await gather(self.clients, known, vantages, Reporter(self.plan.name))
+            found = lasting(evidence, diagnose(evidence)) or found
+        return self._error(evidence, found, 0)
+
+    async def containers_hint(self, views: Views) -> str:
+        """Return the hint of `_formation_inside`, if the servers run in containers of this machine."""
+        known, _ = await self._with_containers()
+        return _formation_inside(replace(known, views=views), self.plan)
+
+    def _known(self) -> Evidence:
+        nodes = {node.name: node.addresses for node in self.plan.nodes}
+        cluster = self.plan.name if self.managed else ""
+        return Evidence(nodes=nodes, announced=self.plan.announced, cluster=cluster, credentials=self.credentials)
+
+    async def _with_containers(self) -> tuple[Evidence, Sequence[Vantage]]:
+        """Return what is known, and the places to dial from. External servers may run in containers of this machine."""
+        return (self._known(), self.vantages) if self.managed else await with_engine_facts(self._known())
+
+    def _error(self, evidence: Evidence, findings: Sequence[Finding], seconds: float) -> NotConverged:
+        causes: dict[str, str] = {}
+        hint = _formation_inside(evidence, self.plan)
+        for finding in findings:
+            # That the nodes of a new cluster have not met yet is no cause: the time was too short.
+            if finding.level == "error" and not (finding.cause == "unknown" and never_met(evidence.views)):
+                causes.setdefault(finding.node or "cluster", finding.text)
+                hint = hint or finding.repair
+        return not_converged(self.plan, evidence.views, seconds=seconds, causes=causes, hint=hint)
+
+
+async def lasting_findings(deployment: Deployment, clients: Clients) -> Sequence[Finding]:
+    """Look at an existing cluster until causes are certain that waiting cannot cure, and return them."""
+    _, found = await await_lasting(clients, *await with_runtime_facts(deployment, known_of(deployment)))
+    return found
+
+
+async def hopeless(deployment: Deployment, clients: Clients, what: str) -> NotConverged:
+    """Return the error for an existing cluster, which begins with `what`, as soon as waiting cannot cure a cause."""
+    found = await lasting_findings(deployment, clients)
+    causes = {finding.node or "cluster": finding.text for finding in found}
+    words = listing([f"{node}: {cause}" for node, cause in causes.items()], 3, separator="; ")
+    return NotConverged(f"{what}: {words}", hint=found[0].repair, nodes=causes)
+
+
+async def await_lasting(
+    clients: Clients, known: Evidence, vantages: Sequence[Vantage]
+) -> tuple[Evidence, Sequence[Finding]]:
+    """Look for causes until some are certain that waiting cannot cure. Return the evidence and these findings.
+
+    Without a suspicion, the pauses between the looks get longer: most of these causes are there from the beginning.
+    """
+    quick = [each for each in vantages if not each.slow]
+    times: Counter[tuple[str, str]] = Counter()
+    pause = look_seconds(len(clients.names))
+    while True:
+        began = anyio.current_time()
+        known = replace(known, before=known.views or await clients.poll())
+        known = await gather(clients, known, quick, Reporter(known.cluster))
+        found = {(each.node, each.cause): each for each in lasting(known, diagnose(known))}
+        times = Counter({key: times[key] + 1 for key in found})
+        if certain := [found[key] for key, number in times.items() if number >= LOOKS]:
+            return known, certain
+        pause = look_seconds(len(clients.names)) / 2 if found else 2 * pause
+        # A look takes a second if an address does not answer.
+        await anyio.sleep(max(0, began + pause - anyio.current_time()))
+
+
+def _formation_inside(evidence: Evidence, plan: Plan) -> str:
+    """Return the hint to form a cluster at the containers' own addresses, if it was tried at their published ports."""
+    given = {node.addresses.meet.host for node in plan.nodes}
+    if evidence.cluster or not all(server.addresses for server in evidence.servers.values()) or not evidence.servers:
+        return ""
+    if given <= {address for server in evidence.servers.values() for address in server.addresses}:
+        return ""
+    return f"give the containers' own addresses: {evidence.repair_command('--replicas', str(plan.spec.replicas))}"
+
+
+def not_converged(plan: Plan, views: Views, *, seconds: float, causes: Mapping[str, str], hint: str) -> NotConverged:
+    """Return the error that says what each node lacks, and the likely causes.
+
+    `seconds` is 0 if more time would not help. `causes` has the most certain finding of each node, and under the key
+    "cluster" the one that concerns all nodes.
+    """
+    agreement = agree(views, plan.announced)
+    # This tool hides the state of new servers itself. If others forbid it, that is among the causes.
+    agreement = replace(agreement, doubts=tuple(doubt for doubt in agreement.doubts if doubt.kind != "forbidden"))
+    nodes = agreement.by_node()
+    for node, cause in causes.items():
+        known = nodes.get(node, "")
+        nodes[node] = known if cause in known else f"{cause}; {known}" if known else cause
+    # The message has only the first causes. `nodes` has all of them.
+    what = listing([f"{node}: {cause}" for node, cause in causes.items()], 3, separator="; ")
+    # The cluster may have become ready while the evidence was gathered.
+    what = what or summarize(agreement, len(plan.nodes)) or "it took a little longer"
+    outcome = f"was not ready after {seconds:g} s" if seconds else "cannot become ready"
+    hint = hint or "allow more time with --timeout"
+    return NotConverged(f'"{plan.name}" {outcome}: {what}', hint=hint, nodes=nodes)

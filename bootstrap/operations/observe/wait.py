@@ -1,0 +1,148 @@
+"""Waits until a cluster is healthy, and changes nothing."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, NoReturn
+
+import anyio
+
+from valkey_bootstrap.concurrency import beside
+from valkey_bootstrap.errors import NotConverged, RuntimeUnavailable
+from valkey_bootstrap.events import Reporter
+from valkey_bootstrap.operations.observe.status import Status, make_status, with_stopped
+from valkey_bootstrap.reconcile.deployment import Deployment, is_filling
+from valkey_bootstrap.reconcile.loop import look_seconds, poll_seconds
+from valkey_bootstrap.reconcile.nodes import Unreachable
+from valkey_bootstrap.reconcile.probe import refused_writes
+from valkey_bootstrap.reconcile.rules.agreement import agree, summarize
+from valkey_bootstrap.reconcile.rules.views import seen
+
+if TYPE_CHECKING:
+    from valkey_bootstrap.doctor.evidence import Finding
+
+SLOWEST_POLL = 0.5
+
+
+async def wait_healthy(
+    find: Callable[[], Awaitable[Deployment]],
+    reporter: Reporter,
+    *,
+    nodes: int | None,
+    timeout: float,
+    serving: bool = False,
+) -> Status:
+    """Wait until all nodes agree on one healthy cluster with this many `nodes`, and return its status.
+
+    `find` is called before each poll, since nodes may still be joining the cluster. With `serving`, it is enough that
+    every slot has a primary that accepts writes. No cause ends the wait before its timeout.
+    """
+    last = _Poll("no node answered")
+    suspicion = _Suspicion(reporter)
+
+    async def watch() -> None:
+        # Servers that are down, or may not replicate, do not matter if only clients have to be served.
+        if not serving:
+            await suspicion.look_for_causes(find, pause=look_seconds(nodes or 6))
+
+    with anyio.move_on_after(timeout):
+        async with beside(watch):
+            with reporter.phase("wait", "Waiting for the cluster", "Every node agrees", total=nodes or 0) as phase:
+                while True:
+                    last = await _poll(find, nodes, serving=serving)
+                    if last.status is not None and not last.missing:
+                        return last.status
+                    if last.refusal is not None:
+                        suspicion.warn(last.refusal.message, last.refusal.hint)
+                    healthy = [node for node in last.status.nodes if node.name not in last.nodes] if last.status else []
+                    phase.progress(len(healthy), last.missing)
+                    await anyio.sleep(min(SLOWEST_POLL, 2 * poll_seconds(nodes or 6)))
+    raise last.refusal or _timed_out(last, suspicion.findings, timeout=timeout, serving=serving)
+
+
+@dataclass(slots=True)
+class _Suspicion:
+    """Warns once of each cause that does not go away by itself. Another program may repair it, so the wait goes on."""
+
+    reporter: Reporter
+    findings: Sequence[Finding] = ()  # those that were found last
+    _told: set[str] = field(default_factory=set)
+
+    def warn(self, cause: str, repair: str) -> None:
+        if cause not in self._told:
+            self._told.add(cause)
+            self.reporter.warn("; ".join(filter(None, (f"waiting alone will probably not help: {cause}", repair))))
+
+    async def look_for_causes(self, find: Callable[[], Awaitable[Deployment]], *, pause: float) -> NoReturn:
+        while True:
+            await anyio.sleep(pause)
+            # Imported here, because most clusters are healthy soon.
+            from valkey_bootstrap.operations.observe.timeout_causes import lasting_findings
+
+            # The polls of `wait_healthy` report a cluster that cannot be asked.
+            with suppress(Unreachable, RuntimeUnavailable):
+                deployment = await find()
+                async with deployment.clients() as clients:
+                    self.findings = await lasting_findings(deployment, clients)
+                for finding in self.findings:
+                    self.warn(_cause(finding), finding.repair)
+                pause *= 2
+
+
+def _cause(finding: Finding) -> str:
+    return f"{finding.node}: {finding.text}" if finding.node else finding.text
+
+
+def _timed_out(last: _Poll, findings: Sequence[Finding], *, timeout: float, serving: bool) -> NotConverged:
+    """Return the error for the deadline: what the last poll missed, and the causes that were found for it."""
+    state = "clients cannot write to all slots" if serving else "the cluster is not healthy"
+    message = f"{state} after {timeout:g} s: {last.missing}"
+    nodes = dict(last.nodes)
+    # A node that has recovered since then does not have its cause any more.
+    causes = [finding for finding in findings if not finding.node or finding.node in nodes]
+    for finding in causes:
+        name = finding.node or "cluster"
+        nodes[name] = "; ".join(filter(None, (finding.text, nodes.get(name))))
+    if causes:
+        return NotConverged(message, nodes=nodes, hint=causes[0].repair)
+    hint = "allow more time with --timeout"
+    if last.status is not None and len(last.status.stopped) == len(last.status.nodes):
+        hint = f"start it: `valkey-bootstrap start {last.status.name}`; or {hint}"
+    elif last.doctor:
+        hint = f"see what is wrong: {last.doctor}; or {hint}"
+    return NotConverged(message, nodes=nodes, hint=hint)
+
+
+@dataclass(frozen=True, slots=True)
+class _Poll:
+    """The result of one poll of a cluster."""
+
+    missing: str  # in one line
+    status: Status | None = None  # None if the cluster was not found
+    nodes: Mapping[str, str] = field(default_factory=dict)  # what each node lacks
+    doctor: str = ""  # the command that finds the causes
+    refusal: Unreachable | None = None  # of servers that run, but cannot be used: a wrong password, no cluster mode
+
+
+async def _poll(find: Callable[[], Awaitable[Deployment]], nodes: int | None, *, serving: bool) -> _Poll:
+    try:
+        deployment = await find()
+    except Unreachable as error:
+        return _Poll(error.message, refusal=None if error.code == "unreachable" else error)
+    async with deployment.clients() as clients:
+        views = await clients.poll()
+        if not seen(views):
+            views = await with_stopped(deployment, views)
+        # The status tolerates replicas that still copy data or that clients are not told of yet.
+        status, ready = make_status(deployment, views), agree(views, deployment.announced)
+        if not status.unserved if serving else status.healthy and ready.healthy:
+            status = make_status(deployment, views, await refused_writes(clients, views, deployment.watcher))
+    agreement = status.agreement if ready.healthy else ready
+    found = len(deployment.nodes)
+    number = "" if nodes in (None, found) else f"{found} of {nodes} nodes found"
+    missing = "; ".join(filter(None, (number, status.unserved if serving else summarize(agreement, found))))
+    if not missing and await is_filling(deployment):
+        missing = "its data is not loaded completely"
+    return _Poll(missing, status, agreement.by_node(), deployment.command("doctor"))

@@ -1,0 +1,243 @@
+"""Changes the shape of a running cluster: its nodes, their roles, and which primary has which slots.
+
+`_change` has the steps. The new layout is decided before anything is changed (`decision.py`). The change is
+complete when every node agrees with it. What only rare changes need is imported where it is used, to start sooner.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import AsyncExitStack, contextmanager, nullcontext
+from dataclasses import dataclass
+from typing import Any
+
+import anyio
+
+from valkey_bootstrap.errors import NodeFailed, UsageError
+from valkey_bootstrap.events import PhaseReporter, Reporter
+from valkey_bootstrap.operations.forming.newcomers import copy_users
+from valkey_bootstrap.operations.observe.status import Status, make_status
+from valkey_bootstrap.operations.reshape.decision import (
+    Decision,
+    Situation,
+    decide_change,
+    given_up,
+    passing_doubts,
+    refuse_early_removal,
+)
+from valkey_bootstrap.operations.reshape.loop import reach_goal
+from valkey_bootstrap.operations.reshape.requests import RemoveNodes, Request, Scale, check, counts_slots
+from valkey_bootstrap.operations.reshape.servers import ChangeOptions, ClusterServers, external_servers
+from valkey_bootstrap.planning.moves import SlotMove
+from valkey_bootstrap.planning.plan import FORMAT_VERSION
+from valkey_bootstrap.planning.scaling import Change
+from valkey_bootstrap.reconcile.clients import Clients
+from valkey_bootstrap.reconcile.deployment import Deployment, Managed
+from valkey_bootstrap.reconcile.loop import poll_seconds
+from valkey_bootstrap.reconcile.move_slots import AGAIN, MoveFailed, refuse_moves, settle
+from valkey_bootstrap.reconcile.rules.next_steps import Goal
+from valkey_bootstrap.reconcile.rules.topology import lost_nodes
+from valkey_bootstrap.reconcile.rules.views import Views, seen
+from valkey_bootstrap.reconcile.tuning import fast_window, patient_window
+
+CALM_SECONDS = 10.0
+"""How long a change waits for restarted servers to learn the current roles, and for replicas to be in sync."""
+
+_WITH_NEXT_STEP = frozenset({"not-removed", "removed", "server-gone"})
+"""The codes of the errors whose hints already say which command to run next."""
+
+
+@dataclass(frozen=True, slots=True)
+class ShapeChange:
+    """The result of a change, or of its dry run.
+
+    Args:
+        deployment: the cluster, with the nodes that it has now.
+        changes: the nodes that join, leave, or get another role or number of slots.
+        moves: the slots that move.
+        changed: whether this call changed something.
+        seconds: how long the call took.
+        status: the state of the cluster at the end; None after a dry run.
+    """
+
+    deployment: Deployment
+    changes: tuple[Change, ...]
+    moves: tuple[SlotMove, ...]
+    changed: bool
+    seconds: float = 0.0
+    status: Status | None = None
+
+    def as_dict(self) -> dict[str, Any]:
+        """Return the JSON form: that of `status`, if there is one, with ``changed``, ``changes[]`` and ``moves[]``."""
+        document = (
+            self.status.as_dict() if self.status else {"format_version": FORMAT_VERSION, "name": self.deployment.name}
+        )
+        return document | {
+            "changed": self.changed,
+            "seconds": round(self.seconds, 3),
+            "changes": [change.as_dict() for change in self.changes],
+            "moves": [
+                {"source": move.source, "target": move.target, "slots": [list(pair) for pair in move.slots]}
+                for move in self.moves
+            ],
+        }
+
+
+async def reshape(
+    deployment: Deployment,
+    request: Request,
+    reporter: Reporter,
+    *,
+    timeout: float = 60.0,
+    dry_run: bool = False,
+    slots_at_once: int | None = None,
+) -> ShapeChange:
+    """Change the shape of a running cluster. Nothing is changed if the cluster already has the requested shape."""
+    check(request)
+    if slots_at_once is not None and slots_at_once < 1:
+        raise UsageError(f"{slots_at_once} slots cannot move at once", hint="use 1 or more")
+    again = AGAIN
+    if counts_slots(request) and not isinstance(deployment, Managed):
+        again = "run `reshard` again with the number of slots that are still missing"
+    options = ChangeOptions(reporter, timeout, slots_at_once, dry_run, again)
+    if not isinstance(deployment, Managed):
+        return await _change(await external_servers(deployment, request, options), options)
+    if _removes_strangers(request, deployment):
+        from valkey_bootstrap.operations.lookup.discover import discover
+
+        # They joined from another cluster, so the record lacks them. They are removed as external servers.
+        both = await discover([node.addresses.control for node in deployment.nodes], deployment.access)
+        async with deployment.runtime.claim(deployment.name):
+            return await _change(await external_servers(both, request, options), options)
+    from valkey_bootstrap.operations.reshape.managed import managed_servers
+
+    async with managed_servers(deployment, request, options) as servers:
+        return await _change(servers, options)
+
+
+def _removes_strangers(request: Request, deployment: Deployment) -> bool:
+    """Return whether a request removes servers by addresses that no node of the cluster has."""
+    known = {text for node in deployment.nodes for text in node.addresses.spellings}
+    return isinstance(request, RemoveNodes) and all(":" in str(ref) and ref not in known for ref in request.nodes)
+
+
+async def _change(servers: ClusterServers, options: ChangeOptions) -> ShapeChange:
+    situation, reporter = servers.situation, options.reporter
+    async with situation.cluster.clients() as clients:
+        # New servers are checked first. Otherwise `settle` could change data that they hold for another purpose.
+        views, finished_moves = await servers.look(clients), False
+        if not options.dry_run:
+            with reporter.phase("settle", "Looking at every node", "Looked at every node") as phase:
+                views, finished_moves = await _settle(servers, clients, views, phase, options)
+        decision = decide_change(situation, views)
+        await refuse_moves(clients, views, decision.moves)
+        if options.dry_run:
+            return ShapeChange(situation.cluster, decision.changes, decision.moves, False, reporter.elapsed)
+
+        if decision.empty and not await servers.left_unfinished(clients, views):
+            cluster, request = situation.cluster, situation.request
+            if isinstance(request, Scale) and request.replicas not in (None, situation.replicas):
+                # The next command has to know the number that the user asked for.
+                cluster = await servers.finish(decision.layout)
+            return ShapeChange(cluster, (), (), finished_moves, reporter.elapsed, make_status(cluster, views))
+
+        cluster, goal = await servers.begin(decision, clients)
+        with _advising(options.again):
+            if decision.given_up:
+                await _outrank(goal, clients, views, reporter)
+            views = await _carry_out(servers, cluster, goal, clients, options)
+            cluster = await servers.finish(decision.layout)
+    _warn_of_given_up(cluster, decision, reporter)
+    status = make_status(cluster, {name: views[name] for name in cluster.addresses})
+    return ShapeChange(cluster, decision.changes, decision.moves, True, reporter.elapsed, status)
+
+
+async def _settle(
+    servers: ClusterServers, clients: Clients, views: Views, phase: PhaseReporter, options: ChangeOptions
+) -> tuple[Views, bool]:
+    """Wait for doubts that pass by themselves, and finish interrupted slot moves.
+
+    Return the last views, and whether there were such moves.
+    """
+    situation, reporter = servers.situation, options.reporter
+    views = await _await_calm(situation, clients, phase, views)
+    names = set(given_up(situation, views)) - seen(views).keys()
+    lost = [node for node in situation.nodes if node.name in names]
+    if situation.unfinished and lost:
+        from valkey_bootstrap.operations.servers.starting import promote_last_copies
+
+        # By now, the servers would have arranged this themselves if they could.
+        await promote_last_copies(clients.only(seen(views)), lost, reporter)
+        views = await _await_calm(situation, clients, phase, coverage=False)
+    # `settle` may give slots of a lost node to another one. So a replica that has their keys must take over before.
+    refuse_early_removal(situation, lost_nodes(lost, views), views)
+    living, finished_moves = clients.only(seen(views)), False
+    half_moved = any(view.myself.open_slots for view in seen(views).values())
+    async with patient_window(await servers.window(living), living, reporter, views) if half_moved else nullcontext():
+        while await settle(
+            situation.cluster, clients, views, phase, given_up=lost, timeout=options.timeout, again=options.again
+        ):
+            finished_moves = True
+            # The other nodes learn the new owner of a slot only from gossip.
+            views = await _await_calm(situation, clients, phase, coverage=not lost)
+    return views, finished_moves
+
+
+async def _await_calm(
+    situation: Situation, clients: Clients, phase: PhaseReporter, views: Views | None = None, *, coverage: bool = True
+) -> Views:
+    """Poll until the `passing_doubts` are gone, but at most for `CALM_SECONDS`. `views` stand for the first poll."""
+    with anyio.move_on_after(CALM_SECONDS):
+        views = views or await clients.poll_patiently()
+        while doubts := passing_doubts(situation, views, coverage=coverage):
+            phase.progress(0, str(doubts[0]))
+            await anyio.sleep(poll_seconds(len(views)))
+            views = await clients.poll_patiently()
+        return views
+    return await clients.poll()
+
+
+async def _outrank(goal: Goal, clients: Clients, views: Views, reporter: Reporter) -> None:
+    """Give the new owners of given up slots the highest config epochs, since the old owner may come back."""
+    from valkey_bootstrap.operations.servers.keeping_keys import outrank
+    from valkey_bootstrap.reconcile.rules.returning import Claim
+
+    # While it was alone, the old owner may have raised its own epoch to the next one after the highest.
+    highest = max(peer.epoch for view in seen(views).values() for peer in view.peers.values())
+    claims = [Claim(lost.slots, highest + 1) for lost in lost_nodes(goal.leaving, views).values()]
+    await outrank(claims, clients.only(seen(views)), reporter, goal.layout)
+
+
+async def _carry_out(
+    servers: ClusterServers, cluster: Deployment, goal: Goal, clients: Clients, options: ChangeOptions
+) -> Views:
+    async with AsyncExitStack() as stack:
+        if cluster.addresses != clients.addresses:
+            clients = await stack.enter_async_context(cluster.clients())
+        members = clients.only([node.name for node in goal.members])
+        await stack.enter_async_context(servers.watching(members.names))
+        if servers.situation.newcomers:
+            await copy_users(members, options.reporter)
+        async with fast_window(await servers.window(members), members, options.reporter) as tempo:
+            return await reach_goal(cluster, clients, goal, tempo, servers.remove, options)
+
+
+@contextmanager
+def _advising(again: str) -> Iterator[None]:
+    """Let the errors of a change that has begun say how to continue it."""
+    try:
+        yield
+    except NodeFailed as error:
+        if error.code == "settings-not-restored":
+            error.hint = f"{again}: it restores them"
+        elif not isinstance(error, MoveFailed) and error.code not in _WITH_NEXT_STEP:
+            error.hint = "; ".join(filter(None, (error.hint, f"{again} to continue")))
+        raise
+
+
+def _warn_of_given_up(cluster: Deployment, decision: Decision, reporter: Reporter) -> None:
+    # The folders of a managed cluster's nodes are deleted with them.
+    for name in decision.given_up if cluster.runtime is None else ():
+        reporter.warn(
+            f"never start {name} again with its data folder: if its keys may still matter, first copy the folder"
+        )

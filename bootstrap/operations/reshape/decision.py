@@ -1,0 +1,286 @@
+"""Decides a change of a cluster's shape from what the nodes report, or refuses it. Everything here is pure."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+
+from valkey_bootstrap.errors import Conflict
+from valkey_bootstrap.operations.observe.status import not_healthy
+from valkey_bootstrap.operations.reshape.requests import RemoveNodes, Request, RequestContext, Scale, decide
+from valkey_bootstrap.planning.layout import Layout, Shard, make_layout
+from valkey_bootstrap.planning.moves import SlotMove
+from valkey_bootstrap.planning.placement import Place
+from valkey_bootstrap.planning.plan import PlannedNode, UnfinishedChange
+from valkey_bootstrap.planning.scaling import Change, PlacedLayout, changes, moves_between
+from valkey_bootstrap.planning.slots import expand, gaps, is_partition, slots_text
+from valkey_bootstrap.planning.text import listing
+from valkey_bootstrap.reconcile.deployment import Deployment, resolve_node
+from valkey_bootstrap.reconcile.rules.agreement import Agreement, Doubt, DoubtKind, agree
+from valkey_bootstrap.reconcile.rules.next_steps import Goal
+from valkey_bootstrap.reconcile.rules.topology import (
+    Lost,
+    best_copy,
+    current_layout,
+    lost_nodes,
+    members_of,
+    not_joined,
+    without,
+)
+from valkey_bootstrap.reconcile.rules.views import Views, seen
+
+_REPAIRED_ON_THE_WAY: frozenset[DoubtKind] = frozenset(
+    {"unknown", "stranger", "link", "flag", "state", "belief", "open", "replication", "hidden", "address"}
+)
+"""The doubts that an interrupted change may leave behind. They disappear when the change is continued."""
+
+
+@dataclass(frozen=True, slots=True)
+class Situation:
+    """A request, and what is known of its cluster before any node is asked.
+
+    Args:
+        nodes: the nodes whose servers exist, by index. Some of them may not have joined yet.
+        recruits: the new nodes whose servers this change starts.
+        newcomers: the names of the nodes that may not have joined yet.
+        replicas: how many replicas each primary should have.
+        unfinished: the interrupted change in the cluster's record. Then `nodes` have the roles and slots of its goal.
+        host_names: the nodes that the request refers to by other host names than the cluster does.
+    """
+
+    request: Request
+    cluster: Deployment
+    nodes: tuple[PlannedNode, ...]
+    recruits: tuple[PlannedNode, ...] = ()
+    newcomers: frozenset[str] = frozenset()
+    replicas: int = 0
+    unfinished: UnfinishedChange | None = None
+    host_names: Mapping[str | int, str] = field(default_factory=dict)
+
+    @property
+    def resumed(self) -> UnfinishedChange | None:
+        """The interrupted change, if the request repeats it. Another request replaces it."""
+        return self.unfinished if self.unfinished and self.unfinished.command == self.request.command else None
+
+    @property
+    def loses_data(self) -> bool:
+        """Whether the user gave up keys whose only copy is on nodes that do not answer (`--lose-data`)."""
+        return isinstance(self.request, RemoveNodes) and self.request.lose_data
+
+
+@dataclass(frozen=True, slots=True)
+class Decision:
+    """The layout that a cluster gets, and what has to happen for it.
+
+    Args:
+        joining: the names of the members that do not answer, mostly because their servers do not run yet.
+        given_up: the names of the leaving nodes that do not answer, and whose data the user gave up.
+    """
+
+    layout: Layout
+    changes: tuple[Change, ...]
+    moves: tuple[SlotMove, ...]
+    joining: frozenset[str]
+    leaving: frozenset[str]
+    given_up: frozenset[str]
+
+    @property
+    def empty(self) -> bool:
+        return not (self.changes or self.moves or self.joining or self.leaving)
+
+    def goal(self, nodes: Sequence[PlannedNode]) -> Goal:
+        """Return the goal for the loop. `nodes` are all nodes, the leaving ones too, with their final addresses."""
+        members = [node for node in nodes if self.layout.shard_of(node.name)]
+        return Goal(members, self.layout, [node for node in nodes if node.name in self.leaving], self.given_up)
+
+
+def decide_change(situation: Situation, views: Views) -> Decision:
+    """Return what the request changes. Raise `Conflict` if the nodes disagree, or if data or replicas would be lost."""
+    nodes = {node.name: node for node in (*situation.nodes, *situation.recruits)}
+    answers = seen(views)
+    leaving = {name: nodes[name] for name in (*_asked_to_leave(situation, views), *_dropped(situation, views))}
+    # If no node answers, it is unknown which nodes have not joined.
+    unjoined = not_joined(list(nodes.values()), views) if answers else ()
+    outside = {node.name: node for node in unjoined if node.name in situation.newcomers - leaving.keys()}
+    dead = lost_nodes(list(leaving.values()), views)
+
+    refuse_early_removal(situation, dead, views)
+    _refuse_disagreement(situation, without(list(outside.values()), views), list(leaving.values()))
+    _refuse_losses(situation, [name for name, lost in dead.items() if lost.slots])
+    now = current_layout({name: view for name, view in answers.items() if name not in outside}, dead)
+    if situation.resumed:
+        goal = _recorded_layout([node for node in situation.nodes if node.name not in leaving])
+    else:
+        _refuse_gaps(situation, now)
+        # Without an interruption, all requested nodes are added, even if some are members already: a command that was
+        # killed may have introduced them and done no more.
+        added = outside if situation.unfinished else situation.newcomers
+        zones = {name: view.zone for name, view in answers.items()}
+        places = {name: Place(node.host, node.zone or zones.get(name, "")) for name, node in nodes.items()}
+        context = RequestContext(
+            PlacedLayout(now, places),
+            newcomers=[name for name in nodes if name in added],
+            leaving=list(leaving),
+            replicas=situation.replicas,
+            interrupted=situation.unfinished is not None,
+            resolve=lambda ref: _name(situation, ref, views),
+        )
+        goal = _requested_layout(situation.request, context, dead)
+
+    order = list(nodes)
+    ordered = sorted(changes(now, goal), key=lambda change: order.index(change.node))
+    return Decision(
+        goal,
+        tuple(replace(change, address=str(nodes[change.node].addresses.host)) for change in ordered),
+        moves_between(now, goal),
+        joining=frozenset(name for name in nodes if goal.shard_of(name) and name not in answers),
+        leaving=frozenset(leaving),
+        given_up=frozenset(leaving.keys() - answers.keys() if situation.loses_data else ()),
+    )
+
+
+def _recorded_layout(nodes: Sequence[PlannedNode]) -> Layout:
+    return make_layout(
+        Shard(primary.name, primary.slots, tuple(node.name for node in nodes if node.primary == primary.name))
+        for primary in nodes
+        if primary.role == "primary"
+    )
+
+
+def _requested_layout(request: Request, context: RequestContext, dead: Mapping[str, Lost]) -> Layout:
+    try:
+        return decide(request, context)
+    except Conflict as error:
+        if dead and error.code == "too-few-replicas":
+            # No node can be added before the dead one is removed.
+            add = f"`valkey-bootstrap add-node --replica-of {next(iter(error.nodes))}`"
+            error.hint = f"add --fewer-replicas, and replace the lost replica afterwards: {add}"
+        raise
+
+
+def _asked_to_leave(situation: Situation, views: Views) -> list[str]:
+    if situation.resumed:
+        return list(situation.resumed.leaving)
+    match situation.request:
+        case RemoveNodes(nodes=refs):
+            return list(dict.fromkeys(_name(situation, ref, views) for ref in refs))
+        case Scale(nodes=number):
+            # The nodes with the highest indexes leave.
+            return [node.name for node in situation.nodes[number:]]
+        case _:
+            return []
+
+
+def _dropped(situation: Situation, views: Views) -> list[str]:
+    """Return the names of new nodes that have not joined, if `remove-node` replaces the change that added them."""
+    if situation.unfinished and not situation.resumed and isinstance(situation.request, RemoveNodes):
+        return [node.name for node in not_joined(situation.nodes, views)]
+    return []
+
+
+def _name(situation: Situation, ref: str | int, views: Views) -> str:
+    ids = {name: view.id for name, view in seen(views).items()}
+    return resolve_node(situation.host_names.get(ref, ref), situation.cluster.nodes, ids).name
+
+
+def given_up(situation: Situation, views: Views) -> list[str]:
+    """Return the names of the leaving nodes whose data the user gave up, in case they do not answer."""
+    return _asked_to_leave(situation, views) if situation.loses_data else []
+
+
+def missed_nodes(situation: Situation, views: Views) -> list[str]:
+    """Return the names of the nodes that do not answer, but are needed to go on after an interrupted change.
+
+    These are the members, the new nodes, and the leaving nodes that still own slots. Nodes that `--lose-data` gives up
+    are not needed. If no node answers, all others are needed.
+    """
+    if situation.unfinished is None:
+        return []
+    silent = [node for node in situation.nodes if node.name not in seen(views)]
+    spared = set(given_up(situation, views))
+    if seen(views) and not situation.loses_data:
+        owners = {name for name, lost in lost_nodes(silent, views).items() if lost.slots}
+        spared = set(situation.unfinished.leaving) - owners
+    return [node.name for node in silent if node.name not in spared]
+
+
+def passing_doubts(situation: Situation, views: Views, *, coverage: bool) -> tuple[Doubt, ...]:
+    """Return the doubts that pass by themselves, and are waited for before the change is decided.
+
+    After an interruption, restarted servers have to learn the current roles and slots. In any other cluster, Valkey may
+    just have moved a replica to another primary, with which it is not in sync yet.
+
+    `coverage` says whether slots without an owner may still get one, from a replica that takes over.
+    """
+    agreement = agree(views, situation.cluster.announced)
+    if situation.unfinished is None:
+        return agreement.doubts if agreement.only("belief", "replication", "hidden") else ()
+    # `told` leaves out reports about nodes that do not answer: these nodes leave, and stay down.
+    return Agreement(None, agreement.told).of("belief", "flag") + (agreement.of("coverage") if coverage else ())
+
+
+def _refuse_disagreement(situation: Situation, views: Views, leaving: Sequence[PlannedNode]) -> None:
+    """Raise `Conflict` if the members do not agree. A cluster in an unclear state cannot be changed safely."""
+    members, names = members_of(leaving, views), {node.name for node in leaving}
+    agreement = agree(members, situation.cluster.announced)
+    repaired = _REPAIRED_ON_THE_WAY if situation.unfinished else frozenset({"open"})
+    if names - members.keys():
+        # A leaving node that does not answer causes these doubts itself.
+        repaired |= {"state", "coverage", "flag"}
+    doubts = tuple(
+        doubt
+        for doubt in agreement.doubts
+        if doubt.kind not in repaired
+        # A replica that was never in sync can leave.
+        and not (doubt.kind in ("replication", "hidden") and names & {doubt.node, doubt.about})
+    )
+    if doubts:
+        raise not_healthy(situation.cluster, Agreement(agreement.layout, doubts), len(members))
+
+
+def _refuse_gaps(situation: Situation, now: Layout) -> None:
+    """Raise `Conflict` if a slot has no owner, or two owners.
+
+    `_refuse_disagreement` does not see this if a leaving node is dead. `now` includes the slots of such a node.
+    """
+    owned = sorted(pair for shard in now.shards for pair in shard.slots)
+    if is_partition(owned):
+        return
+    missing = expand(gaps(owned))
+    text = f"no primary has {slots_text(missing)}" if missing else "some slots have two primaries"
+    raise not_healthy(situation.cluster, Agreement(None, (Doubt("", "coverage", text),)), len(now.nodes))
+
+
+def refuse_early_removal(situation: Situation, dead: Mapping[str, Lost], views: Views) -> None:
+    """Raise `Conflict` if a replica has the keys of a dead primary that leaves, but has not taken over yet."""
+    nodes = seen(views)
+    for name, lost in dead.items():
+        replicas = [replica for replica, view in nodes.items() if view.myself.primary == lost.id]
+        if not (lost.slots and replicas):
+            continue
+        best = best_copy(replicas, nodes)
+        takeover = f"`valkey-bootstrap failover {best} -c {situation.cluster.name}`"
+        raise Conflict(
+            f"{name} does not answer, and its replica {best}, which has its keys, has not taken over yet",
+            code="not-healthy",
+            hint=f"let it take over: {takeover}; then run the same command again",
+            nodes={name: "does not answer"},
+        )
+
+
+def _refuse_losses(situation: Situation, owners: Sequence[str]) -> None:
+    """Raise `Conflict` if dead nodes that leave have the only copy of some keys, unless the user gave them up."""
+    if not owners or situation.loses_data:
+        return
+    start = f": `valkey-bootstrap start --node {owners[0]}`" if situation.cluster.runtime is not None else ""
+    give_up = "add --lose-data, which gives up these keys"
+    if not isinstance(situation.request, RemoveNodes):
+        words = f"{' '.join(owners)} --lose-data -c {situation.cluster.name}"
+        give_up = f"give up these keys: `valkey-bootstrap remove-node {words}`"
+    raise Conflict(
+        f"{listing(owners)} {'does' if len(owners) == 1 else 'do'} not answer, and no other node has "
+        f"{'its' if len(owners) == 1 else 'their'} keys",
+        code="data-loss",
+        hint=f"start {owners[0]} again{start}; or {give_up}",
+        nodes=dict.fromkeys(owners, "does not answer"),
+    )

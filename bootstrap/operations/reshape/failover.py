@@ -1,0 +1,133 @@
+"""Promotes a replica to be the primary of its shard, and waits until every node agrees."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+
+import anyio
+
+from valkey_bootstrap.errors import UsageError
+from valkey_bootstrap.events import Reporter
+from valkey_bootstrap.operations.lookup.find import find_node
+from valkey_bootstrap.operations.observe.status import Status, make_status, not_healthy, not_in_time
+from valkey_bootstrap.operations.servers.keeping_keys import outrank, read_claims
+from valkey_bootstrap.planning.layout import Layout, Shard, make_layout
+from valkey_bootstrap.planning.slots import is_partition
+from valkey_bootstrap.reconcile.deployment import Deployment, as_member
+from valkey_bootstrap.reconcile.loop import Loop
+from valkey_bootstrap.reconcile.rules.agreement import Agreement, agree, summarize
+from valkey_bootstrap.reconcile.rules.commands import Step
+from valkey_bootstrap.reconcile.rules.next_steps import Goal, Next
+from valkey_bootstrap.reconcile.rules.topology import Lost, best_copy, current_layout, lost_nodes, without
+from valkey_bootstrap.reconcile.rules.views import LATE, Silent, Views, seen
+
+
+async def failover(cluster: Deployment, ref: str | int, reporter: Reporter, *, timeout: float) -> Status:
+    """Promote a replica, or the best replica of a primary.
+
+    If the primary answers, no write is lost: it pauses writes until the replica has all data, and then the two change
+    roles. If it is dead, the writes that the replica had not received are lost, and a warning says so.
+    """
+    async with cluster.claimed() as deployment, deployment.clients() as clients:
+        views = await clients.poll_patiently()
+        agreement = agree(views, deployment.announced)
+        node = (await find_node(deployment, ref)).name
+        dead = {} if agreement.healthy else dead_primary(node, deployment, views)
+        if not (agreement.healthy or dead):
+            raise not_healthy(deployment, agreement, len(views))
+        missing = next(iter(dead), "")
+        start = f"run `valkey-bootstrap start {deployment.name}`" if deployment.runtime else "start its server"
+        back = f"to bring {missing} back, {start}"
+        if dead and not dead[missing].slots:
+            reporter.warn(f"{missing} does not answer, but owns no slots, so no replica has to take over; {back}")
+            return make_status(deployment, views)
+        replica = best_replica(node, views, dead)
+        if replica is None:
+            new = "" if deployment.runtime else " HOST:PORT"
+            raise UsageError(
+                f"{node} is a primary without a replica, so no node can take over",
+                code="no-replica",
+                hint=back if dead else f"add a replica first: `valkey-bootstrap add-node{new} --replica-of {node}`",
+            )
+        if dead:
+            reporter.warn(
+                f"{missing} does not answer: {replica} takes over, and writes that it had not received are lost; {back}"
+            )
+        goal = _goal(deployment, views, replica, dead)
+        # A dead node is not polled again: on a network of containers, each poll would wait for its timeout.
+        living = clients.only([member.name for member in goal.members])
+        with reporter.phase("failover", f"Promoting {replica}", f"Promoted {replica}") as phase:
+
+            def tell(now: Agreement, todo: Next, _steps: Sequence[Step]) -> None:
+                leads = now.layout is not None and any(shard.primary == replica for shard in now.layout.shards)
+                waiting_for = todo.waiting_for or f"{replica} is not a primary yet"
+                phase.progress(int(leads), summarize(now, len(views)) if leads else waiting_for)
+
+            loop = Loop(living, reporter, tell, deployment.announced)
+            with anyio.move_on_after(timeout):
+                views = {**views, **await loop.run(goal)}
+                if deployment.runtime:
+                    claims = await read_claims(deployment.runtime, deployment.name, dead)
+                    await outrank(claims.values(), living, reporter)
+                return make_status(deployment, views)
+            text = f"the failover to {replica} was not complete after {timeout:g} s"
+            raise not_in_time(deployment.command("doctor"), text, loop, goal)
+
+
+def _goal(deployment: Deployment, views: Views, replica: str, dead: Mapping[str, Lost]) -> Goal:
+    """Return the goal in which this replica is the primary. A dead primary is absent, and may come back later."""
+    members = [as_member(node) for node in deployment.nodes]
+    return Goal(
+        [member for member in members if member.name not in dead],
+        promoted(current_layout(seen(views), dead), replica, absent=dead),
+        absent=[member for member in members if member.name in dead],
+    )
+
+
+def dead_primary(node: str, deployment: Deployment, views: Views) -> dict[str, Lost]:
+    """Return the dead primary of this node's shard, by name. Empty if it lives, or if the cluster has other faults.
+
+    The node may be this primary itself. The dead primary has no slots if a replica has taken over already.
+    """
+    members = {each.name: as_member(each) for each in deployment.nodes}
+    nodes = seen(views)
+    silent = {name: view.code for name, view in views.items() if isinstance(view, Silent)}
+    lost = lost_nodes([members[name] for name, code in silent.items() if code in ("unreachable", *LATE)], views)
+    primary = nodes[node].myself.primary if node in nodes else lost[node].id if node in lost else None
+    dead = {name: each for name, each in lost.items() if each.id == primary and each.primary is None}
+    doubts = agree(without([members[name] for name in dead], views), deployment.announced).doubts
+    if any(each.slots for each in dead.values()):
+        # Without this primary the cluster is not ok, and its replicas are not connected. Whether the slots of other
+        # primaries are missing, too, is checked below.
+        orphans = {name for name, view in nodes.items() if view.myself.primary == primary}
+        doubts = tuple(
+            doubt
+            for doubt in doubts
+            if doubt.kind not in ("state", "coverage") and not (doubt.kind == "replication" and doubt.node in orphans)
+        )
+    slots = sorted(pair for shard in current_layout(nodes, dead).shards for pair in shard.slots)
+    return dead if not doubts and is_partition(slots) else {}
+
+
+def best_replica(node: str, views: Views, dead: Mapping[str, Lost] | None = None) -> str | None:
+    """Return the replica to promote.
+
+    This is the node itself if it is a replica. For a primary, it is the connected replica that has received most of the
+    primary's writes, or None if no replica is connected. Replicas of a dead primary need not be connected.
+    """
+    nodes, lost = seen(views), (dead or {}).get(node)
+    if lost is None and nodes[node].myself.role == "replica":
+        return node
+    primary = nodes[node].id if lost is None else lost.id
+    following = [name for name, view in nodes.items() if view.myself.primary == primary and (view.link == "up" or lost)]
+    return best_copy(following, nodes) if following else None
+
+
+def promoted(layout: Layout, replica: str, *, absent: Collection[str] = ()) -> Layout:
+    """Return the layout in which this replica and its primary have changed roles, without the absent nodes."""
+    return make_layout(
+        Shard(replica, shard.slots, tuple(name for name in shard.nodes if name != replica and name not in absent))
+        if replica in shard.replicas
+        else shard
+        for shard in layout.shards
+    )

@@ -1,0 +1,91 @@
+"""Brings a running cluster to another shape: runs the loop, reports its phases, and gives up when nothing changes."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+
+import anyio
+
+from valkey_bootstrap.concurrency import beside
+from valkey_bootstrap.errors import RuntimeUnavailable
+from valkey_bootstrap.operations.forming.newcomers import copy_functions
+from valkey_bootstrap.operations.observe.status import not_in_time
+from valkey_bootstrap.operations.reshape.servers import ChangeOptions
+from valkey_bootstrap.planning.moves import SlotMove
+from valkey_bootstrap.planning.text import plural
+from valkey_bootstrap.reconcile.clients import Clients
+from valkey_bootstrap.reconcile.deployment import Deployment
+from valkey_bootstrap.reconcile.loop import Loop, look_seconds
+from valkey_bootstrap.reconcile.move_slots import move_slots
+from valkey_bootstrap.reconcile.progress import Phases, change_phases
+from valkey_bootstrap.reconcile.rules.next_steps import Goal
+from valkey_bootstrap.reconcile.rules.views import Views
+from valkey_bootstrap.reconcile.tuning import Tempo
+
+
+async def reach_goal(
+    cluster: Deployment,
+    clients: Clients,
+    goal: Goal,
+    tempo: Tempo,
+    remove_servers: Callable[[Sequence[str]], Awaitable[None]],
+    options: ChangeOptions,
+) -> Views:
+    """Return the views of the last poll, in which all members agree with the goal. New servers must run already.
+
+    `cluster` and `clients` have all nodes, including the joining and the leaving ones.
+    """
+    reporter, timeout = options.reporter, options.timeout
+    phases, scope = Phases(reporter), anyio.move_on_after(timeout)
+
+    def progressed() -> None:
+        scope.deadline = anyio.current_time() + timeout
+
+    async def move(moves: Sequence[SlotMove]) -> None:
+        phases.close()
+        # `move_slots` has its own limit.
+        scope.deadline = math.inf
+        async with tempo.patient(loop.last):
+            await _move(cluster, clients, moves, loop.last, options)
+        progressed()
+
+    async def watch() -> None:
+        await anyio.sleep(look_seconds(len(clients.names)))
+        # Imported here, because most changes do not need it.
+        from valkey_bootstrap.operations.observe.timeout_causes import hopeless
+
+        with suppress(RuntimeUnavailable):
+            raise await hopeless(cluster, clients, f'the change of "{cluster.name}" cannot be finished')
+
+    tell = change_phases(goal, phases)
+    loop = Loop(
+        clients,
+        reporter,
+        tell,
+        cluster.announced,
+        tempo,
+        move=move,
+        remove_servers=remove_servers,
+        progressed=progressed,
+    )
+    with scope, phases:
+        async with beside(watch):
+            return await loop.run(goal)
+    text = f'the change of "{cluster.name}" has made no progress for {timeout:g} s'
+    error = not_in_time(cluster.command("doctor"), text, loop, goal)
+    error.hint += f"; {options.again} to continue"
+    raise error
+
+
+async def _move(
+    cluster: Deployment, clients: Clients, moves: Sequence[SlotMove], views: Views, options: ChangeOptions
+) -> None:
+    await copy_functions(clients, views, {move.target for move in moves})
+    total = sum(move.count for move in moves)
+    number = plural(total, "slot")
+    at_once, timeout, again = options.at_once, options.timeout, options.again
+    with options.reporter.phase("move", f"Moving {number}", f"Moved {number}", total=total) as phase:
+        phase.progress(0)
+        await move_slots(cluster, clients, moves, phase, views=views, at_once=at_once, timeout=timeout, again=again)

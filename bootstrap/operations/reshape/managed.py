@@ -1,0 +1,285 @@
+"""Implements `ClusterServers` for servers that this tool starts, and deletes when they leave.
+
+A change is planned once, with its new nodes. It is recorded before the first server starts, so that it can be continued
+after a kill. A change that starts no server needs neither a survey nor a new plan.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Collection, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
+from dataclasses import replace
+from functools import partial
+
+import anyio
+
+from valkey_bootstrap.concurrency import to_the_end
+from valkey_bootstrap.errors import NodeFailed, UsageError
+from valkey_bootstrap.operations.forming.plans import prepared, refuse_unfinished, survey
+from valkey_bootstrap.operations.reshape.decision import Decision, Situation, given_up, missed_nodes
+from valkey_bootstrap.operations.reshape.requests import AddNodes, RemoveNodes, Request, Scale
+from valkey_bootstrap.operations.reshape.servers import REMOVE_SECONDS, ChangeOptions
+from valkey_bootstrap.operations.security.protection import check_own_certificate
+from valkey_bootstrap.operations.servers.liveness import watching
+from valkey_bootstrap.planning.addressing import ports_used
+from valkey_bootstrap.planning.build import build_plan
+from valkey_bootstrap.planning.layout import Layout
+from valkey_bootstrap.planning.members import check_members, new_node, with_epochs
+from valkey_bootstrap.planning.placement import Place, choose_zone
+from valkey_bootstrap.planning.plan import Plan, PlannedNode, UnfinishedChange
+from valkey_bootstrap.planning.ports import next_ports
+from valkey_bootstrap.planning.site import ServerInfo, Site, parse_version
+from valkey_bootstrap.planning.text import listing
+from valkey_bootstrap.reconcile.clients import Clients
+from valkey_bootstrap.reconcile.deployment import Deployment, Managed
+from valkey_bootstrap.reconcile.rules.next_steps import Goal
+from valkey_bootstrap.reconcile.rules.views import Views
+from valkey_bootstrap.reconcile.tuning import Window, in_use, own_window
+from valkey_bootstrap.runtimes.base import Record
+
+
+@asynccontextmanager
+async def managed_servers(cluster: Managed, request: Request, options: ChangeOptions) -> AsyncIterator[ManagedServers]:
+    """Provide the servers of a cluster. No other command can change it during the block, unless this is a dry run."""
+    if isinstance(request, AddNodes) and request.servers:
+        raise UsageError(
+            f'this tool starts the servers of "{cluster.name}" itself: no others can be added',
+            code="ours",
+            hint=f"leave out the address: `valkey-bootstrap add-node -c {cluster.name}`",
+        )
+    async with nullcontext(await cluster.refreshed()) if options.dry_run else cluster.claimed() as current:
+        record, spec = current.record, current.spec
+        _refuse_another_change(record, request)
+        number = _servers_wanted(request, spec.nodes, record.underway)
+        # Starting also checks the password against the stored one.
+        starts = number or record.underway or len(record.running) < spec.nodes or spec.user
+        site = await survey(spec, current.runtime, record) if starts else None
+        yield ManagedServers(current, request, options, site, number)
+
+
+class ManagedServers:
+    """`ClusterServers` that this tool started.
+
+    Args:
+        site: the facts about the place where servers start, None if the change starts none.
+        number: how many new servers the change needs.
+    """
+
+    def __init__(
+        self, cluster: Managed, request: Request, options: ChangeOptions, site: Site | None, number: int
+    ) -> None:
+        self._cluster, self._runtime, self._options, self._site = cluster, cluster.runtime, options, site
+        record, spec = cluster.record, cluster.spec
+        self._plan, new = _plan_change(cluster, site, number) if site else (_recorded_plan(cluster), ())
+        recruits = tuple(node for node in self._plan.nodes if node.index in new)
+        nodes = tuple(node for node in self._plan.nodes if node.index not in new)
+        # An interrupted change records its new nodes before they join, so any recorded node may not have joined yet.
+        newcomers = frozenset(node.name for node in (self._plan.nodes if record.underway else recruits))
+        self.situation = Situation(request, cluster, nodes, recruits, newcomers, spec.replicas_each, record.underway)
+        self._before = replace(self._plan, spec=spec, nodes=with_epochs(nodes), underway=record.underway)
+
+    async def look(self, clients: Clients) -> Views:
+        """Servers that have stopped since a change was interrupted are started."""
+        if self.situation.recruits and len(self.situation.nodes) == 1:
+            # So far, only clients have seen the certificate.
+            await check_own_certificate(await self._runtime.stored_secrets(self._plan.name), self._plan)
+        views = await clients.poll_patiently()
+        if self._options.dry_run or not (missed := missed_nodes(self.situation, views)):
+            return views
+        try:
+            await self._start(await prepared(self._before, self._runtime), missed)
+        except NodeFailed as error:
+            if error.nodes:
+                nodes = " ".join(dict.fromkeys((*given_up(self.situation, views), *error.nodes)))
+                remove = f"`valkey-bootstrap remove-node {nodes} --lose-data --fewer-replicas -c {self._plan.name}`"
+                hint = f"if {listing(list(error.nodes))} cannot be repaired: {remove}"
+                error.hint = f"{error.hint}; {hint}" if error.hint else hint
+            raise
+        return await clients.poll_patiently()
+
+    async def left_unfinished(self, clients: Clients, views: Views) -> bool:
+        del clients, views
+        return self.situation.unfinished is not None
+
+    async def begin(self, decision: Decision, clients: Clients) -> tuple[Deployment, Goal]:
+        """Record the change, and start the members that do not run."""
+        del clients
+        new = [node.name for node in self.situation.recruits]
+        nodes = _in_zones(self._plan.nodes, new, self._plan.spec.zones, decision.layout)
+        if self._site and nodes != self._plan.nodes:
+            # The zone is part of a node's settings.
+            self._plan = _grown_plan(self._cluster, self._site, nodes)
+        leaving = tuple(node.name for node in nodes if node.name in decision.leaving)
+        underway = UnfinishedChange(self.situation.request.command, leaving)
+        # The number of replicas changes when the command is done. If it is interrupted, `scale` can go back.
+        plan = _with_layout(self._plan, self._plan.nodes, decision.layout, self.situation.replicas, underway)
+        try:
+            await self._runtime.amend(plan)
+            if self._site:
+                plan = await prepared(plan, self._runtime)
+                await self._start(plan, {node.name for node in nodes} - decision.leaving)
+        except BaseException:
+            # No member knows the new servers yet, so they can be removed without losing data.
+            await to_the_end(partial(self._take_back, new))
+            raise
+        self._plan = plan
+        return replace(self._cluster, nodes=plan.nodes), decision.goal(plan.nodes)
+
+    async def _start(self, plan: Plan, names: Collection[str]) -> None:
+        """Start those of the named servers that do not run."""
+        from valkey_bootstrap.operations.forming.formation import Deadline, Formation
+        from valkey_bootstrap.operations.servers.starting import start_existing
+
+        async with replace(self._cluster, nodes=plan.nodes).clients() as clients:
+            reporter, deadline = self._options.reporter, Deadline.after(self._options.timeout)
+            formation = Formation(plan, clients, self._cluster.access, reporter, deadline, (), managed=True)
+            await start_existing(formation, self._runtime, only=names)
+
+    async def _take_back(self, new: Sequence[str]) -> None:
+        """Delete the new servers, and restore the earlier record."""
+        with anyio.move_on_after(REMOVE_SECONDS):
+            if new:
+                message = f"the change failed: deleting its new servers {listing(new)}"
+                self._options.reporter.mention("note.made", message=message)
+                await self._runtime.remove(self._before.name, new)
+            await self._runtime.amend(self._before)
+
+    def watching(self, names: Collection[str]) -> AbstractAsyncContextManager[None]:
+        return watching(self._plan_of(names), self._runtime)
+
+    async def window(self, clients: Clients) -> Window:
+        return own_window(self._plan_of(clients.names), in_use)
+
+    def _plan_of(self, names: Collection[str]) -> Plan:
+        return replace(self._plan, nodes=tuple(node for node in self._plan.nodes if node.name in names))
+
+    async def remove(self, names: Sequence[str]) -> None:
+        """The servers are deleted with their data."""
+        from valkey_bootstrap.operations.servers.stopping import delete_nodes
+
+        await delete_nodes(self._runtime, self._plan.name, names)
+
+    async def finish(self, layout: Layout) -> Deployment:
+        """Record the layout, and that no change is under way."""
+        members = [node for node in self._plan.nodes if layout.shard_of(node.name)]
+        await self._runtime.amend(_with_layout(self._plan, members, layout, _replicas_after(self.situation, layout)))
+        return await self._cluster.refreshed()
+
+
+def _refuse_another_change(record: Record, request: Request) -> None:
+    # Two requests can replace any interrupted change: `Scale`, since it describes the whole shape, and the removal of a
+    # dead node, without which no change could be finished.
+    replaces = isinstance(request, Scale) or (isinstance(request, RemoveNodes) and request.lose_data)
+    if (
+        record.underway is None
+        or (replaces and not record.underway.upgrades)
+        or record.underway.command == request.command
+    ):
+        return
+    refuse_unfinished(record)
+
+
+def _servers_wanted(request: Request, nodes: int, underway: UnfinishedChange | None) -> int:
+    match request:
+        case Scale():
+            return max(0, request.nodes - nodes)
+        # An interrupted `add-node` has recorded its nodes already.
+        case AddNodes() if underway is None:
+            return request.number
+        case _:
+            return 0
+
+
+def _plan_change(cluster: Managed, site: Site, number: int) -> tuple[Plan, Collection[int]]:
+    """Return the plan with this many new nodes, and their indexes. They get the lowest free indexes and ports."""
+    record, spec = cluster.record, cluster.spec
+    if not number:
+        return build_plan(spec, site, kept=record.kept), ()
+    # Nodes that were pruned away together with their records keep their indexes and ports.
+    nodes = record.nodes if len(record.nodes) >= spec.nodes else build_plan(spec, site, kept=record.kept).nodes
+    free = sorted(set(range(len(nodes) + number)) - {node.index for node in nodes})[:number]
+    use = ports_used(record.announcement, publish=spec.publish)
+    ports = next_ports(site, [node.port for node in nodes], number, use, base=record.base_port)
+    new = []
+    for index, port in zip(free, ports, strict=True):
+        host = site.hosts[index % len(site.hosts)]
+        zone = spec.zones[index % len(spec.zones)] if spec.zones else host.zone
+        new.append(new_node(spec.name, index, port, Place(host.name, zone)))
+    return _grown_plan(cluster, site, [*nodes, *new]), free
+
+
+def _grown_plan(cluster: Managed, site: Site, nodes: Sequence[PlannedNode]) -> Plan:
+    spec = replace(cluster.spec, nodes=len(nodes), replicas=cluster.spec.replicas_each, extra_replica_of=())
+    return build_plan(spec, site, kept=replace(cluster.record.kept, nodes=tuple(nodes)))
+
+
+def _recorded_plan(cluster: Managed) -> Plan:
+    """Return as much of the plan as the record has. That is enough for servers that run, but starts none."""
+    record = cluster.record
+    check_members(record.name, record.nodes)
+    flavor, _, version = record.server.partition(" ")
+    server = ServerInfo(
+        "valkey" if flavor == "valkey" else "redis", parse_version(version), record.server_path, record.server_modules
+    )
+    settings = tuple(cluster.configured.items())
+    return Plan(
+        spec=cluster.spec,
+        server=server,
+        runtime=record.runtime,
+        nodes=tuple(replace(node, settings=settings) for node in record.nodes),
+        creations=(),
+        arithmetic="",
+        placement=(),
+        network=record.network,
+        announcement=record.announcement,
+        base_port=record.base_port,
+    )
+
+
+def _with_layout(
+    plan: Plan, nodes: Sequence[PlannedNode], layout: Layout, replicas: int, underway: UnfinishedChange | None = None
+) -> Plan:
+    """Return the plan to record: with these of its nodes, which get their roles and slots from a layout."""
+    members = with_epochs([_with_role(node, layout) for node in nodes])
+    check_members(plan.name, members)
+    spec = replace(plan.spec, nodes=len(members), replicas=replicas, extra_replica_of=())
+    return replace(plan, spec=spec, nodes=members, underway=underway)
+
+
+def _replicas_after(situation: Situation, layout: Layout) -> int:
+    """Return how many replicas each primary should have after the change."""
+    request = situation.request
+    if isinstance(request, Scale) and request.replicas is not None:
+        return request.replicas
+    if isinstance(request, RemoveNodes) and request.fewer_replicas:
+        # If only some primaries lack a replica, `scale` can bring it back.
+        return min(situation.replicas, max(len(shard.replicas) for shard in layout.shards))
+    # A new primary may have no replicas. The other primaries should still have as many as before.
+    return min(situation.replicas, len(layout.nodes) - 1)
+
+
+def _with_role(node: PlannedNode, goal: Layout) -> PlannedNode:
+    """Return a node with its role and its slots in the new layout.
+
+    A leaving node is recorded as a primary without slots until it is removed.
+    """
+    shard = goal.shard_of(node.name)
+    leads = shard is None or shard.primary == node.name
+    return replace(
+        node,
+        primary=None if leads or shard is None else shard.primary,
+        slots=shard.slots if shard is not None and leads else (),
+    )
+
+
+def _in_zones(
+    nodes: Sequence[PlannedNode], new: Collection[str], zones: Sequence[str], goal: Layout
+) -> tuple[PlannedNode, ...]:
+    """Return all nodes. New replicas are in another simulated zone than the rest of their shard, if there is one."""
+    found = {node.name: node for node in nodes}
+    for name in new if zones else ():
+        node, shard = found[name], goal.shard_of(name)
+        if shard is not None and shard.primary != name:
+            others = [Place(found[other].host, found[other].zone) for other in shard.nodes if other != name]
+            found[name] = replace(node, zone=choose_zone((node.zone, *zones), node.host, others))
+    return tuple(found.values())

@@ -1,0 +1,260 @@
+"""Defines the requests that change the shape of a running cluster, and decides which layout each one leads to."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from fractions import Fraction
+from typing import TYPE_CHECKING
+
+from valkey_bootstrap.errors import Conflict, UsageError
+from valkey_bootstrap.planning.layout import Layout
+from valkey_bootstrap.planning.moves import THRESHOLD, SlotMove, move_slots, rebalance, reshard
+from valkey_bootstrap.planning.scaling import PlacedLayout, moved, scaled, with_primaries, with_replicas, without
+from valkey_bootstrap.planning.slots import SlotRange, expand, format_ranges
+from valkey_bootstrap.planning.spec import ClusterSpec, replica_counts
+from valkey_bootstrap.planning.text import listing, plural
+
+if TYPE_CHECKING:
+    from valkey_bootstrap.operations.lookup.server_addresses import Target
+
+Ref = str | int
+"""A node as the user names it: by name, index, id prefix or address. See `resolve_node`."""
+
+Weights = Mapping[str, float] | Mapping[int, float] | Mapping[Ref, float]
+"""Primary -> weight. Type checkers do not take a mapping of names for one of `Ref`, so each key type is listed."""
+
+
+@dataclass(frozen=True, slots=True)
+class AddNodes:
+    """A request to add nodes. By default they become replicas of the primaries that need replicas most.
+
+    Args:
+        number: how many servers to start. It has no effect if `servers` are given.
+        primaries: make the new nodes primaries, with their share of the slots.
+        replica_of: the primaries that the new nodes follow, in turn.
+        servers: servers that run already. Only clusters that this tool did not create take them.
+    """
+
+    number: int = 1
+    primaries: bool = False
+    replica_of: tuple[Ref, ...] = ()
+    servers: tuple[Target, ...] = ()
+
+    @property
+    def command(self) -> str:
+        """The command and its arguments, for messages and to recognise a request that is repeated."""
+        what = ["--primary"] if self.primaries else [f"--replica-of={ref}" for ref in self.replica_of]
+        number = [] if self.servers or self.number == 1 else [f"--count={self.number}"]
+        return shlex.join(["add-node", *map(str, self.servers), *number, *what])
+
+
+@dataclass(frozen=True, slots=True)
+class RemoveNodes:
+    """A request to remove nodes. Primaries hand over their slots first.
+
+    Args:
+        fewer_replicas: allow primaries to have fewer replicas than the cluster should have.
+        lose_data: continue even if nodes that do not answer have the only copy of some keys.
+    """
+
+    nodes: tuple[Ref, ...]
+    fewer_replicas: bool = False
+    lose_data: bool = False
+
+    @property
+    def command(self) -> str:
+        flags = ["--fewer-replicas"] * self.fewer_replicas + ["--lose-data"] * self.lose_data
+        return shlex.join(["remove-node", *map(str, self.nodes), *flags])
+
+
+@dataclass(frozen=True, slots=True)
+class Rebalance:
+    """A request to give every primary its share of the slots.
+
+    Args:
+        weights: primary -> weight. A primary that is not named has weight 1, and one with weight 0 loses all slots.
+        threshold: by how many per cent a primary may miss its share. If none misses it by more, no slot moves.
+    """
+
+    weights: Mapping[Ref, Fraction] = field(default_factory=dict)
+    threshold: Fraction = THRESHOLD
+
+    @property
+    def command(self) -> str:
+        weights = [f"--weight={ref}={_number(weight)}" for ref, weight in self.weights.items()]
+        threshold = [] if self.threshold == THRESHOLD else [f"--threshold={_number(self.threshold)}"]
+        return shlex.join(["rebalance", *weights, *threshold])
+
+
+@dataclass(frozen=True, slots=True)
+class Reshard:
+    """A request to move certain slots, or a number of slots, to other primaries.
+
+    Args:
+        slots: the slots to move. They all go to one primary.
+        count: how many slots to move, if `slots` is empty.
+        sources: the primaries that the slots are taken from. Empty means all others.
+    """
+
+    to: tuple[Ref, ...]
+    slots: tuple[SlotRange, ...] = ()
+    count: int = 0
+    sources: tuple[Ref, ...] = ()
+
+    @property
+    def command(self) -> str:
+        what = f"--slots={format_ranges(self.slots)}" if self.slots else f"--count={self.count}"
+        sources, targets = [f"--from={ref}" for ref in self.sources], [f"--to={ref}" for ref in self.to]
+        return shlex.join(["reshard", what, *sources, *targets])
+
+
+@dataclass(frozen=True, slots=True)
+class Scale:
+    """A request for a number of nodes, and of replicas for each primary. None leaves that number as it is."""
+
+    nodes: int
+    replicas: int | None = None
+
+    @property
+    def command(self) -> str:
+        return f"scale --nodes {self.nodes}" + ("" if self.replicas is None else f" --replicas {self.replicas}")
+
+
+Request = AddNodes | RemoveNodes | Rebalance | Reshard | Scale
+
+
+@dataclass(frozen=True, slots=True)
+class RequestContext:
+    """The facts that a request is decided by.
+
+    Args:
+        current: the current layout, and the place of each node, in the order of the nodes' indexes.
+        replicas: how many replicas each primary should have.
+        interrupted: whether an earlier change was interrupted. Then nodes may have roles that no user asked for.
+        resolve: returns the name of a node that the user refers to.
+    """
+
+    current: PlacedLayout
+    newcomers: Sequence[str]
+    leaving: Sequence[str]
+    replicas: int
+    interrupted: bool
+    resolve: Callable[[Ref], str]
+
+    @property
+    def layout(self) -> Layout:
+        return self.current.layout
+
+
+def decide(request: Request, context: RequestContext) -> Layout:
+    """Return the layout that a request leads to. This function is pure."""
+    match request:
+        case AddNodes():
+            return _added(request, context)
+        case RemoveNodes():
+            replicas = 0 if request.fewer_replicas else context.replicas
+            return without(context.current, context.leaving, replicas=replicas, fewer=request.fewer_replicas)
+        case Rebalance():
+            weights = {context.resolve(ref): weight for ref, weight in request.weights.items()}
+            if len(weights) < len(request.weights):
+                raise UsageError("a weight is given twice", hint="give each node once")
+            return moved(context.layout, rebalance(context.layout, weights, threshold=request.threshold))
+        case Reshard():
+            return moved(context.layout, _resharded(request, context))
+        case Scale():
+            return _scaled(request, context)
+
+
+def check(request: Request) -> None:
+    """Refuse a request that cannot work for any cluster."""
+    if isinstance(request, Scale):
+        ClusterSpec(nodes=request.nodes, replicas=request.replicas or 0).check()
+    if isinstance(request, AddNodes) and request.primaries and request.replica_of:
+        raise UsageError("a new node is either a primary or a replica", hint="leave out --primary or --replica-of")
+    if isinstance(request, AddNodes) and request.number < 1:
+        raise UsageError(f"{plural(request.number, 'node')} cannot be added", hint="ask for 1 or more")
+    if isinstance(request, RemoveNodes) and not request.nodes:
+        raise UsageError("no node is named", hint="name the nodes to remove")
+    if isinstance(request, Reshard) and bool(request.slots) == bool(request.count):
+        raise UsageError(
+            "exactly one of --slots and --count is needed", hint="for example `--count 100` or `--slots 0-99`"
+        )
+    if isinstance(request, Reshard) and request.slots and len(request.to) != 1:
+        raise UsageError("--slots can move to one primary only", hint="give --to once")
+
+
+def named_nodes(request: Request) -> tuple[Ref, ...]:
+    """Return the nodes of the cluster that a request refers to."""
+    match request:
+        case AddNodes():
+            return request.replica_of
+        case RemoveNodes():
+            return request.nodes
+        case Rebalance():
+            return tuple(request.weights)
+        case Reshard():
+            return (*request.to, *request.sources)
+        case Scale():
+            return ()
+
+
+def counts_slots(request: Request) -> bool:
+    """Return whether a request moves a number of slots. Without a record, its repetition moves as many again."""
+    return isinstance(request, Reshard) and bool(request.count)
+
+
+def _number(value: Fraction) -> str:
+    return str(value.numerator) if value.denominator == 1 else repr(float(value))
+
+
+def _added(request: AddNodes, context: RequestContext) -> Layout:
+    newcomers = list(context.newcomers)
+    busy = [shard.primary for shard in context.layout.shards if shard.primary in newcomers and shard.slots]
+    if busy and not request.primaries:
+        raise Conflict(
+            f"{listing(busy)} already {'is a primary' if len(busy) == 1 else 'are primaries'} with slots",
+            code="has-slots",
+            hint=f"add --primary, or move its slots away first: `valkey-bootstrap rebalance --weight {busy[0]}=0`",
+        )
+    following = {name for shard in context.layout.shards for name in shard.replicas}
+    if request.primaries:
+        if already := [name for name in newcomers if name in following]:
+            raise Conflict(
+                f"{listing(already)} {'is a replica' if len(already) == 1 else 'are replicas'} of this cluster",
+                code="is-a-member",
+                hint=f"remove it first: `valkey-bootstrap remove-node {' '.join(already)}`",
+            )
+        return with_primaries(context.current, newcomers)
+    of = [context.resolve(ref) for ref in request.replica_of]
+    return with_replicas(context.current, [name for name in newcomers if name not in following], of)
+
+
+def _scaled(request: Scale, context: RequestContext) -> Layout:
+    members = [name for name in context.current.places if name not in context.leaving]
+    replicas = context.replicas if request.replicas is None else request.replicas
+    following = 0
+    if request.replicas is None and not context.interrupted:
+        # Replicas stay replicas, also if the cluster was created with fewer, and `add-node` added them.
+        shards = [set(shard.nodes).intersection(members) for shard in context.layout.shards if shard.slots]
+        each = [len(nodes) - 1 for nodes in shards if nodes]
+        replicas, following = replicas or min(each, default=0), sum(each)
+    spec = ClusterSpec(nodes=request.nodes, replicas=replicas)
+    spec.check()
+    return scaled(context.current, members, min(len(replica_counts(spec)), len(members) - following))
+
+
+def _resharded(request: Reshard, context: RequestContext) -> tuple[SlotMove, ...]:
+    to = [context.resolve(ref) for ref in request.to]
+    sources = [context.resolve(ref) for ref in request.sources]
+    if not request.slots:
+        return reshard(context.layout, sources, to, request.count)
+    moves = move_slots(context.layout, expand(request.slots), to[0])
+    if others := [move.source for move in moves if sources and move.source not in sources]:
+        raise UsageError(
+            f"some of these slots belong to {listing(others)}, which --from does not name",
+            code="bad-slots",
+            hint=f"leave out --from, or add {' '.join(f'--from {name}' for name in others)}",
+        )
+    return moves

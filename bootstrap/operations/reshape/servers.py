@@ -1,0 +1,213 @@
+"""Defines `ClusterServers`, by which a change adds and removes servers, and implements it for external servers.
+
+These were started by other means: they only join and leave the cluster. `managed.py` has the other kind.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, nullcontext, suppress
+from dataclasses import replace
+from fractions import Fraction
+from ipaddress import ip_address
+from typing import TYPE_CHECKING, NamedTuple, Protocol
+
+import anyio
+
+from valkey_bootstrap.errors import NodeFailed, UsageError
+from valkey_bootstrap.events import Reporter
+from valkey_bootstrap.operations.lookup.host_names import by_host_names
+from valkey_bootstrap.operations.observe.status import unfinished_change
+from valkey_bootstrap.operations.reshape.decision import Decision, Situation
+from valkey_bootstrap.operations.reshape.requests import AddNodes, Rebalance, Request, Scale, counts_slots, named_nodes
+from valkey_bootstrap.planning.addressing import external_addresses
+from valkey_bootstrap.planning.layout import Layout
+from valkey_bootstrap.planning.plan import Node, PlannedNode
+from valkey_bootstrap.reconcile.clients import Clients, open_clients
+from valkey_bootstrap.reconcile.deployment import Deployment, as_member
+from valkey_bootstrap.reconcile.nodes import ServerError
+from valkey_bootstrap.reconcile.rules.next_steps import Goal
+from valkey_bootstrap.reconcile.rules.views import NodeView, Views, seen
+from valkey_bootstrap.reconcile.tuning import Window, foreign_window, in_use, read_journals
+
+if TYPE_CHECKING:
+    from valkey_bootstrap.operations.lookup.server_addresses import Target
+
+REMOVE_SECONDS = 20.0
+
+
+class ChangeOptions(NamedTuple):
+    """How a change is carried out. `move_slots` explains `timeout`, `at_once` and `again`."""
+
+    reporter: Reporter
+    timeout: float
+    at_once: int | None
+    dry_run: bool
+    again: str
+
+
+class ClusterServers(Protocol):
+    """The servers of a cluster during one change. The methods are in the order in which a change calls them."""
+
+    situation: Situation
+
+    async def look(self, clients: Clients) -> Views:
+        """Make sure that the servers which the change needs can take part, and return what all nodes report."""
+
+    async def left_unfinished(self, clients: Clients, views: Views) -> bool:
+        """Return whether an interrupted command left something to finish, even if the cluster has the right shape."""
+
+    async def begin(self, decision: Decision, clients: Clients) -> tuple[Deployment, Goal]:
+        """Get the new servers ready. Return the cluster with all joining and leaving nodes, and its goal."""
+
+    def watching(self, names: Collection[str]) -> AbstractAsyncContextManager[None]:
+        """End a block with an error if one of these servers dies."""
+
+    async def window(self, clients: Clients) -> Window:
+        """Return the settings that are changed on these nodes while the cluster changes its shape."""
+
+    async def remove(self, names: Sequence[str]) -> None:
+        """Remove servers that no member knows any more."""
+
+    async def finish(self, layout: Layout) -> Deployment:
+        """Return the cluster as it is now that it has reached this layout."""
+
+
+class ExternalServers:
+    """`ClusterServers` that this tool did not start. `new` are the requested ones that are not members yet."""
+
+    def __init__(self, situation: Situation, new: Sequence[PlannedNode], options: ChangeOptions) -> None:
+        self.situation, self._new, self._options = situation, new, options
+
+    async def look(self, clients: Clients) -> Views:
+        views = await clients.poll_patiently()
+        if not self._options.dry_run:
+            # This refuses to go on while another command works on these servers.
+            await read_journals(clients.only(seen(views)))
+        if self._new:
+            await self._refuse_unfit(views)
+        return views
+
+    async def _refuse_unfit(self, views: Views) -> None:
+        """Raise an error that lists all reasons, unless the new servers answer and are empty."""
+        from valkey_bootstrap.operations.forming.formation import refusal
+        from valkey_bootstrap.operations.forming.forwarded_ports import without_forwarded
+        from valkey_bootstrap.reconcile.rules.admission import at_loopback, behind_other_ports, unfit
+
+        new, names = self._new, {node.name for node in self._new}
+        members = [view for name, view in seen(views).items() if name not in names]
+        functions = {name for view in members if view.myself.slots for name in view.functions}
+        suspected = (*at_loopback(new, self.situation.nodes), *behind_other_ports(new, views))
+        misplaced = await without_forwarded(suspected, new, views, self.situation.cluster.access.connect)
+        if faults := (*unfit(new, views, functions=functions, members={view.id for view in members}), *misplaced):
+            raise refusal(faults)
+
+    async def left_unfinished(self, clients: Clients, views: Views) -> bool:
+        """Without a record, only temporary settings show that a command was killed."""
+        return bool(await unfinished_change(self.situation.cluster, clients, views))
+
+    async def begin(self, decision: Decision, clients: Clients) -> tuple[Deployment, Goal]:
+        """New servers run already, and are checked again: they may have data now."""
+        if self._new:
+            await self._refuse_unfit(await clients.poll_patiently())
+        return self.situation.cluster, decision.goal(self.situation.nodes)
+
+    def watching(self, names: Collection[str]) -> AbstractAsyncContextManager[None]:
+        """Only a poll notices that an external server is dead."""
+        del names
+        return nullcontext()
+
+    async def window(self, clients: Clients) -> Window:
+        # The journal needs a command that restores the settings. This one moves no slots.
+        request = Rebalance(threshold=Fraction(100)) if counts_slots(self.situation.request) else self.situation.request
+        command = f"valkey-bootstrap {request.command} -c {clients.addresses[clients.names[0]]}"
+        return await foreign_window(clients, self._options.reporter, command, in_use)
+
+    async def remove(self, names: Sequence[str]) -> None:
+        """The servers keep running, but are reset, and so forget all other nodes."""
+        async with self.situation.cluster.clients() as clients:
+            views = await clients.only(names).poll_patiently()
+            left = [name for name, view in views.items() if isinstance(view, NodeView) or view.code == "busy"]
+            with anyio.move_on_after(REMOVE_SECONDS):
+                while left:
+                    # CLUSTER RESET deletes the keys of a replica. Leaving primaries have no keys left, which it
+                    # requires. Redis 7.0 answers only when it has deleted all keys, which may take long.
+                    resets = {name: [("CLUSTER", "RESET", "HARD")] for name in left}
+                    replies = await clients.run_checked(resets, tolerate=("LOADING", "BUSY"), patient=True)
+                    # A primary that has given its last slot away follows the new owner, and may just load its data. Or
+                    # it runs a script.
+                    left = [name for name, (reply,) in replies.items() if isinstance(reply, ServerError)]
+                    await anyio.sleep(0.1 if left else 0)
+            for name in left:
+                busy = "has left the cluster, but was too busy to delete its data"
+                self._options.reporter.warn(f"{name} {busy}: `CLUSTER RESET HARD` deletes it")
+
+    async def finish(self, layout: Layout) -> Deployment:
+        cluster = self.situation.cluster
+        return replace(cluster, nodes=tuple(node for node in cluster.nodes if layout.shard_of(node.name)))
+
+
+async def external_servers(deployment: Deployment, request: Request, options: ChangeOptions) -> ExternalServers:
+    """Return the servers of a cluster that this tool did not create, and the servers that the request adds."""
+    if isinstance(request, Scale):
+        raise UsageError(
+            "this tool did not create this cluster, so it cannot start or delete servers for it",
+            code="not-ours",
+            hint=f"add a server that runs already: `valkey-bootstrap add-node -c {deployment.name} HOST:PORT`; remove "
+            "one: `valkey-bootstrap remove-node HOST:PORT`",
+        )
+    targets = {str(target.address): target for target in request.servers} if isinstance(request, AddNodes) else {}
+    if isinstance(request, AddNodes) and not targets:
+        raise UsageError(
+            "this tool did not create this cluster, so it cannot start servers for it",
+            code="not-ours",
+            hint="start servers in cluster mode, and give their addresses: "
+            f"`valkey-bootstrap add-node -c {deployment.name} HOST:PORT`",
+        )
+    members = deployment.addresses
+    hosts = {node.name: node.addresses.meet.host for node in deployment.nodes}
+    ips = await _resolved(hosts | {name: target.address.host for name, target in targets.items()})
+    asked = {**members, **{name: target.address for name, target in targets.items()}} if targets else {}
+    async with open_clients(deployment.access.connect, asked) as clients:
+        nodes = seen(await clients.poll_patiently())
+    # A requested server may be a member already: a command that was killed may have introduced it and done no more. The
+    # members may know it by another address than the user, so it is recognised by its id.
+    ids = {nodes[name].id: name for name in members if name in nodes}
+    requested = {name: ids.get(nodes[name].id, name) if name in nodes else name for name in targets}
+    new = [
+        _new_server(index, targets[name], ips[name], nodes.get(name))
+        for index, name in enumerate(targets, start=len(members))
+        if requested[name] not in members
+    ]
+    cluster = replace(deployment, nodes=(*deployment.nodes, *new))
+    planned = tuple(as_member(node, ips.get(node.name, "")) for node in cluster.nodes)
+    host_names = await by_host_names(cluster, named_nodes(request))
+    situation = Situation(request, cluster, planned, newcomers=frozenset(requested.values()), host_names=host_names)
+    return ExternalServers(situation, planned[len(members) :], options)
+
+
+def _new_server(index: int, target: Target, ip: str, view: NodeView | None) -> Node:
+    # The host of a discovered node is its IP address, too, so nodes of the same machine are recognised.
+    addresses = external_addresses(target.address, ip, view.myself.bus_port if view else None)
+    return Node(str(target.address), index, target.machine or ip, target.zone, addresses)
+
+
+async def _resolved(hosts: Mapping[str, str]) -> dict[str, str]:
+    """Resolve host names to IP addresses. CLUSTER MEET takes no names, and servers may not resolve them for MIGRATE."""
+    found = {}
+    for name, host in hosts.items():
+        try:
+            found[name] = await _ip_of(host)
+        except OSError as error:
+            raise NodeFailed(
+                f"{name} cannot be resolved: {(error.strerror or str(error)).lower()}", nodes={name: str(error)}
+            ) from error
+    return found
+
+
+async def _ip_of(host: str) -> str:
+    with suppress(ValueError):
+        return str(ip_address(host))
+    from valkey_bootstrap.runtimes.dialling import resolve
+
+    return (await resolve(host))[0]

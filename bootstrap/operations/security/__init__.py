@@ -1,0 +1,1 @@
+"""Protects clusters with logins and certificates."""

@@ -1,0 +1,365 @@
+"""Protects a managed cluster with a login and with TLS.
+
+The user gives a `Login` and `Certificates`. `protect` makes the `Secrets` of the cluster of them, which are stored.
+Each server gets those files that it needs (`server_files`), and clients get `Credentials` (`open_deployment`).
+
+A specification names the user and never holds a secret.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
+from secrets import token_urlsafe
+
+from valkey_bootstrap.concurrency import in_thread, together
+from valkey_bootstrap.errors import Conflict, Problem, SpecError, UsageError
+from valkey_bootstrap.planning.configuration import (
+    ACL_FILE,
+    CA_FILE,
+    CERTIFICATE_FILE,
+    CONFIG_FILE,
+    KEY_FILE,
+    ConfigLine,
+    render_config,
+)
+from valkey_bootstrap.planning.plan import Plan, PlannedNode
+from valkey_bootstrap.planning.spec import DEFAULT_USER, PASSWORD_VARIABLE, ClusterSpec
+from valkey_bootstrap.reconcile.clients import Clients
+from valkey_bootstrap.reconcile.deployment import Access, Managed
+from valkey_bootstrap.reconcile.nodes import Credentials, ServerError
+from valkey_bootstrap.reconcile.rules.views import Silent, seen
+from valkey_bootstrap.released import password_as_stored
+from valkey_bootstrap.runtimes.base import Record, Runtime, Secrets
+
+PASSWORD_FILE = "password"  # noqa: S105 -- a file's name
+OLD_PASSWORD_FILE = "old-password"  # noqa: S105 -- a file's name
+"""The password that servers accept beside the new one until it is retired. The file is empty afterwards."""
+AUTHORITY_KEY_FILE = "ca.key"
+_LOGIN_FILES = (PASSWORD_FILE, OLD_PASSWORD_FILE, ACL_FILE)
+
+KEY_PASSPHRASE = "tls-key-file-pass"  # noqa: S105 -- a setting's name
+"""The setting with which servers open a private key that has a passphrase."""
+
+PASSWORD_BYTES = 24
+"""How many random bytes a generated password has."""
+
+
+@dataclass(frozen=True, slots=True)
+class Login:
+    """The secrets that protect a cluster. The user's name is part of the specification.
+
+    Args:
+        password: the user's password. None takes the stored password of an existing cluster.
+        generate: generate a password for a new cluster.
+        acl: the text of an ACL file that every server loads. It must define the user.
+    """
+
+    password: str | None = field(default=None, repr=False)
+    generate: bool = False
+    acl: str | None = field(default=None, repr=False)
+
+
+@dataclass(frozen=True, slots=True)
+class Certificates:
+    """Certificates that the user provides, as PEM text.
+
+    Args:
+        ca: the certificates of the authorities that clients and nodes trust.
+        certificate: the certificate that all servers show. It must be valid for all addresses that clients connect to.
+        key: the private key of `certificate`.
+        passphrase: the passphrase of `key`, if it has one. Servers get the key without it.
+    """
+
+    ca: str = field(repr=False)
+    certificate: str = field(repr=False)
+    key: str = field(repr=False)
+    passphrase: str | None = field(default=None, repr=False)
+
+
+async def certify(secrets: Secrets, nodes: Sequence[PlannedNode]) -> Secrets:
+    """Return the secrets with new certificates for nodes whose own is missing, expires soon or lacks an address."""
+    return await in_thread(_certify, secrets, nodes) if CA_FILE in secrets.files else secrets
+
+
+def _certify(secrets: Secrets, nodes: Sequence[PlannedNode]) -> Secrets:
+    from valkey_bootstrap.operations.security.certificates import (
+        check_dates,
+        check_hosts,
+        hosts_for,
+        is_good,
+        make_certificate,
+    )
+
+    files = dict(secrets.files)
+    if CERTIFICATE_FILE in files:
+        check_hosts(files[CERTIFICATE_FILE], nodes)
+        check_dates(files[CA_FILE], files[CERTIFICATE_FILE], files[KEY_FILE])
+        return secrets
+    authority = files[CA_FILE], files[AUTHORITY_KEY_FILE]
+    for node in nodes:
+        (certificate, key), hosts = _own_files(node.name), hosts_for(node)
+        if not (certificate in files and key in files and is_good(files[certificate], hosts)):
+            files[certificate], files[key] = make_certificate(authority, node.name, sorted(hosts))
+    return replace(secrets, files=files)
+
+
+async def check_own_certificate(secrets: Secrets, plan: Plan) -> None:
+    """Check that the nodes of a plan would accept the certificate that the user provided, if there is one.
+
+    This is for a certificate that is new, or that nodes have not shown to each other yet. One that a cluster has run
+    with is not judged again: an earlier version may have accepted what this check refuses.
+    """
+    files = secrets.files
+    if CERTIFICATE_FILE not in files:
+        return
+    from valkey_bootstrap.operations.security.certificates import check_trust
+
+    check = partial(check_trust, passphrase=plan.spec.settings.get(KEY_PASSPHRASE, ""), alone=len(plan.nodes) == 1)
+    await in_thread(check, files[CA_FILE], files[CERTIFICATE_FILE], files[KEY_FILE])
+
+
+def has_new_certificate(secrets: Secrets, stored: Secrets) -> bool:
+    """Return whether the user has provided another authority, certificate or key than the stored ones."""
+    return any(secrets.files.get(name) != stored.files.get(name) for name in (CA_FILE, CERTIFICATE_FILE, KEY_FILE))
+
+
+def server_files(node: PlannedNode, user: str | None, secrets: Secrets) -> Mapping[str, bytes]:
+    """Return the configuration file of a server, and the files that it refers to: name -> content."""
+    acl = {ACL_FILE: secrets.files[ACL_FILE]} if ACL_FILE in secrets.files else {}
+    config = render_config(node, _login_lines(user, secrets.files))
+    return {CONFIG_FILE: config, **acl, **certificate_files(node.name, secrets)}
+
+
+def _login_lines(user: str | None, files: Mapping[str, bytes]) -> tuple[ConfigLine, ...]:
+    if user is None:
+        return ()
+    password = _text(files, PASSWORD_FILE)
+    accepted = [f"#{digest(text)}" for text in (password, _text(files, OLD_PASSWORD_FILE)) if text]
+    lines: list[ConfigLine] = []
+    if ACL_FILE in files:
+        lines.append(("aclfile", ACL_FILE))
+    elif user == DEFAULT_USER and len(accepted) == 1:
+        lines.append(("requirepass", password))
+    else:
+        if user != DEFAULT_USER:
+            lines.append(("user", DEFAULT_USER, "off", "resetpass"))
+        lines.append(("user", user, "on", *accepted, "~*", "&*", "+@all"))
+    if user != DEFAULT_USER:
+        lines.append(("masteruser", user))
+    return (*lines, ("masterauth", password))
+
+
+def digest(password: str) -> str:
+    """Return a password as ACL rules name it."""
+    return hashlib.sha256(password.encode()).hexdigest()
+
+
+def certificate_files(node: str, secrets: Secrets) -> Mapping[str, bytes]:
+    """Return the certificate files of a node's server: name -> content. There are none without TLS."""
+    # A certificate that the user provided is for all servers.
+    shown = (CERTIFICATE_FILE, KEY_FILE) if CERTIFICATE_FILE in secrets.files else _own_files(node)
+    names = zip((CA_FILE, CERTIFICATE_FILE, KEY_FILE), (CA_FILE, *shown), strict=True)
+    return {name: secrets.files[stored] for name, stored in names if stored in secrets.files}
+
+
+def _own_files(node: str) -> tuple[str, str]:
+    """Return the names under which a node's own certificate and its key are stored."""
+    return f"{node}.crt", f"{node}.key"
+
+
+def credentials_of(secrets: Secrets) -> Credentials:
+    """Return the password and the trusted certificates. `open_deployment` adds what the cluster's record says."""
+    return Credentials(_text(secrets.files, PASSWORD_FILE) or None, ca=_text(secrets.files, CA_FILE))
+
+
+def _text(files: Mapping[str, bytes], name: str) -> str:
+    return files.get(name, b"").decode(errors="replace")
+
+
+def with_user(spec: ClusterSpec, given: Login) -> ClusterSpec:
+    """Return the specification, with the default user if a password or an ACL file is given without a user."""
+    problems = []
+    if given.generate and given.password is not None:
+        hint = f"leave out --generate-password, or the password: --password-file or {PASSWORD_VARIABLE}"
+        problems.append(Problem("generate", "cannot be combined with a password of your own", hint))
+    if given.password is not None and (not given.password or any(ord(char) < 32 for char in given.password)):
+        problems.append(
+            Problem("password", "the password is empty or contains control characters", "use one line of text")
+        )
+    if given.acl is not None and "\0" in given.acl:
+        problems.append(Problem("acl", "it is not text", "give lines such as `user name on >password ~* &* +@all`"))
+    if problems:
+        raise SpecError(problems)
+    return replace(spec, user=DEFAULT_USER) if given != Login() and spec.user is None else spec
+
+
+def protect(
+    spec: ClusterSpec, login: Login, certificates: Certificates | None, stored: Secrets, *, exists: bool
+) -> Secrets:
+    """Return the secret files of a cluster: those that the user gave for this command, stored ones, or new ones.
+
+    `exists` says whether servers of the cluster have run before. Then its password and ACL file cannot differ.
+    """
+    if spec.user is None and login != Login():
+        # A new cluster would have a user: see `with_user`.
+        raise Conflict(
+            f'the cluster "{spec.name}" exists without a password',
+            code="login-differs",
+            hint=f"give it one: `valkey-bootstrap set {spec.name} --password-file FILE`; or leave out the password",
+        )
+    files: dict[str, bytes] = {}
+    if spec.user is not None:
+        files |= _login_files(spec, login, stored, exists=exists)
+    if spec.tls:
+        files |= _tls_files(spec, certificates, stored.files, exists=exists)
+    return replace(stored, files=files)
+
+
+def own_login(user: str | None, access: Access) -> Login:
+    """Return the password that the caller gave, if it is that of the cluster's own user and not of another one.
+
+    Without it, a password is generated if the creation was interrupted before one was stored.
+    """
+    given = access.credentials
+    password = given.password if given.user in (None, user) else None
+    return Login() if user is None else Login(password, generate=password is None)
+
+
+async def use_new_password(spec: ClusterSpec, secrets: Secrets, stored: Secrets, running: Clients) -> None:
+    """Check that an existing cluster accepts a password that is not stored yet, and let its replicas log in with it.
+
+    A wrong password must not be stored, because the right one would be refused afterwards. And no server must start
+    with it. If no server runs, the password cannot be checked, and must not replace a stored one. `running` connects
+    with the given password.
+    """
+    if spec.user is None or secrets.files[PASSWORD_FILE] == stored.files.get(PASSWORD_FILE):
+        return
+    views = await running.poll_patiently()
+    refused = {name: view.reason for name, view in views.items() if isinstance(view, Silent) and view.code == "login"}
+    if refused or (PASSWORD_FILE in stored.files and not seen(views)):
+        right = f"give the right one with --password-file or {PASSWORD_VARIABLE}"
+        raise Conflict(
+            f'the cluster "{spec.name}" exists and has another password',
+            code="login-differs",
+            hint=right if refused else "leave out the password: the cluster's own is stored",
+            nodes=refused,
+        )
+    for name in [] if ACL_FILE in secrets.files else list(seen(views))[:1]:
+        (found,) = await running.read(name, ("CONFIG", "GET", "aclfile"))
+        if not isinstance(found, ServerError) and any(found[1:]):
+            # Servers that restart without it would lose all their other users.
+            raise UsageError(
+                f'the ACL file of "{spec.name}" is not stored on this machine for this user',
+                code="acl-file-missing",
+                hint=f"give it once, with the password: `valkey-bootstrap create {spec.name} --acl-file FILE`",
+            )
+    login = ("CONFIG", "SET", "masterauth", _text(secrets.files, PASSWORD_FILE))
+    # A refusal is no failure: the error would show the password.
+    await running.run_checked({name: [login] for name in seen(views)}, optional=[login])
+
+
+async def load_secrets(
+    plan: Plan, runtime: Runtime, access: Access, running: Clients, *, starting: Collection[str]
+) -> Secrets:
+    """Return the secret files of an existing cluster, and store new certificates for the servers that are `starting`.
+
+    Running servers keep their certificates, because they would not load new ones. If new ones were stored for them, the
+    next `create` or `start` would not renew the old ones.
+    """
+    stored = await runtime.stored_secrets(plan.name)
+    secrets = protect(plan.spec, own_login(plan.spec.user, access), None, stored, exists=True)
+    await use_new_password(plan.spec, secrets, stored, running)
+    secrets = await certify(secrets, [node for node in plan.nodes if node.name in starting])
+    await runtime.store_secrets(plan.name, secrets.files)
+    return secrets
+
+
+async def write_configuration(plan: Plan, cluster: Managed, running: Clients) -> None:
+    """Bring the configuration files of running servers up to date. Docker's own commands start containers with them."""
+    secrets = await load_secrets(plan, cluster.runtime, cluster.access, running, starting=())
+    files = {node.name: server_files(node, plan.spec.user, secrets)[CONFIG_FILE] for node in plan.nodes}
+    await together(partial(cluster.runtime.put, plan.name, name, {CONFIG_FILE: files[name]}) for name in running.names)
+
+
+def _as_stored(password: str | None, stored: Secrets) -> str | None:
+    return password_as_stored(password, [_text(stored.files, name) for name in (PASSWORD_FILE, OLD_PASSWORD_FILE)])
+
+
+def _login_files(spec: ClusterSpec, login: Login, stored: Secrets, *, exists: bool) -> dict[str, bytes]:
+    texts = {PASSWORD_FILE: _as_stored(login.password, stored), ACL_FILE: login.acl}
+    known = {name: stored.files[name] for name in _LOGIN_FILES if name in stored.files}
+    given = {name: text.encode() for name, text in texts.items() if text is not None}
+    if given.get(PASSWORD_FILE) == known.get(OLD_PASSWORD_FILE):
+        given.pop(PASSWORD_FILE, None)
+    differing = [name for name in given if known.get(name) != given[name]]
+    if ACL_FILE in known and differing == [PASSWORD_FILE]:
+        # `ACL SAVE` may have stored another password on the servers.
+        differing = []
+    if exists and known and differing:
+        what = {PASSWORD_FILE: "password", ACL_FILE: "ACL file"}[differing[0]]
+        hint = f"leave out the {what}: the cluster's own is stored in {stored.folder or 'memory'}"
+        if differing[0] == PASSWORD_FILE:
+            hint += f"; or change it: `valkey-bootstrap set {spec.name} --password-file FILE`"
+        raise Conflict(f'the cluster "{spec.name}" exists and has another {what}', code="login-differs", hint=hint)
+    files = known | given
+    if PASSWORD_FILE not in files and login.generate and not exists:
+        files[PASSWORD_FILE] = token_urlsafe(PASSWORD_BYTES).encode()
+    if PASSWORD_FILE not in files:
+        what = f"the user {spec.user}" + (f' of the cluster "{spec.name}"' if exists else "")
+        raise UsageError(
+            f"{what} needs a password, but none is given" + (" or stored on this machine" if exists else ""),
+            code="password-missing",
+            hint=f"give one with --password-file or {PASSWORD_VARIABLE}"
+            + ("" if exists else ", or use --generate-password"),
+        )
+    return files
+
+
+def _tls_files(
+    spec: ClusterSpec, given: Certificates | None, stored: Mapping[str, bytes], *, exists: bool
+) -> dict[str, bytes]:
+    if given is not None:
+        from valkey_bootstrap.operations.security.certificates import unlocked
+
+        return {
+            CA_FILE: given.ca.encode(),
+            CERTIFICATE_FILE: given.certificate.encode(),
+            KEY_FILE: unlocked(given.key, given.passphrase or spec.settings.get(KEY_PASSPHRASE)),
+        }
+    if {CA_FILE, KEY_FILE if CERTIFICATE_FILE in stored else AUTHORITY_KEY_FILE} <= stored.keys():
+        return {name: content for name, content in stored.items() if name.endswith((".crt", ".key"))}
+    if exists:
+        raise UsageError(
+            f'the keys for the certificates of "{spec.name}" are not stored on this machine for this user',
+            code="authority-missing",
+            hint="run the command as the user who created the cluster, or give its certificates: "
+            "--tls-ca FILE --tls-cert FILE --tls-key FILE",
+        )
+    from valkey_bootstrap.operations.security.certificates import make_authority
+
+    certificate, key = make_authority(spec.name)
+    return {CA_FILE: certificate, AUTHORITY_KEY_FILE: key}
+
+
+async def open_deployment(record: Record, runtime: Runtime, access: Access) -> Managed:
+    """Return the deployment of a recorded cluster.
+
+    Clients use the login and the trusted certificates in `access`. Where it has none, they use the stored ones. Whether
+    connections are encrypted is known from the record. For a cluster without a password, a password counts only if the
+    caller also names its user: one from the environment is usually that of another cluster.
+    """
+    login, stored = access.credentials, await runtime.stored_secrets(record.name)
+    user = record.spec.get("user")
+    if user is None and login.user is None:
+        # Servers without a password refuse any.
+        login = replace(login, password=None, password_file="")
+    elif user is not None and login.user in (None, user):
+        password = _as_stored(login.password, stored) or _text(stored.files, PASSWORD_FILE) or None
+        login = replace(login, user=user, password=password, password_file=stored.path(PASSWORD_FILE))
+    login = replace(login, tls=bool(record.spec.get("tls")))
+    if login.tls:
+        login = replace(login, ca=login.ca or _text(stored.files, CA_FILE), ca_file=stored.path(CA_FILE))
+    return Managed.of(record, runtime, access.with_login(login))

@@ -1,0 +1,1 @@
+"""Starts and stops the servers of a managed cluster without a loss of keys."""

@@ -1,0 +1,69 @@
+"""Gives running servers new certificates."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import anyio
+import anyio.lowlevel
+
+from valkey_bootstrap.errors import Conflict, NodeFailed
+from valkey_bootstrap.operations.forming.formation import Formation
+from valkey_bootstrap.operations.security.protection import (
+    certificate_files,
+    credentials_of,
+)
+from valkey_bootstrap.planning.configuration import CA_FILE, CERTIFICATE_FILE, KEY_FILE, saves_nothing
+from valkey_bootstrap.planning.plan import Plan
+from valkey_bootstrap.planning.text import plural
+from valkey_bootstrap.reconcile.clients import Clients, open_clients
+from valkey_bootstrap.reconcile.deployment import record_of
+from valkey_bootstrap.runtimes.base import Record, Runtime, Secrets
+
+_TLS_FILES = ("tls-ca-cert-file", CA_FILE, "tls-cert-file", CERTIFICATE_FILE, "tls-key-file", KEY_FILE)
+
+
+async def renew(formation: Formation, record: Record, runtime: Runtime, secrets: Secrets, stored: Secrets) -> Record:
+    """Make running servers load the certificates in `secrets` that differ from the stored ones. Return the new record.
+
+    Servers that cannot be told to load their certificate are stopped, unless they would lose their keys.
+    """
+    plan, access = formation.plan, formation.access
+    wanted = {name: certificate_files(name, secrets) for name in sorted(record.running)}
+    renewed = {name: files for name, files in wanted.items() if files != certificate_files(name, stored)}
+    if not renewed:
+        return record
+    # The servers still show their old certificates, perhaps those of another authority.
+    trusted = f"{access.credentials.ca}\n{credentials_of(stored).ca}"
+    connect = access.with_login(replace(access.credentials, ca=trusted)).connect
+    with formation.reporter.phase("renew", "Renewing certificates", f"Renewed {plural(len(renewed), 'certificate')}"):
+        async with open_clients(connect, formation.clients.addresses) as clients:
+            for name, files in renewed.items():
+                await runtime.put(plan.name, name, files)
+                if not await _reload_certificate(name, clients):
+                    # The server is stopped here, and uses the new certificate when it is started again.
+                    _refuse_loss(name, plan)
+                    left = formation.deadline.at - anyio.current_time()
+                    await runtime.control(plan.name, name, "stop", timeout=max(0, left))
+    return await record_of(plan.name, runtime) or record
+
+
+async def _reload_certificate(name: str, clients: Clients) -> bool:
+    """Make a server read its certificate again. Return False if the old one is not accepted: it may have expired."""
+    try:
+        # The names of the files do not change, but setting them makes the server read the files again.
+        await clients.run_checked({name: [("CONFIG", "SET", *_TLS_FILES)]})
+    except NodeFailed as error:
+        if error.code != "certificate":
+            raise
+        return False
+    return True
+
+
+def _refuse_loss(node: str, plan: Plan) -> None:
+    if saves_nothing(plan.spec.settings):
+        raise Conflict(
+            f"{node} gets its new certificate only at a restart, which would delete its keys: they are only in memory",
+            code="data-loss",
+            hint=f"to give them up: `valkey-bootstrap stop {plan.name}`, then run the same command again",
+        )

@@ -1,0 +1,1 @@
+"""Saves the data of a cluster, and loads data into one."""

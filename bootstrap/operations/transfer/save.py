@@ -1,0 +1,202 @@
+"""Takes snapshots from running servers, as a replica would, and saves those of a cluster in a folder."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Mapping
+from contextlib import ExitStack
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from functools import partial
+from pathlib import Path
+from typing import IO, Any
+
+import anyio
+
+from valkey_bootstrap.concurrency import each, in_thread, to_the_end, together
+from valkey_bootstrap.data.snapshot import Snapshot
+from valkey_bootstrap.errors import Conflict, NodeFailed, NotConverged, UsageError
+from valkey_bootstrap.events import PhaseReporter, Reporter
+from valkey_bootstrap.operations.observe.status import not_healthy
+from valkey_bootstrap.planning.plan import FORMAT_VERSION
+from valkey_bootstrap.planning.slots import is_partition
+from valkey_bootstrap.planning.text import listing, plural
+from valkey_bootstrap.reconcile.clients import Clients
+from valkey_bootstrap.reconcile.deployment import Deployment
+from valkey_bootstrap.reconcile.rules.agreement import agree
+from valkey_bootstrap.reconcile.rules.views import NodeView, parse_info, seen
+from valkey_bootstrap.reconcile.tuning import fast_window, foreign_window
+
+DESCRIPTION = "saved.json"
+UNFINISHED = ".part"
+
+PAUSE_SECONDS = 10.0
+"""How long servers pause writes at most, also if this process is killed."""
+
+
+@dataclass(frozen=True, slots=True)
+class Saved:
+    """The result of `save`.
+
+    Args:
+        name: the cluster's name.
+        folder: the folder with the files.
+        files: the name of each snapshot -> its size in bytes.
+        keys: how many keys the primaries had just before.
+        paused: for how many seconds writes were paused; None if they were not.
+    """
+
+    name: str
+    folder: str
+    files: Mapping[str, int]
+    keys: int
+    paused: float | None
+
+    def as_dict(self) -> dict[str, Any]:
+        """Return the JSON form."""
+        found = {"name": self.name, "folder": self.folder, "files": self.files, "keys": self.keys}
+        return {"format_version": FORMAT_VERSION, **found, "paused": self.paused}
+
+
+async def slot_owners(cluster: Deployment, clients: Clients) -> dict[str, NodeView]:
+    """Return the primaries with slots. Raises `Conflict` unless each slot has exactly one. Replicas may be down."""
+    views = await clients.poll_patiently()
+    owners = {name: view for name, view in seen(views).items() if view.myself.slots}
+    whole = is_partition(sorted(pair for view in owners.values() for pair in view.myself.slots))
+    if not whole or any(view.myself.open_slots for view in owners.values()):
+        raise not_healthy(cluster, agree(views), len(views))
+    return owners
+
+
+async def take_snapshots(
+    clients: Clients, files: Mapping[str, IO[bytes]], phase: PhaseReporter, *, timeout: float, pausing: bool = False
+) -> float | None:
+    """Write a snapshot of each named server to its file. With `pausing`, return for how long writes were paused."""
+    await _await_own_saves(clients.only(files), phase, timeout)
+    waiting, all_begun, sizes = set(files), anyio.Event(), dict.fromkeys(files, 0)
+    began, paused = anyio.current_time(), None
+
+    def begun(name: str) -> None:
+        waiting.discard(name)
+        if not waiting:
+            all_begun.set()
+
+    async def write(name: str, piece: bytes) -> None:
+        try:
+            sizes[name] += await in_thread(_write, files[name], piece)
+        except OSError as error:
+            raise _unwritable(f"the snapshot of {name}", error) from error
+        phase.progress(0, f"{sum(sizes.values()) / 1e6:.0f} MB")
+
+    async def take(name: str) -> None:
+        async with clients.streaming(name) as connection:
+            await connection.snapshot(partial(write, name), partial(begun, name), timeout)
+
+    async def end_pause() -> None:
+        nonlocal paused
+        with anyio.move_on_after(PAUSE_SECONDS - (anyio.current_time() - began)):
+            await all_begun.wait()
+        if waiting or anyio.current_time() - began >= PAUSE_SECONDS:
+            message = f"the pause of {PAUSE_SECONDS:g} s ran out before all snapshots had begun: {listing([*waiting])}"
+            raise NotConverged(message, code="pause-ended", hint="try again, or leave out --same-moment")
+        await clients.run_checked({name: [("CLIENT", "UNPAUSE")] for name in files})
+        paused = anyio.current_time() - began
+
+    phase.progress(0, "servers may wait 5 s before they begin")
+    try:
+        if pausing:
+            pause = ("CLIENT", "PAUSE", f"{PAUSE_SECONDS * 1000:.0f}", "WRITE")
+            await clients.run_checked({name: [pause] for name in files})
+        await together([*(partial(take, name) for name in files), *([end_pause] if pausing else [])])
+    finally:
+        if pausing and paused is None:
+            await to_the_end(partial(each, files, lambda name: clients.run(name, ("CLIENT", "UNPAUSE"))))
+    return paused
+
+
+def _write(file: IO[bytes], piece: bytes) -> int:
+    file.write(piece)
+    file.flush()
+    return len(piece)
+
+
+async def _await_own_saves(clients: Clients, phase: PhaseReporter, timeout: float) -> None:
+    """Wait until no server writes its data. It would let a snapshot wait, or send one that began earlier."""
+    busy = list(clients.names)
+    with anyio.move_on_after(timeout):
+        while True:
+            replies = await clients.run_checked({name: [("INFO", "persistence")] for name in clients.names})
+            infos = {name: parse_info(str(reply)) for name, (reply,) in replies.items()}
+            saving = ("rdb_bgsave_in_progress", "aof_rewrite_in_progress")
+            if not (busy := [name for name, info in infos.items() if "1" in map(info.get, saving)]):
+                return
+            phase.progress(0, f"{listing(busy, 3)} still writes its own files")
+            await anyio.sleep(0.1)
+    raise NotConverged(f"{listing(busy)} still writes its own files after {timeout:g} s", hint="raise --timeout")
+
+
+async def refuse_moved(cluster: Deployment, clients: Clients, before: Mapping[str, NodeView]) -> None:
+    """Raise `Conflict` if slots have other owners by now: then snapshots may lack their keys."""
+    now = await slot_owners(cluster, clients)
+    if {view.myself.slots for view in now.values()} != {view.myself.slots for view in before.values()}:
+        raise Conflict("slots moved while the snapshots were taken", code="busy", hint="run the same command again")
+
+
+async def save(deployment: Deployment, folder: Path, reporter: Reporter, *, same_moment: bool, timeout: float) -> Saved:
+    """Write a snapshot of each primary, and a description. Only then do the snapshots get their names."""
+    async with deployment.claimed() as cluster, cluster.clients() as clients:
+        owners = await slot_owners(cluster, clients)
+        paths = {name: folder / f"{name.replace(':', '-')}.rdb" for name in owners}
+        command = f"valkey-bootstrap save FOLDER -c {cluster.name}"
+        with ExitStack() as stack:
+            files = await in_thread(_open_parts, folder, paths, stack)
+            primaries = clients.only(owners)
+            window = await foreign_window(primaries, reporter, command, lambda _: {"repl-diskless-sync-delay": "0"})
+            total = plural(len(owners), "primary", "primaries")
+            with reporter.phase("save", f"Saving {total}", f"Saved {total}") as phase:
+                async with fast_window(window, primaries, reporter):
+                    paused = await take_snapshots(clients, files, phase, timeout=timeout, pausing=same_moment)
+            await refuse_moved(cluster, clients, owners)
+            sizes = {paths[name].name: file.tell() for name, file in files.items()}
+            keys = sum(sum(view.keys.values()) for view in owners.values())
+            saved = Saved(cluster.name, str(folder), sizes, keys, paused)
+            try:
+                await in_thread(_finish, saved, {paths[name]: file for name, file in files.items()})
+            except OSError as error:
+                raise _unwritable(f"`{folder}`", error) from error
+    return saved
+
+
+def _open_parts(folder: Path, paths: Mapping[str, Path], stack: ExitStack) -> dict[str, IO[bytes]]:
+    """Create a file for each node that only this user can read. `stack` removes those that were not renamed."""
+    files: dict[str, IO[bytes]] = {}
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+        if any(folder.iterdir()):
+            raise Conflict(f"the folder `{folder}` has files", code="folder-taken", hint="name a new or an empty one")
+        for name, path in paths.items():
+            part = path.with_suffix(UNFINISHED)
+            files[name] = stack.enter_context(open(part, "x+b", opener=partial(os.open, mode=0o600)))  # noqa: SIM115
+            stack.callback(part.unlink, missing_ok=True)
+    except OSError as error:
+        raise _unwritable(f"`{folder}`", error) from error
+    return files
+
+
+def _finish(saved: Saved, files: Mapping[Path, IO[bytes]]) -> None:
+    for path, file in files.items():
+        try:
+            next(Snapshot(path.name, file).read_keys(), None)
+        except UsageError as error:
+            raise NodeFailed(f"the snapshot {error.message}", hint="run the same command again") from error
+        os.fsync(file.fileno())
+    description = {**saved.as_dict(), "saved_at": datetime.now(UTC).isoformat(timespec="seconds")}
+    del description["folder"]
+    Path(saved.folder, DESCRIPTION).write_text(json.dumps(description, indent=2) + "\n")
+    for path in files:
+        path.with_suffix(UNFINISHED).rename(path)
+
+
+def _unwritable(what: str, error: OSError) -> UsageError:
+    return UsageError(f"{what} cannot be written: {error.strerror or error}", code="bad-folder")
