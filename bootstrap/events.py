@@ -31,7 +31,9 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from valkey_bootstrap.errors import UsageError
-from valkey_bootstrap.released import TimelineFields
+
+FLOOR = {"floor": None}
+"""A field of ``cluster.ready`` in 6cdf782: the earliest time at which a cluster could be ready. There is none now."""
 
 _log = logging.getLogger("valkey_bootstrap")
 
@@ -82,7 +84,7 @@ class Phase:
 
 
 @dataclass(slots=True)
-class Timeline(TimelineFields):
+class Timeline:
     """An observer that keeps the finished phases and the warnings of an operation.
 
     Args:
@@ -93,6 +95,10 @@ class Timeline(TimelineFields):
     phases: list[Phase] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
     _reasons: dict[str, str] = field(default_factory=dict)
+
+    # Attributes of 6cdf782.
+    floor = None
+    last_start = None
 
     def __call__(self, event: Event) -> None:
         """Record one event."""

@@ -14,7 +14,8 @@ from typing import TYPE_CHECKING
 import click
 
 from valkey_bootstrap.cli import mistakes, options, signals, streams
-from valkey_bootstrap.cli.options import OutputOptions
+from valkey_bootstrap.cli.output import OutputOptions
+from valkey_bootstrap.cli.progress import show_warning
 from valkey_bootstrap.cli.variables import mistyped
 from valkey_bootstrap.cli.verb import PROGRAM, Exit, print_lines
 from valkey_bootstrap.errors import BootstrapError, UsageError
@@ -151,7 +152,7 @@ def run_program(argv: Sequence[str] | None) -> int:
     own = _own_arguments(args)
     args[: len(own)] = old_flags(own)
     for warning in mistyped(os.environ):
-        _early_output(args).warn(warning)
+        show_warning(_early_output(args), warning)
     try:
         cli.main(args, prog_name=PROGRAM, standalone_mode=False)
     except BootstrapError as error:

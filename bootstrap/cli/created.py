@@ -6,10 +6,10 @@ import shlex
 from typing import TYPE_CHECKING
 
 from valkey_bootstrap.cli import render, style
-from valkey_bootstrap.cli.options import OutputOptions
+from valkey_bootstrap.cli.output import OutputOptions
 from valkey_bootstrap.cli.verb import Frame, print_lines
+from valkey_bootstrap.events import FLOOR
 from valkey_bootstrap.planning.text import plural
-from valkey_bootstrap.released import FLOOR
 
 if TYPE_CHECKING:
     from valkey_bootstrap.api import Cluster

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from valkey_bootstrap.cli import render, style
-from valkey_bootstrap.cli.options import OutputOptions
+from valkey_bootstrap.cli.output import OutputOptions
 from valkey_bootstrap.cli.verb import print_lines
 from valkey_bootstrap.planning.configuration import CONFIG_FILE
 from valkey_bootstrap.planning.plan import Plan, PlannedNode

@@ -5,16 +5,15 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar, get_args
 
 import click
 
-from valkey_bootstrap.cli import style
 from valkey_bootstrap.cli.given_files import read_config, read_first_line, read_text
+from valkey_bootstrap.cli.output import OutputOptions
+from valkey_bootstrap.cli.progress import show_warning
 from valkey_bootstrap.errors import BootstrapError, Problem, SpecError, UsageError
-from valkey_bootstrap.events import Event
 from valkey_bootstrap.planning.spec import DEFAULT_IMAGE, SPEC_FLAGS, ClusterSpec, RuntimeKind, parse_spec
 
 if TYPE_CHECKING:
@@ -24,42 +23,6 @@ if TYPE_CHECKING:
 
 F = TypeVar("F", bound=Callable[..., Any])
 PREFIX = "VALKEY_BOOTSTRAP"
-
-
-@dataclass(frozen=True, slots=True)
-class OutputOptions:
-    """How a command shows its progress and its result.
-
-    `state_root` is the value of ``--state-root``. Commands that are printed for copying have to repeat it.
-    """
-
-    format: str = "text"
-    progress: str = "auto"
-    color: str = "auto"
-    quiet: bool = False
-    verbose: int = 0
-    state_root: str | None = None
-
-    @property
-    def talks(self) -> bool:
-        """Whether to write on stderr what was done, as text for people."""
-        return not self.quiet and self.progress not in ("json", "quiet")
-
-    @property
-    def details(self) -> bool:
-        """Whether to show also the notes and warnings that need no decision by the user."""
-        return self.verbose > 0 or self.format == "json"
-
-    def tell(self, text: str) -> None:
-        """Write a line for people on stderr, if the flags allow it."""
-        if self.talks:
-            style.stderr(self.color).write(style.in_this_program(text, self.state_root))
-
-    def warn(self, message: str) -> None:
-        """Show a warning on stderr before the work begins."""
-        from valkey_bootstrap.cli.progress import choose
-
-        choose(self)(Event("warning.raised", "", 0.0, {"message": message}))
 
 
 def environment(field: str) -> str:
@@ -402,7 +365,7 @@ def read_spec(
     # The file may be a pipe, so it is read only once.
     given, left_out = read_config(flags["config"]) if flags.get("config") else ({}, ())
     for message in left_out:
-        output.warn(message)
+        show_warning(output, message)
     if "state_root" in given:
         raise UsageError(
             f"`{flags['config']}` cannot set state_root: other commands do not read this file, and would not find the"

@@ -8,7 +8,7 @@ import time
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, TextIO
 
-from valkey_bootstrap.cli.options import OutputOptions
+from valkey_bootstrap.cli.output import OutputOptions
 from valkey_bootstrap.cli.style import Style, in_this_program, stderr
 from valkey_bootstrap.events import HEARTBEAT_SECONDS, Event
 
@@ -39,6 +39,11 @@ def choose(output: OutputOptions) -> Progress:
         mode = "quiet" if output.quiet else "tty" if live else "plain"
     kind = {"json": JsonProgress, "quiet": Progress, "tty": LiveProgress}.get(mode, PlainProgress)
     return kind(style, remarks)
+
+
+def show_warning(output: OutputOptions, message: str) -> None:
+    """Show a warning on stderr before the work begins."""
+    choose(output)(Event("warning.raised", "", 0.0, {"message": message}))
 
 
 class JsonProgress(Progress):

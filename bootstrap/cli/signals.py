@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import TypeVar
 
-from valkey_bootstrap.cli.options import OutputOptions
+from valkey_bootstrap.cli.output import OutputOptions
 from valkey_bootstrap.cli.progress import Progress
 from valkey_bootstrap.cli.style import Style, in_this_program, stderr
 from valkey_bootstrap.errors import BootstrapError, Problem, SpecError

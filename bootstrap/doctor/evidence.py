@@ -8,13 +8,13 @@ from dataclasses import dataclass, field, replace
 from enum import IntEnum
 from typing import Any, Literal
 
+from valkey_bootstrap.old_arguments import takes_old
 from valkey_bootstrap.planning.addressing import Address, NodeAddresses
 from valkey_bootstrap.planning.placement import Place
 from valkey_bootstrap.planning.spec import DEFAULT_USER
 from valkey_bootstrap.reconcile.nodes import Credentials
 from valkey_bootstrap.reconcile.rules.topology import is_at
 from valkey_bootstrap.reconcile.rules.views import Peer, Views, seen
-from valkey_bootstrap.released import FindingFields, takes_mend
 from valkey_bootstrap.runtimes.servers import OUTCOME_WORDS, Contact, Outcome, Server
 
 Port = Literal["data", "bus"]
@@ -192,9 +192,9 @@ class Evidence:
 Level = Literal["error", "warning"]
 
 
-@takes_mend
+@takes_old("mend", convert=lambda old, _others: {"repair": old["mend"]})
 @dataclass(frozen=True, slots=True)
-class Finding(FindingFields):
+class Finding:
     """One thing that is wrong with a cluster.
 
     Args:
@@ -216,6 +216,11 @@ class Finding(FindingFields):
     evidence: tuple[str, ...] = ()
     level: Level = "error"
     turn: Turn = field(default=Turn.FIRST, compare=False, repr=False)
+
+    @property
+    def mend(self) -> str:
+        """The name of `repair` in 6cdf782."""
+        return self.repair
 
     def as_dict(self) -> dict[str, Any]:
         """The JSON form."""

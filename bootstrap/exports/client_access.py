@@ -10,8 +10,8 @@ from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.planning.addressing import Address, Audience, NodeAddresses
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.reconcile.deployment import Deployment
+from valkey_bootstrap.reconcile.login_fields import LoginFields, takes_login_fields
 from valkey_bootstrap.reconcile.nodes import Credentials
-from valkey_bootstrap.released import LoginFields, takes_login_fields
 
 Remap = Mapping[Address, Address]
 """Address that a node announces -> address at which the client reaches this node."""

@@ -12,13 +12,13 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any, Literal
 
+from valkey_bootstrap.old_arguments import takes_old
 from valkey_bootstrap.planning.addressing import Address, Announcement, NodeAddresses
 from valkey_bootstrap.planning.layout import Layout, Shard, make_layout
 from valkey_bootstrap.planning.site import ServerInfo
 from valkey_bootstrap.planning.slots import SlotRange
 from valkey_bootstrap.planning.spec import RESERVED_SETTINGS, ClusterSpec
 from valkey_bootstrap.planning.subnets import Network
-from valkey_bootstrap.released import takes_role
 
 FORMAT_VERSION = 1
 
@@ -69,7 +69,7 @@ class Node:
     addresses: NodeAddresses
 
 
-@takes_role
+@takes_old("role", convert=lambda _old, _others: {})  # 6cdf782; the role follows from `primary`
 @dataclass(frozen=True, slots=True)
 class PlannedNode(Node):
     """A node, and what is planned for it.

@@ -11,7 +11,6 @@ from typing import Any, Literal, TypedDict, cast, get_args
 
 from valkey_bootstrap.errors import Problem, SpecError
 from valkey_bootstrap.planning.text import plural
-from valkey_bootstrap.released import STRATEGIES, old_settings
 
 MAX_NODES = 1000
 """The largest cluster that servers are specified for (cluster specification, "High performance and linear scalability
@@ -208,10 +207,11 @@ class ClusterSpec:
             if isinstance(value, (list, tuple)):
                 object.__setattr__(self, name, tuple(value))
         if isinstance(self.settings, Mapping):
-            settings, modules = old_settings(self.settings, self.modules)
+            settings, modules = split_modules(self.settings, self.modules)
             object.__setattr__(self, "settings", settings)
             object.__setattr__(self, "modules", modules)
-        object.__setattr__(self, "announce", STRATEGIES.get(self.announce, self.announce))
+        if str(self.announce) == "same-port":  # its name in 6cdf782
+            object.__setattr__(self, "announce", "client-address")
 
     @property
     def replicas_each(self) -> int:
@@ -557,3 +557,12 @@ def _setting_problems(settings: object) -> Iterator[Problem]:
             yield Problem("settings", f"{key} is reserved: {RESERVED_SETTINGS[key]}", f"leave out {key}")
         elif not isinstance(value, str) or any(ord(char) < 32 for char in value):
             yield Problem("settings", f"the value of {key} must be text of one line", "leave out control characters")
+
+
+def split_modules(settings: Mapping[str, str], modules: Sequence[str]) -> tuple[dict[str, str], Sequence[str]]:
+    """Return the settings of a specification without ``loadmodule``, and the modules with it, as 6cdf782 took it."""
+    others = {**settings}
+    module = others.pop("loadmodule", None)
+    if module is None:
+        return others, modules
+    return others, (*modules, module)

@@ -17,9 +17,9 @@ from valkey_bootstrap.planning.spec import DEFAULT_USER, ClusterSpec
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.clients import Clients, open_clients
 from valkey_bootstrap.reconcile.journal import left_by, read_entries
+from valkey_bootstrap.reconcile.login_fields import LoginFields
 from valkey_bootstrap.reconcile.nodes import Connect, Connector, Credentials
 from valkey_bootstrap.reconcile.tuning import DEFAULTS, run_ids
-from valkey_bootstrap.released import LoginFields
 from valkey_bootstrap.runtimes.base import Record, Runtime
 from valkey_bootstrap.runtimes.records import spec_of
 

@@ -15,7 +15,7 @@ from valkey_bootstrap.planning.plan import Facts, Kept, Plan, PlannedNode, Unfin
 from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.spec import Pull
 from valkey_bootstrap.planning.subnets import Network
-from valkey_bootstrap.released import NodeNames
+from valkey_bootstrap.runtimes.node_names import NodeNames
 from valkey_bootstrap.runtimes.servers import Contact, Server
 
 if TYPE_CHECKING:

@@ -20,7 +20,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from valkey_bootstrap.errors import RuntimeUnavailable
-from valkey_bootstrap.released import old_owner_gone
 from valkey_bootstrap.runtimes.base import Action
 from valkey_bootstrap.runtimes.binaries import server_environment
 
@@ -341,12 +340,24 @@ def _machine() -> str:
 def owner_gone(owner: Mapping[str, Any]) -> bool:
     """Return whether an owner (see `owner`) has ended. A process on another machine counts as alive."""
     if isinstance(owner.get("started"), float):
-        return old_owner_gone(owner)
+        return _old_owner_gone(owner)
     if not owner or owner.get("machine") != _machine():
         return False
     pid = int(owner["pid"])
     started = process_start(pid)
     return not _hidden(pid) if started is None else started != owner["started"]
+
+
+def _old_owner_gone(owner: Mapping[str, Any]) -> bool:
+    """Do what `owner_gone` does, for an owner that 6cdf782 recorded: with the machine's name, and a time in seconds."""
+    import psutil
+
+    if owner["machine"] != platform.node():
+        return False
+    try:
+        return bool(abs(psutil.Process(owner["pid"]).create_time() - owner["started"]) > 1)
+    except psutil.NoSuchProcess:
+        return True
 
 
 def _hidden(pid: int) -> bool:

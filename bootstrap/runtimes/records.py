@@ -12,9 +12,8 @@ from valkey_bootstrap.planning.configuration import DEFAULT_SETTINGS
 from valkey_bootstrap.planning.plan import Plan, PlannedNode, UnfinishedChange
 from valkey_bootstrap.planning.ports import block_ports
 from valkey_bootstrap.planning.slots import SLOTS, SlotRange
-from valkey_bootstrap.planning.spec import ClusterSpec, memory_bytes, parse_spec
+from valkey_bootstrap.planning.spec import ClusterSpec, memory_bytes, parse_spec, split_modules
 from valkey_bootstrap.planning.subnets import Network
-from valkey_bootstrap.released import old_record
 from valkey_bootstrap.runtimes.base import Record
 from valkey_bootstrap.runtimes.binaries import binary_path
 
@@ -157,7 +156,7 @@ def load_record(text: str, *, runtime: str, folder: str) -> Record:
         if (version := document["format_version"]) != FORMAT_VERSION:
             raise ValueError(f"a newer valkey-bootstrap wrote it, in format {version} instead of {FORMAT_VERSION}")
         _check_types(document, _RECORD)
-        document = old_record(document)
+        document = in_current_words(document)
         if owner := document["owner"]:
             _check_types(owner, _OWNER)
         if (underway := document["underway"]) is not None:
@@ -241,3 +240,17 @@ def _slot_range(bounds: list[int]) -> SlotRange:
 
 def _address(text: str | None) -> Address | None:
     return Address.parse(text) if text else None
+
+
+def in_current_words(document: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a record in today's words. Those of 6cdf782 have the same format, and other words in it."""
+    found = {**document}
+    spec = {**document["spec"]}
+    settings, modules = split_modules(spec.get("settings", {}), tuple(spec.get("modules", ())))
+    spec |= {"settings": settings, "modules": list(modules)}
+    announced = document["announcement"]
+    if announced and announced["strategy"] == "same-port":
+        # Nodes go on announcing a name, since others of the cluster may still run and announce it.
+        name = "" if announced["address"] else "localhost"
+        found["announcement"] = {**announced, "strategy": "client-address", "name": name, "inside": name}
+    return {**found, "spec": spec}

@@ -21,11 +21,17 @@ from valkey_bootstrap.reconcile.rules.commands import COVERAGE, Command
 from valkey_bootstrap.reconcile.rules.migrations import moves_ranges
 from valkey_bootstrap.reconcile.rules.views import NodeView, Peer
 from valkey_bootstrap.reconcile.tuning import DEFAULTS
-from valkey_bootstrap.released import Libraries
 from valkey_bootstrap.testing.simulation import Job, Refused, SimulatedNode, Simulation, slot_of
 from valkey_bootstrap.testing.slot_moves import keys_in_slot, move_ranges, send_keys, set_slot
 
 FAKE_SERVER = ServerInfo("valkey", (9, 1, 2), "fake-valkey-server")
+
+
+class Libraries(dict[str, str]):
+    """Function libraries: name -> source code. In 6cdf782, this was a list of their names."""
+
+    def append(self, name: str) -> None:
+        self[name] = ""
 
 
 @dataclass(slots=True)

@@ -14,7 +14,7 @@ import valkey_bootstrap
 from tests.support.commands.in_memory import Memory
 from valkey_bootstrap import ClusterSpec, Conflict, NodeFailed
 from valkey_bootstrap.api import access_with
-from valkey_bootstrap.cli.options import OutputOptions
+from valkey_bootstrap.cli.output import OutputOptions
 from valkey_bootstrap.cli.verbs.serve import HealthyFile, _Foreground
 from valkey_bootstrap.events import Event, Observer
 from valkey_bootstrap.operations.lifecycle.create import Created, CreateOptions

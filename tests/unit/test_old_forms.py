@@ -12,11 +12,13 @@ import pytest
 import valkey_bootstrap
 from tests.support.paths import PROJECT
 from valkey_bootstrap.doctor.evidence import Finding
+from valkey_bootstrap.operations.security.protection import password_as_stored
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.site import Host
 from valkey_bootstrap.planning.spec import ClusterSpec
-from valkey_bootstrap.released import old_flags, old_record, password_as_stored
+from valkey_bootstrap.released import old_flags
 from valkey_bootstrap.runtimes.base import Record
+from valkey_bootstrap.runtimes.records import in_current_words
 from valkey_bootstrap.testing import FakeRuntime, FakeServers
 
 IMPORTS = """
@@ -73,7 +75,7 @@ def test_the_number_of_running_nodes() -> None:
 
 def test_records() -> None:
     spec = {"settings": {"loadmodule": "/m.so 1", "save": ""}, "modules": []}
-    found = old_record({"spec": spec, "announcement": {"strategy": "same-port", "address": ""}})
+    found = in_current_words({"spec": spec, "announcement": {"strategy": "same-port", "address": ""}})
     assert found["spec"] == {"settings": {"save": ""}, "modules": ["/m.so 1"]}
     assert (found["announcement"]["strategy"], found["announcement"]["name"]) == ("client-address", "localhost")
 

@@ -7,7 +7,7 @@ from dataclasses import asdict, replace
 
 import pytest
 
-from valkey_bootstrap.cli.options import OutputOptions
+from valkey_bootstrap.cli.output import OutputOptions
 from valkey_bootstrap.cli.progress import choose
 from valkey_bootstrap.events import Event, Reporter
 from valkey_bootstrap.reconcile.move_by_job import JobTexts

@@ -9,6 +9,7 @@ import click
 
 from valkey_bootstrap.cli import options, style
 from valkey_bootstrap.cli.mistakes import late_options
+from valkey_bootstrap.cli.progress import show_warning
 from valkey_bootstrap.cli.verb import ClusterFrame, Exit, typed
 from valkey_bootstrap.errors import NodeFailed, UsageError
 from valkey_bootstrap.operations.lookup.cluster_query import is_address, misplaced
@@ -63,7 +64,9 @@ def call(
                 raise NodeFailed(f'the cluster "{cluster.name}" is stopped', code="stopped", hint=hint)
         elif [word.upper() for word in command[:2]] == ["CONFIG", "REWRITE"] and ":" not in cluster.name:
             keep = f"`valkey-bootstrap set {cluster.name} KEY=VALUE`"
-            frame.output.warn(f"the configuration files are written anew at each start; to keep a setting: {keep}")
+            show_warning(
+                frame.output, f"the configuration files are written anew at each start; to keep a setting: {keep}"
+            )
         return cluster.name, answers
 
     name, answers = frame.on_cluster(work)

@@ -10,7 +10,8 @@ from pathlib import Path
 import click
 from click.shell_completion import get_completion_class
 
-from valkey_bootstrap.cli.options import OutputOptions
+from valkey_bootstrap.cli.output import OutputOptions
+from valkey_bootstrap.cli.progress import show_warning
 from valkey_bootstrap.cli.verb import PROGRAM, print_lines
 from valkey_bootstrap.errors import RuntimeUnavailable, UsageError
 
@@ -44,7 +45,7 @@ def completion(context: click.Context, shell: str | None, only_print: bool) -> N
     output = OutputOptions()
     output.tell(f"New shells complete {PROGRAM}. For this one, run `source {shlex.quote(str(file))}`")
     if shutil.which(PROGRAM) is None:
-        output.warn(f"{PROGRAM} is not on the PATH: names are only completed in an environment that has it")
+        show_warning(output, f"{PROGRAM} is not on the PATH: names are only completed in an environment that has it")
 
 
 def _install(shell: str, script: str) -> Path:

@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING, Any, get_args
 import click
 
 from valkey_bootstrap.cli import options
+from valkey_bootstrap.cli.output import OutputOptions
+from valkey_bootstrap.cli.progress import show_warning
 from valkey_bootstrap.cli.verb import ClusterFrame, Frame, refuse_several, take_clusters
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.exports.client_access import make_client_access
@@ -132,10 +134,10 @@ def _new_cluster(flags: dict[str, Any], *fields: str) -> ClusterSpec:
     names, default = take_clusters(flags)
     refuse_several(names)
     given = {"name": next(iter(names), default or None), **{name: flags[name] for name in fields}}
-    return options.read_spec(given, options.OutputOptions())[0]
+    return options.read_spec(given, OutputOptions())[0]
 
 
-def _kubernetes_file(flags: dict[str, Any], output: options.OutputOptions) -> tuple[str, str]:
+def _kubernetes_file(flags: dict[str, Any], output: OutputOptions) -> tuple[str, str]:
     """Return the name of the new cluster, and its manifests."""
     from valkey_bootstrap.exports.kubernetes import Hosting, kubernetes_file
     from valkey_bootstrap.planning.build import build_plan
@@ -145,7 +147,7 @@ def _kubernetes_file(flags: dict[str, Any], output: options.OutputOptions) -> tu
     given = {name: flags[name] for name in _OF_HOSTING if flags[name] is not None}
     text = kubernetes_file(spec, Hosting(tuple(_same_flags(spec)), **given))
     for warning in build_plan(spec, replace(Site.assumed(spec), engine=None)).warnings:
-        output.warn(warning)
+        show_warning(output, warning)
     return spec.name, text
 
 

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from valkey_bootstrap.cli import created, options, signals
-from valkey_bootstrap.cli.options import OutputOptions
+from valkey_bootstrap.cli.output import OutputOptions
 from valkey_bootstrap.cli.verb import Exit, Frame
 from valkey_bootstrap.errors import BootstrapError, UsageError
 

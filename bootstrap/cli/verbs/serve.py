@@ -10,6 +10,7 @@ import click
 
 from valkey_bootstrap.cli import options, style
 from valkey_bootstrap.cli.created import show_created
+from valkey_bootstrap.cli.progress import show_warning
 from valkey_bootstrap.cli.signals import Interrupted
 from valkey_bootstrap.cli.verb import Frame, print_lines
 from valkey_bootstrap.cli.verbs.create import take_name
@@ -20,7 +21,7 @@ from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.released import NO_NAMES
 
 if TYPE_CHECKING:
-    from valkey_bootstrap.cli.options import OutputOptions
+    from valkey_bootstrap.cli.output import OutputOptions
     from valkey_bootstrap.operations import serve as operation
     from valkey_bootstrap.operations.forming.created import Created
     from valkey_bootstrap.planning.plan import Node
@@ -108,7 +109,7 @@ def _check_plain_name(word: str, output: OutputOptions) -> None:
         hint = f"{command}; or for a cluster of this name: --name {word}"
         raise UsageError(f"{word!r} is a command, and no name for a cluster", hint=hint)
     if word in COMMANDS:
-        output.warn(f"{word!r} is taken as the cluster's name; if you mean the command, run it {command}")
+        show_warning(output, f"{word!r} is taken as the cluster's name; if you mean the command, run it {command}")
 
 
 class HealthyFile:

@@ -10,7 +10,7 @@ import anyio
 
 from valkey_bootstrap.concurrency import each, running_loop
 from valkey_bootstrap.errors import NodeFailed, SpecError
-from valkey_bootstrap.events import Observer, Reporter
+from valkey_bootstrap.events import FLOOR, Observer, Reporter
 from valkey_bootstrap.operations.forming.created import Created, announce_plan
 from valkey_bootstrap.operations.forming.formation import Deadline, Formation, form_and_prove, refusal, until_loaded
 from valkey_bootstrap.operations.forming.forwarded_ports import without_forwarded
@@ -28,7 +28,6 @@ from valkey_bootstrap.reconcile.deployment import Access, deployment_of_others
 from valkey_bootstrap.reconcile.rules.admission import Fault, admit
 from valkey_bootstrap.reconcile.rules.shards import with_present_slots
 from valkey_bootstrap.reconcile.rules.views import LATE, NodeView, Silent, Views, seen
-from valkey_bootstrap.released import FLOOR
 from valkey_bootstrap.runtimes.dialling import LocalVantage, resolve
 
 

@@ -12,7 +12,7 @@ import anyio.lowlevel
 
 from valkey_bootstrap.concurrency import to_the_end
 from valkey_bootstrap.errors import Conflict, PortTaken, Taken
-from valkey_bootstrap.events import Observer, Reporter
+from valkey_bootstrap.events import FLOOR, Observer, Reporter
 from valkey_bootstrap.operations.forming.created import Created, announce_plan
 from valkey_bootstrap.operations.forming.formation import Deadline, Formation, form_and_prove
 from valkey_bootstrap.operations.forming.plans import plan_here, prepared
@@ -38,7 +38,6 @@ from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.reconcile.deployment import FILLING_FILE, Access, Managed, existing_record, record_of
 from valkey_bootstrap.reconcile.rules.views import Views
-from valkey_bootstrap.released import FLOOR
 from valkey_bootstrap.runtimes import choose_runtime
 from valkey_bootstrap.runtimes.base import Record, Runtime, Secrets
 

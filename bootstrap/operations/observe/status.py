@@ -18,6 +18,7 @@ from valkey_bootstrap.planning.slots import SlotRange, common
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment, Managed, interrupted, is_filling
+from valkey_bootstrap.reconcile.login_fields import LoginFields, takes_login_fields
 from valkey_bootstrap.reconcile.nodes import Credentials
 from valkey_bootstrap.reconcile.probe import refused_writes
 from valkey_bootstrap.reconcile.rules.agreement import Agreement, Doubt, agree, met_at_loopback, summarize
@@ -28,7 +29,6 @@ from valkey_bootstrap.reconcile.rules.topology import is_at
 from valkey_bootstrap.reconcile.rules.verdict import SLOTS_MOVE, Gap, judge, lost_redundancy
 from valkey_bootstrap.reconcile.rules.views import LOADING, NodeView, Peer, Silent, Views, seen
 from valkey_bootstrap.reconcile.tuning import DEFAULTS, read_settings
-from valkey_bootstrap.released import LoginFields, takes_login_fields
 
 if TYPE_CHECKING:
     from valkey_bootstrap.reconcile.loop import Loop

@@ -31,7 +31,6 @@ from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Access, Managed
 from valkey_bootstrap.reconcile.nodes import Credentials, ServerError
 from valkey_bootstrap.reconcile.rules.views import Silent, seen
-from valkey_bootstrap.released import password_as_stored
 from valkey_bootstrap.runtimes.base import Record, Runtime, Secrets
 
 PASSWORD_FILE = "password"  # noqa: S105 -- a file's name
@@ -363,3 +362,14 @@ async def open_deployment(record: Record, runtime: Runtime, access: Access) -> M
     if login.tls:
         login = replace(login, ca=login.ca or _text(stored.files, CA_FILE), ca_file=stored.path(CA_FILE))
     return Managed.of(record, runtime, access.with_login(login))
+
+
+def password_as_stored(given: str | None, stored: Collection[str]) -> str | None:
+    """Return the given password with a byte order mark in front, if a cluster has stored it only in that form.
+
+    In f1dcc97, the mark at the beginning of a password file was part of the password.
+    """
+    marked = f"\N{BYTE ORDER MARK}{given}"
+    if given and given not in stored and marked in stored:
+        return marked
+    return given

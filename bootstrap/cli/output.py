@@ -1,0 +1,37 @@
+"""Defines how a command shows its progress and its result."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from valkey_bootstrap.cli import style
+
+
+@dataclass(frozen=True, slots=True)
+class OutputOptions:
+    """How a command shows its progress and its result.
+
+    `state_root` is the value of ``--state-root``. Commands that are printed for copying have to repeat it.
+    """
+
+    format: str = "text"
+    progress: str = "auto"
+    color: str = "auto"
+    quiet: bool = False
+    verbose: int = 0
+    state_root: str | None = None
+
+    @property
+    def talks(self) -> bool:
+        """Whether to write on stderr what was done, as text for people."""
+        return not self.quiet and self.progress not in ("json", "quiet")
+
+    @property
+    def details(self) -> bool:
+        """Whether to show also the notes and warnings that need no decision by the user."""
+        return self.verbose > 0 or self.format == "json"
+
+    def tell(self, text: str) -> None:
+        """Write a line for people on stderr, if the flags allow it."""
+        if self.talks:
+            style.stderr(self.color).write(style.in_this_program(text, self.state_root))

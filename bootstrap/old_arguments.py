@@ -1,0 +1,44 @@
+"""Lets a function or a class accept arguments that it had in an earlier version."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+from collections.abc import Callable, Mapping
+from typing import Any, TypeVar
+
+T = TypeVar("T")
+
+Arguments = Mapping[str, Any]
+
+
+def takes_old(*names: str, convert: Callable[[Arguments, Arguments], Arguments]) -> Callable[[T], T]:
+    """Accept old keyword arguments of a function or a class, which then has their names in `_old_arguments`.
+
+    `convert` gets the old arguments and the other ones, and returns those that replace the old ones.
+    """
+
+    def accept(function: Callable[..., Any]) -> Callable[..., Any]:
+        def call(*args: Any, **kwargs: Any) -> Any:
+            old = {name: kwargs.pop(name) for name in names if name in kwargs}
+            if old:
+                kwargs.update(convert(old, kwargs))
+            return function(*args, **kwargs)
+
+        async def call_and_await(*args: Any, **kwargs: Any) -> Any:
+            return await call(*args, **kwargs)
+
+        # A coroutine function has to stay one: `unittest.mock` decides by this whether its replacement can be awaited.
+        if inspect.iscoroutinefunction(function):
+            return functools.wraps(function)(call_and_await)
+        return functools.wraps(function)(call)
+
+    def decorate(target: Any) -> Any:
+        if isinstance(target, type):
+            target.__init__ = accept(target.__init__)  # type: ignore[misc]
+        else:
+            target = accept(target)
+        target._old_arguments = names  # noqa: SLF001 - read by the comparison with released versions
+        return target
+
+    return decorate
