@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeAlias, TypedDict, Unpack
 
 from valkey_bootstrap.concurrency import to_the_end
-from valkey_bootstrap.errors import NodeFailed, NotConverged, RuntimeUnavailable, UsageError
+from valkey_bootstrap.errors import Conflict, NodeFailed, RuntimeUnavailable, UsageError
 from valkey_bootstrap.events import Observer, Reporter
 from valkey_bootstrap.operations.security.protection import Certificates, Login
 from valkey_bootstrap.planning.addressing import Address, Audience
@@ -45,11 +45,11 @@ if TYPE_CHECKING:
     from valkey_bootstrap.operations.observe.status import Status
     from valkey_bootstrap.operations.reshape.change import ShapeChange
     from valkey_bootstrap.operations.reshape.requests import Request, Weights
-    from valkey_bootstrap.operations.state.fault_log import Kind
     from valkey_bootstrap.operations.transfer.load import Loaded
     from valkey_bootstrap.operations.transfer.save import Saved
     from valkey_bootstrap.operations.transfer.sources import Sources
     from valkey_bootstrap.runtimes.base import Record
+    from valkey_bootstrap.runtimes.stored_state import FaultName
 
 
 P = ParamSpec("P")
@@ -182,8 +182,10 @@ def _during(
         try:
             # By name, so that a subclass or a mock can replace the method.
             fault = await getattr(self, cause.__name__)(*args, **kwargs)
-        except NotConverged:
-            await self.heal()  # the fault is there, without its effect
+        except (UsageError, Conflict, TypeError):
+            raise  # it was refused, and nothing is broken
+        except BaseException:
+            await to_the_end(self.heal)  # the fault may be there, without its effect
             raise
         try:
             yield fault
@@ -471,7 +473,7 @@ class Cluster(Handle):
         Settings that were changed at run time stay. The nodes of a cluster from `attach` stay as recorded.
 
         If only data has changed, a reset takes some milliseconds. If slots have moved, the same servers are formed into
-        a new cluster, and get new node ids.
+        a new cluster, and get new node ids. If this call is interrupted, repeat it.
 
         Args:
             timeout: seconds until the cluster must be ready.
@@ -481,19 +483,16 @@ class Cluster(Handle):
             UsageError: the servers are external. This tool never empties them.
             NotConverged: the cluster was not ready in time.
             NodeFailed: a server does not start, or refuses a command.
-            Conflict: another command works on the cluster until the timeout, or another program has taken the port of a
-                removed node.
+            Conflict: another command works on the cluster until the timeout, an upgrade was interrupted, or another
+                program has taken the port of a removed node.
         """
         from valkey_bootstrap.operations.lifecycle.reset import reset
 
-        plan, reporter = self._first.plan if self._first else None, Reporter(self.name, observer)
-        self._deployment = await reset(self._deployment, plan, reporter, timeout=timeout)
+        plan = self._first.plan if self._first else None
+        sources = self._first.sources if self._first else None
+        reporter = Reporter(self.name, observer)
+        self._deployment = await reset(self._deployment, plan, reporter, timeout=timeout, sources=sources)
         self.created = self._first
-        if self._first and self._first.sources:
-            from valkey_bootstrap.operations.transfer.load import fill
-
-            data = await self._first.sources.read(reporter, timeout)
-            await fill(self._deployment, data, reporter, timeout=timeout, again=self._first.plan.layout)
 
     async def stop(self, *nodes: str | int, observer: Observer | None = None) -> tuple[str, ...]:
         """Stop the servers of a managed cluster. Their data stays, and `start` starts them again.
@@ -743,7 +742,7 @@ class Cluster(Handle):
 
     async def _cause(
         self,
-        kind: Kind,
+        kind: FaultName,
         nodes: Sequence[str | int],
         *,
         key: str | bytes | None = None,
@@ -751,13 +750,13 @@ class Cluster(Handle):
         timeout: float = 60.0,
         observer: Observer | None = None,
     ) -> Fault:
-        from valkey_bootstrap.operations.maintain.faults import Victims, cause
+        from valkey_bootstrap.operations.maintain.faults import FaultRequest, cause
 
         if self._shared:
             hint = "leave out --valkey-shared, or take a cluster from `valkey_cluster_factory`"
             raise UsageError("other workers use this cluster, too", code="fault-impossible", hint=hint)
-        reporter = Reporter(self.name, observer)
-        return await cause(self._deployment, kind, Victims(nodes, key), reporter, wait=wait, timeout=timeout)
+        request = FaultRequest(kind, nodes, key, wait, timeout)
+        return await cause(self._deployment, request, Reporter(self.name, observer))
 
     async def heal(self, *, timeout: float = 60.0, observer: Observer | None = None) -> Status:
         """Undo all faults. Return when the cluster is healthy, and the primaries from before lead again.
@@ -765,7 +764,7 @@ class Cluster(Handle):
         Raises:
             UsageError, Conflict, NodeFailed, NotConverged: see `start`.
         """
-        from valkey_bootstrap.operations.maintain.faults import heal
+        from valkey_bootstrap.operations.maintain.heal import heal
 
         return await heal(self._deployment, observer, timeout=timeout)
 

@@ -25,7 +25,7 @@ from anyio.from_thread import start_blocking_portal
 
 from valkey_bootstrap import api
 from valkey_bootstrap.api import Handle, plan
-from valkey_bootstrap.errors import NotConverged
+from valkey_bootstrap.errors import Conflict, UsageError
 
 # The blocking forms have the annotations of the asynchronous ones, and `typing.get_type_hints` evaluates them here.
 from valkey_bootstrap.events import Observer  # noqa: F401
@@ -101,8 +101,10 @@ def _during(
     def block(self: Cluster, /, *args: P.args, **kwargs: P.kwargs) -> Iterator[Fault]:
         try:
             fault = getattr(self, cause.__name__)(*args, **kwargs)
-        except NotConverged:
-            self.heal()  # the fault is there, without its effect
+        except (UsageError, Conflict, TypeError):
+            raise  # it was refused, and nothing is broken
+        except BaseException:
+            self.heal()  # the fault may be there, without its effect
             raise
         try:
             yield fault

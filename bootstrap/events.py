@@ -164,6 +164,15 @@ class Reporter:
         """Report a warning."""
         self.emit("warning.raised", message=message)
 
+    def warnings_only(self) -> Reporter:
+        """Return a reporter for an inner step, whose phases are no news. Its warnings reach this one."""
+
+        def pass_on(event: Event) -> None:
+            if event.name == "warning.raised":
+                self.warn(event.fields["message"])
+
+        return Reporter(self.cluster, pass_on)
+
     @contextmanager
     def phase(self, name: str, title: str, done: str, *, total: int = 0) -> Iterator[PhaseReporter]:
         """Report the start and the end of a phase, which is the block of this context manager.

@@ -16,9 +16,13 @@ from valkey_bootstrap.operations.forming.created import Created
 from valkey_bootstrap.operations.forming.formation import Deadline, Formation
 from valkey_bootstrap.operations.forming.plans import plan_with, prepared, refuse_differences
 from valkey_bootstrap.operations.lifecycle.create import CreateOptions, create
-from valkey_bootstrap.operations.security.protection import open_deployment
+from valkey_bootstrap.operations.lifecycle.start import start
+from valkey_bootstrap.operations.security.protection import open_deployment, with_stored_login
 from valkey_bootstrap.operations.servers.starting import start_existing
 from valkey_bootstrap.operations.servers.stopping import stop_servers
+from valkey_bootstrap.operations.state.cluster_state import read_state
+from valkey_bootstrap.operations.state.frame import Change, changing
+from valkey_bootstrap.operations.state.table import Condition, Intent
 from valkey_bootstrap.planning.addressing import local_addresses
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.plan import Node
@@ -56,9 +60,9 @@ async def served(
     """Create a cluster for the block, or start it again. At the end of the block stop its servers, and keep their data.
 
     A cluster that is started again keeps its number of nodes, and gets the announced host, the modules and the settings
-    of this specification. If a change of its nodes was interrupted, its servers are only started as they are recorded,
-    so that the change can be finished. If only some of its servers can be started, a warning says why. The servers are
-    stopped side by side, also while another command works on the cluster.
+    of this specification. An interrupted upgrade is finished. If a change of its nodes was interrupted, its servers
+    are only started as they are recorded, so that the change can be finished. If only some of its servers can be
+    started, a warning says why. The servers are stopped side by side, also while another command works on the cluster.
     """
     runtime = (await choose_runtime(spec)).runtime
     async with AsyncExitStack() as stack:
@@ -79,23 +83,43 @@ async def served(
                 await _reconfigure(spec, record, runtime, given=options.given)
         spared = record.running if record else frozenset[str]()
         try:
-            made = None
-            try:
-                if record and record.underway:
-                    await _start_unfinished(record, runtime, access, reporter, options.timeout)
-                else:
-                    made = await create(spec, access, runtime=runtime, observer=observer, options=options)
-            except (NodeFailed, NotConverged) as error:
-                # With the servers that run, users can find out what is wrong, and repair it. Some may only need more
-                # time to load their data.
-                if record is None or not (await existing_record(spec.name, runtime)).running:
-                    raise
-                reporter.warn(f"{error.message}; see why: `valkey-bootstrap doctor {spec.name}`")
-            made = made or await _as_it_is(spec.name, runtime, access, reporter)
+            made = await _bring_up(spec, record, runtime, access, observer, options)
             spared = frozenset()
             yield made
         finally:
             await to_the_end(lambda: _stop_others(spared, spec.name, runtime))
+
+
+async def _bring_up(
+    spec: ClusterSpec,
+    record: Record | None,
+    runtime: Runtime,
+    access: Access,
+    observer: Observer | None,
+    options: CreateOptions,
+) -> Created:
+    reporter = Reporter(spec.name, observer)
+    try:
+        if record is None or record.underway is None:
+            return await create(spec, access, runtime=runtime, observer=observer, options=options)
+        cluster = await open_deployment(record, runtime, access)
+        async with changing(cluster, Intent("serve"), reporter) as change:
+            upgrades_first = Condition.UPGRADING in change.admission.finish_first
+            if not upgrades_first:
+                await _start_as_recorded(change, options.timeout)
+        if upgrades_first:
+            from valkey_bootstrap.operations.maintain.upgrade import finish_upgrade
+
+            # The old server may not be able to read the files of the nodes that have the new one.
+            await finish_upgrade(change.cluster, reporter, timeout=options.timeout)
+            return await start(cluster, observer, timeout=options.timeout)
+    except (NodeFailed, NotConverged) as error:
+        # With the servers that run, users can find out what is wrong, and repair it. Some may only need more time to
+        # load their data.
+        if record is None or not (await existing_record(spec.name, runtime)).running:
+            raise
+        reporter.warn(f"{error.message}; see why: `valkey-bootstrap doctor {spec.name}`")
+    return await _as_it_is(spec.name, runtime, access, reporter)
 
 
 async def _stop_others(spared: frozenset[str], name: str, runtime: Runtime) -> None:
@@ -132,17 +156,14 @@ async def _reconfigure(spec: ClusterSpec, record: Record, runtime: Runtime, *, g
     await runtime.amend(build_plan(new, await runtime.survey(record), kept=replace(record.kept, nodes=nodes)))
 
 
-async def _start_unfinished(
-    record: Record, runtime: Runtime, access: Access, reporter: Reporter, timeout: float
-) -> None:
+async def _start_as_recorded(change: Change[Managed], timeout: float) -> None:
     """Start the servers of a cluster whose last change was interrupted. The command that finishes it needs them."""
-    async with runtime.claim(record.name):
-        deployment = await open_deployment(record, runtime, access)
-        reporter.warn(f"a change of this cluster is not finished; finish it: `{deployment.finishing}`")
-        plan = await prepared(await plan_with(deployment), runtime)
-        async with deployment.clients() as clients:
-            access, deadline = deployment.access, Deadline.after(timeout)
-            await start_existing(Formation(plan, clients, access, reporter, deadline, (), managed=True), runtime)
+    cluster = change.cluster
+    plan = await prepared(await plan_with(cluster), cluster.runtime)
+    await change.finish_other_work()
+    async with cluster.clients() as clients:
+        formation = Formation.of(cluster, plan, clients, change.reporter, Deadline.after(timeout))
+        await start_existing(formation, cluster.runtime)
 
 
 async def _as_it_is(name: str, runtime: Runtime, access: Access, reporter: Reporter) -> Created:
@@ -152,8 +173,17 @@ async def _as_it_is(name: str, runtime: Runtime, access: Access, reporter: Repor
     plan = await plan_with(deployment)
     async with deployment.clients() as clients:
         views = await clients.poll_patiently()
-    seconds, timeline = reporter.elapsed, reporter.timeline
-    return Created(deployment, plan, views, made=False, changed=True, seconds=seconds, timeline=timeline, proven=False)
+    return Created(
+        deployment,
+        plan,
+        views,
+        made=False,
+        changed=True,
+        seconds=reporter.elapsed,
+        timeline=reporter.timeline,
+        proven=False,
+        state=await read_state(deployment),
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -176,8 +206,9 @@ async def watch(deployment: Deployment, report: Callable[[Poll], None]) -> NoRet
             while True:
                 reap_orphans()
                 record = await _running_record(deployment.name, runtime)
-                latest = Managed.of(record, runtime, deployment.access)
-                if latest.addresses != deployment.addresses:
+                # Other commands may have added nodes, or changed the password.
+                latest = await with_stored_login(Managed.of(record, runtime, deployment.access))
+                if (latest.addresses, latest.access) != (deployment.addresses, deployment.access):
                     break
                 views = await clients.poll()
                 problem = unserved(views, await refused_writes(clients, views))

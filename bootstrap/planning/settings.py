@@ -66,5 +66,7 @@ def plain_value(value: str) -> str:
     return usual_name(" ".join(in_bytes.split()))
 
 
-def set_command(cluster: str, settings: Mapping[str, str]) -> str:
-    return shlex.join(["valkey-bootstrap", "set", cluster, *(f"{key}={value}" for key, value in settings.items())])
+def set_command(cluster: str, settings: Mapping[str, str], unset: Collection[str] = ()) -> str:
+    words = [f"{key}={value}" for key, value in settings.items()]
+    words += [f"--unset={key}" for key in unset]
+    return shlex.join(["valkey-bootstrap", "set", cluster, *words])

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import asynccontextmanager, nullcontext
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
 from typing import Self
 
@@ -22,9 +22,6 @@ from valkey_bootstrap.reconcile.nodes import Connect, Connector, Credentials
 from valkey_bootstrap.reconcile.tuning import DEFAULTS, run_ids
 from valkey_bootstrap.runtimes.base import Record, Runtime
 from valkey_bootstrap.runtimes.records import spec_of
-
-FILLING_FILE = "filling"
-"""A file among a cluster's secrets that is not empty from its creation until its first data is loaded."""
 
 
 def as_member(node: Node, ip: str = "") -> PlannedNode:
@@ -116,12 +113,6 @@ class Deployment(LoginFields):
         """Return the cluster with the nodes that it has now. External servers stay as they are known."""
         return self
 
-    @asynccontextmanager
-    async def claimed(self) -> AsyncIterator[Self]:
-        """Keep other commands from changing a managed cluster during the block, and provide it `refreshed`."""
-        async with self.runtime.claim(self.name) if self.runtime else nullcontext():
-            yield await self.refreshed()
-
 
 @dataclass(frozen=True, slots=True)
 class Managed(Deployment):
@@ -180,12 +171,6 @@ def managed(deployment: Deployment, action: str = "stop or start them", *, hint:
     if not isinstance(deployment, Managed):
         raise UsageError(f"this tool did not start these servers, so it cannot {action}", code="not-ours", hint=hint)
     return deployment
-
-
-async def is_filling(cluster: Deployment) -> bool:
-    """Return whether the data that a cluster is created with has not been loaded completely."""
-    stored = await cluster.runtime.stored_secrets(cluster.name) if cluster.runtime else None
-    return bool(stored and stored.files.get(FILLING_FILE))
 
 
 async def record_of(name: str, runtime: Runtime) -> Record | None:

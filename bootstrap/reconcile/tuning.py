@@ -320,7 +320,9 @@ async def _with_leftovers(window: Window, clients: Clients) -> Window:
 
 async def _open(window: Window, clients: Clients, reporter: Reporter) -> None:
     commands = {
-        name: _settings({key: window.temporary.get(key, value) for key, value in window.originals[name].items()})
+        name: _opening_commands(
+            {key: window.temporary.get(key, value) for key, value in window.originals[name].items()}
+        )
         for name in await _in_journal(clients.names, window, clients)
     }
     given = {name: found for name, found in commands.items() if found}
@@ -350,7 +352,7 @@ async def _restore_once(window: Window, clients: Clients, report: Callable[..., 
     """Return what is still wrong afterwards, by node, and whether a node was too busy to answer."""
     wrong, unasked = await _unrestored(window, clients)
     lost: Mapping[str, BootstrapError] = {}
-    if commands := {name: _settings(values) for name, values in wrong.items()}:
+    if commands := {name: _restoring_commands(values) for name, values in wrong.items()}:
         _, lost = await each(commands, lambda name: clients.run(name, *commands[name]))
         report("settings.restored", nodes=len(commands))
         wrong, unasked = await _unrestored(window, clients)
@@ -361,8 +363,16 @@ async def _restore_once(window: Window, clients: Clients, report: Callable[..., 
     return faults, any(error.code in LATE for error in errors)
 
 
-def _settings(values: Mapping[str, str]) -> list[tuple[str, ...]]:
-    return [("CONFIG", "SET", key, value) for key, value in values.items()]
+def _opening_commands(values: Mapping[str, str]) -> list[tuple[str, ...]]:
+    """Set the ping interval first: `left_by_command` recognises the values of a killed command by it."""
+    keys = sorted(values, key=lambda key: key != PING_INTERVAL)
+    return [("CONFIG", "SET", key, values[key]) for key in keys]
+
+
+def _restoring_commands(values: Mapping[str, str]) -> list[tuple[str, ...]]:
+    """Set the ping interval last, for the same reason."""
+    keys = sorted(values, key=lambda key: key == PING_INTERVAL)
+    return [("CONFIG", "SET", key, values[key]) for key in keys]
 
 
 async def _unrestored(window: Window, clients: Clients) -> tuple[dict[str, Values], Mapping[str, BootstrapError]]:

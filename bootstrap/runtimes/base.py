@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, fields, replace
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeAlias
 
-from valkey_bootstrap.errors import Conflict
+from valkey_bootstrap.errors import Conflict, UsageError
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.planning.addressing import Announcement
 from valkey_bootstrap.planning.plan import Facts, Kept, Plan, PlannedNode, UnfinishedChange
@@ -17,6 +17,7 @@ from valkey_bootstrap.planning.spec import Pull
 from valkey_bootstrap.planning.subnets import Network
 from valkey_bootstrap.runtimes.node_names import NodeNames
 from valkey_bootstrap.runtimes.servers import Contact, Server
+from valkey_bootstrap.runtimes.stored_state import StoredState
 
 if TYPE_CHECKING:
     import ssl
@@ -67,6 +68,7 @@ class Record:
         running: the names of the nodes whose process or container runs. The servers themselves were not asked.
         empty: the names of the nodes without data: their servers never ran, or their folders or volumes were removed.
         error: the reason why the record cannot be read. Then only the name and the runtime are known.
+        state: what else lasts in the cluster, as commands have noted it down.
     """
 
     name: str
@@ -87,6 +89,7 @@ class Record:
     running: frozenset[str] = frozenset()
     empty: frozenset[str] = frozenset()
     error: Conflict | None = None
+    state: StoredState = field(default_factory=StoredState, repr=False)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "running", NodeNames(self.running))
@@ -191,13 +194,20 @@ class Runtime(Protocol):
     async def amend(self, plan: Plan) -> None:
         """Replace the record of an existing cluster: from now on its nodes are those of the plan.
 
-        No server is started or removed. The time of creation and the owner stay as they were recorded. But an orphan
-        belongs to no process afterwards, because its user goes on working with it. The call can be repeated. If it is
-        killed, either the old or the new record remains.
+        No server is started or removed. The time of creation, the state and the owner stay as they were recorded. But
+        an orphan belongs to no process afterwards, because its user goes on working with it. The call can be repeated.
+        If it is killed, either the old or the new record remains.
 
         Raises:
             PortTaken: a port of a new node is in use.
             Conflict: a container or volume with the name of a node exists and does not belong to the cluster.
+            RuntimeUnavailable: there is no record of the cluster.
+        """
+
+    async def store_state(self, name: str, state: StoredState) -> None:
+        """Replace the state in the record of a cluster. If the call is killed, either the old or the new one remains.
+
+        Raises:
             RuntimeUnavailable: there is no record of the cluster.
         """
 
@@ -232,6 +242,12 @@ class Runtime(Protocol):
             NodeFailed: the node does not run, or did not end within `timeout` seconds.
         """
 
+    async def cut(self, record: Record, nodes: Collection[str], *, undo: bool = False) -> None:
+        """Take nodes off the cluster's network, or connect them again. Raises `UsageError` if there is no network."""
+
+    async def partition(self, record: Record, nodes: Collection[str], *, undo: bool = False) -> None:
+        """Keep these nodes and all others from reaching each other, or end that. Raises `UsageError` if it cannot."""
+
     async def logs(self, name: str, node: str, *, tail: int | None = None) -> str:
         """Return the node's log, or only its last `tail` lines."""
 
@@ -249,3 +265,8 @@ class Runtime(Protocol):
 
     def vantages(self, record: Record) -> Sequence[Vantage]:
         """Return the places from which connections can be tried: this machine, and the networks of containers."""
+
+
+def no_network(name: str) -> UsageError:
+    """Return the error of `Runtime.cut` and `Runtime.partition` for nodes that share the network of this machine."""
+    return UsageError(f'the nodes of "{name}" have no network of their own', code="fault-impossible")

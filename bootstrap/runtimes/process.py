@@ -32,14 +32,31 @@ from valkey_bootstrap.planning.ports import lasting_holders, taken_error
 from valkey_bootstrap.planning.site import Host, ServerInfo, Site
 from valkey_bootstrap.planning.spec import Pull
 from valkey_bootstrap.runtimes import daemons
-from valkey_bootstrap.runtimes.base import LOG_LINES, NOTHING, STOP_SECONDS, Action, Record, Secrets, Vantage
+from valkey_bootstrap.runtimes.base import (
+    LOG_LINES,
+    NOTHING,
+    STOP_SECONDS,
+    Action,
+    Record,
+    Secrets,
+    Vantage,
+    no_network,
+)
 from valkey_bootstrap.runtimes.binaries import find_server
 from valkey_bootstrap.runtimes.claims import claimed, default_root, deleted_meanwhile, state_error, state_errors
 from valkey_bootstrap.runtimes.ending import await_end
 from valkey_bootstrap.runtimes.nodes_file import with_equal_shards
-from valkey_bootstrap.runtimes.records import dump_record, load_record, newcomers, reserved_ports
+from valkey_bootstrap.runtimes.records import (
+    amended_record,
+    dump_record,
+    load_record,
+    newcomers,
+    record_text,
+    reserved_ports,
+)
 from valkey_bootstrap.runtimes.secret_files import FOLDER, store_files, stored_files
 from valkey_bootstrap.runtimes.servers import Server
+from valkey_bootstrap.runtimes.stored_state import StoredState
 
 RECORD_FILE = "cluster.json"
 PORTS_LOCK = ".ports"
@@ -141,9 +158,16 @@ class ProcessRuntime:
                 _refuse_taken(new, reserved_ports(others))
             for node in plan.nodes:
                 (folder / node.name).mkdir(mode=0o700, exist_ok=True)
-            owner = {} if existing.orphan else dict(existing.owner)
-            record = dump_record(plan, created_at=existing.created_at, owner=owner)
-            daemons.replace_private(folder / RECORD_FILE, record.encode())
+            daemons.replace_private(folder / RECORD_FILE, amended_record(plan, existing).encode())
+
+    @_in_a_thread
+    def store_state(self, name: str, state: StoredState) -> None:
+        folder = self._folder(name)
+        existing = self._record(folder)
+        if existing is None:
+            raise deleted_meanwhile(name)
+        with state_errors(folder):
+            daemons.replace_private(folder / RECORD_FILE, record_text(replace(existing, state=state)).encode())
 
     @_in_a_thread
     def start(
@@ -191,6 +215,14 @@ class ProcessRuntime:
         ended = await in_thread(send)
         if action in ("stop", "kill"):
             await await_end(node, ended, send, timeout=timeout)
+
+    async def cut(self, record: Record, nodes: Collection[str], *, undo: bool = False) -> None:
+        del nodes, undo
+        raise no_network(record.name)
+
+    async def partition(self, record: Record, nodes: Collection[str], *, undo: bool = False) -> None:
+        del nodes, undo
+        raise no_network(record.name)
 
     @_in_a_thread
     def logs(self, name: str, node: str, *, tail: int | None = None) -> str:

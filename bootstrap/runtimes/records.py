@@ -16,11 +16,16 @@ from valkey_bootstrap.planning.spec import ClusterSpec, memory_bytes, parse_spec
 from valkey_bootstrap.planning.subnets import Network
 from valkey_bootstrap.runtimes.base import Record
 from valkey_bootstrap.runtimes.binaries import binary_path
+from valkey_bootstrap.runtimes.json_types import check_types
+from valkey_bootstrap.runtimes.stored_state import StoredState, load_state, state_document
 
-FORMAT_VERSION = 1
+PLAIN_FORMAT = 1
+"""The format of a record that every released version can use."""
 
-# The types in a record. A dict stands for a table with at least these keys, a list for any number of such items, and
-# `int` for a number from 0 on.
+FORMAT_WITH_STATE = 2
+"""The format of a record while something lasts that older versions would mishandle. They refuse this format."""
+
+# The types in a record, see `check_types`.
 _NODE = {"name": str, "index": int, "primary": str | None, "slots": [[int]]}
 _RECORD = {"name": str, "spec": dict, "base_port": int, "nodes": [_NODE], "owner": dict}
 _OWNER = {"pid": int, "started": str | float | None, "machine": str}
@@ -109,21 +114,58 @@ def _in_effect(record: Record) -> dict[str, Any]:
     return fields
 
 
-def dump_record(plan: Plan, *, created_at: str, owner: dict[str, Any]) -> str:
+def dump_record(plan: Plan, *, created_at: str, owner: dict[str, Any], state: StoredState | None = None) -> str:
+    """Return the record of a planned cluster as JSON text."""
+    record = Record(
+        name=plan.name,
+        runtime=plan.runtime,
+        spec=identity(plan.spec),
+        base_port=plan.base_port,
+        nodes=plan.nodes,
+        created_at=created_at,
+        server=str(plan.server),
+        server_path=plan.server.path,
+        server_modules=plan.server.modules,
+        owner=owner,
+        announcement=plan.announcement,
+        network=plan.network,
+        underway=plan.underway,
+        state=state or StoredState(),
+    )
+    return record_text(record)
+
+
+def amended_record(plan: Plan, existing: Record) -> str:
+    """Return the record that `Runtime.amend` stores, as JSON text."""
+    owner = {} if existing.orphan else dict(existing.owner)
+    return dump_record(plan, created_at=existing.created_at, owner=owner, state=existing.state)
+
+
+def record_text(record: Record) -> str:
+    """Return a record as JSON text."""
     document = {
-        "format_version": FORMAT_VERSION,
-        "name": plan.name,
-        "created_at": created_at,
-        "server": {"name": str(plan.server), "path": plan.server.path, "modules": list(plan.server.modules)},
-        "base_port": plan.base_port,
-        "spec": identity(plan.spec),
-        "owner": owner,
-        "announcement": asdict(plan.announcement) if plan.announcement else None,
-        "network": asdict(plan.network) if plan.network else None,
-        "underway": asdict(plan.underway) if plan.underway else None,
-        "nodes": [node_document(node) for node in plan.nodes],
+        "format_version": _format_of(record),
+        "name": record.name,
+        "created_at": record.created_at,
+        "server": {"name": record.server, "path": record.server_path, "modules": list(record.server_modules)},
+        "base_port": record.base_port,
+        "spec": record.spec,
+        "owner": record.owner,
+        "announcement": asdict(record.announcement) if record.announcement else None,
+        "network": asdict(record.network) if record.network else None,
+        "underway": asdict(record.underway) if record.underway else None,
+        "nodes": [node_document(node) for node in record.nodes],
     }
+    if record.state != StoredState():
+        document["state"] = state_document(record.state)
     return json.dumps(document, indent=2) + "\n"
+
+
+def _format_of(record: Record) -> int:
+    upgrading = record.underway is not None and record.underway.upgrades
+    if upgrading or record.state.misleads_older_versions:
+        return FORMAT_WITH_STATE
+    return PLAIN_FORMAT
 
 
 def node_document(node: PlannedNode) -> dict[str, Any]:
@@ -153,15 +195,16 @@ def load_record(text: str, *, runtime: str, folder: str) -> Record:
     """Read a record from JSON text. Raises `ValueError` if it is damaged, or has a format that is not known."""
     try:
         document = json.loads(text)
-        if (version := document["format_version"]) != FORMAT_VERSION:
-            raise ValueError(f"a newer valkey-bootstrap wrote it, in format {version} instead of {FORMAT_VERSION}")
-        _check_types(document, _RECORD)
+        version = document["format_version"]
+        if version not in (PLAIN_FORMAT, FORMAT_WITH_STATE):
+            raise ValueError(f"a newer valkey-bootstrap wrote it, in format {version} instead of {FORMAT_WITH_STATE}")
+        check_types(document, _RECORD)
         document = in_current_words(document)
         if owner := document["owner"]:
-            _check_types(owner, _OWNER)
+            check_types(owner, _OWNER)
         if (underway := document["underway"]) is not None:
-            _check_types(underway, _UNDERWAY, "underway")
-        _check_types(modules := document["server"].get("modules", []), [str], "modules")
+            check_types(underway, _UNDERWAY, "underway")
+        check_types(modules := document["server"].get("modules", []), [str], "modules")
         return Record(
             name=document["name"],
             runtime=runtime,
@@ -177,6 +220,7 @@ def load_record(text: str, *, runtime: str, folder: str) -> Record:
             announcement=Announcement(**made) if (made := document["announcement"]) else None,
             network=Network(**made) if (made := document["network"]) else None,
             underway=UnfinishedChange(underway["command"], tuple(underway["leaving"])) if underway else None,
+            state=load_state(document["state"]) if "state" in document else StoredState(),
         )
     except (KeyError, TypeError, AttributeError) as error:
         raise ValueError(f"it is not the record of a cluster: {error!r}") from error
@@ -196,20 +240,6 @@ def reserved_ports(records: Sequence[Record]) -> dict[int, str]:
         for node in record.nodes
         for port in block_ports(node.port, 1, ports_used(record.announcement, publish=record.spec.get("publish", True)))
     }
-
-
-def _check_types(value: Any, types: Any, key: str = "the record") -> None:
-    """Raise `TypeError` or `KeyError` unless a JSON value has these types. See `_RECORD`."""
-    if isinstance(types, dict):
-        _check_types(value, dict, key)
-        for inner_key, inner in types.items():
-            _check_types(value[inner_key], inner, inner_key)
-    elif isinstance(types, list):
-        _check_types(value, list, key)
-        for item in value:
-            _check_types(item, types[0], key)
-    elif not isinstance(value, types) or isinstance(value, bool) or (types is int and value < 0):
-        raise TypeError(f"{key} cannot be {value!r}")
 
 
 def _node(document: dict[str, Any]) -> PlannedNode:

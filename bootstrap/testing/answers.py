@@ -6,13 +6,14 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cache
-from hashlib import sha1
+from hashlib import sha1, sha256
 from inspect import signature
 from pathlib import PurePath
 from types import MethodType
 from typing import Literal
 
 from valkey_bootstrap.planning.addressing import Address
+from valkey_bootstrap.planning.settings import plain_value
 from valkey_bootstrap.planning.site import ServerInfo, Version
 from valkey_bootstrap.planning.slots import SLOTS, SlotRange, count, format_ranges
 from valkey_bootstrap.planning.spec import BUS_OFFSET
@@ -25,6 +26,13 @@ from valkey_bootstrap.testing.simulation import Job, Refused, SimulatedNode, Sim
 from valkey_bootstrap.testing.slot_moves import keys_in_slot, move_ranges, send_keys, set_slot
 
 FAKE_SERVER = ServerInfo("valkey", (9, 1, 2), "fake-valkey-server")
+
+
+USED_MEMORY = 3_000_000
+"""The bytes that every server uses, however many keys it has."""
+
+_FIXED_SETTINGS = {"tcp-backlog": "511"}
+"""Settings that a server only takes when it starts, with their defaults."""
 
 
 class Libraries(dict[str, str]):
@@ -50,6 +58,7 @@ class FakeServer:
         restarts: how often it was started again.
         files_deleted: whether its data files were deleted. It writes them again after BGREWRITEAOF.
         refusals: prefix of a command -> the error, and how often it is still given (None: always).
+        password_digests: the passwords of the default user that an ACL rule has added, beside ``requirepass``.
     """
 
     name: str
@@ -70,6 +79,17 @@ class FakeServer:
     """The last command was ASKING."""
     queue: list[Command] | None = None
     """The commands since MULTI."""
+    password_digests: set[str] = field(default_factory=set)
+
+    @property
+    def passwords(self) -> set[str]:
+        """The SHA-256 digests of all passwords of the default user. Without any, it needs none."""
+        required = self.settings.get("requirepass")
+        return self.password_digests | ({digest_of(required)} if required else set())
+
+    @property
+    def over_memory_limit(self) -> bool:
+        return 0 < int(plain_value(self.known_settings()["maxmemory"])) < USED_MEMORY
 
     def refuse(self, command: Command, error: str, *, times: int | None = None) -> None:
         """Answer commands that begin with these words with an error: always, or this many times."""
@@ -88,11 +108,17 @@ class FakeServer:
         return {**_defaults(self.flavor, self.version), **self.settings}
 
 
+def digest_of(password: str) -> str:
+    return sha256(password.encode()).hexdigest()
+
+
 @cache
 def _defaults(flavor: Literal["valkey", "redis"], version: Version) -> Mapping[str, str]:
     info = ServerInfo(flavor, version, "")
     more = {key: text for key, text in DEFAULTS.items() if info.has(key)}
-    return {"aclfile": "", "requirepass": "", "min-replicas-to-write": "0", COVERAGE: "yes", **more}
+    login = {"aclfile": "", "requirepass": "", "masterauth": ""}
+    memory = {"maxmemory": "0", "maxmemory-policy": "noeviction"}
+    return {**login, **memory, "min-replicas-to-write": "0", "timeout": "0", COVERAGE: "yes", **_FIXED_SETTINGS, **more}
 
 
 def answer(simulation: Simulation, server: FakeServer, command: Command) -> Reply:
@@ -191,12 +217,14 @@ class _Commands(_Receiver):
 
     def set(self, key: str, value: str) -> Reply:
         self._check_slot(key)
+        self._check_memory()
         self._check_replicas()
         self._simulation.put(self._name, key, value)
         return "OK"
 
     def setrange(self, key: str, _offset: str, value: str) -> Reply:
         self._check_slot(key)
+        self._check_memory()
         self._check_replicas()
         assert not value, "only a write that changes nothing is simulated"
         return len(self._keys.get(key, ""))
@@ -223,6 +251,10 @@ class _Commands(_Receiver):
         if opened and key not in self._keys:
             target = view.peers[opened.rpartition("-")[2].rstrip("]")]
             raise Refused(f"ASK {slot} {target.address}")
+
+    def _check_memory(self) -> None:
+        if self._server.over_memory_limit:
+            raise Refused("OOM command not allowed when used memory > 'maxmemory'.")
 
     def _check_replicas(self) -> None:
         needed = int(self._server.known_settings()["min-replicas-to-write"])
@@ -256,7 +288,7 @@ class _Commands(_Receiver):
     def info(self, *sections: str) -> Reply:
         known: Mapping[str, Callable[[], Mapping[str, object]]] = {
             "server": lambda: _server_info(self._server),
-            "memory": lambda: {"used_memory": 3_000_000, "total_system_memory": 1 << 33},
+            "memory": lambda: {"used_memory": USED_MEMORY, "total_system_memory": 1 << 33},
             "replication": lambda: _replication_info(self._view()),
             "cluster": lambda: {"cluster_enabled": int(self._server.cluster_mode)},
             "modules": lambda: _module_info(self._server),
@@ -272,11 +304,22 @@ class _Commands(_Receiver):
         for key, value in given.items():
             if key not in known:
                 raise Refused(f"Unknown option or number of arguments for CONFIG SET - '{key}'")
+            if key in _FIXED_SETTINGS:
+                raise Refused(f"CONFIG SET failed (possibly related to argument '{key}') - can't set immutable config")
             if DEFAULTS.get(key, "").isdigit() and not value.isdigit():
                 problem = "argument couldn't be parsed into an integer"
                 raise Refused(f"CONFIG SET failed (possibly related to argument '{key}') - {problem}")
         self._server.settings |= given
+        if "requirepass" in given:
+            self._server.password_digests.clear()
+        self._evict()
         return "OK"
+
+    def _evict(self) -> None:
+        """Under a limit that even an empty server exceeds, a policy for all keys deletes them all."""
+        evicts = self._server.known_settings()["maxmemory-policy"].startswith("allkeys")
+        if evicts and self._server.over_memory_limit and self._node.primary is None:
+            self._simulation.flush(self._name)
 
     def module(self, what: str, name: str = "") -> Reply:
         modules = self._server.modules
@@ -308,12 +351,26 @@ class _Commands(_Receiver):
         if what == "SAVE":
             return "OK"  # a restart keeps all users here
         name, *rules = rest
+        if name == "default" and rules and all(rule.startswith(("#", "!")) for rule in rules):
+            self._change_passwords(rules)
+            return "OK"
         if rules in (["+@all"], ["-cluster|info"]):
             known = users.get(name, "on nopass ~* &* +@all")
             users[name] = f"{known} {rules[0]}" if rules[0][0] == "-" else known.replace(" -cluster|info", "")
             return "OK"
         users[name] = " ".join(rule for rule in rules if rule != "reset")
         return "OK"
+
+    def _change_passwords(self, rules: Sequence[str]) -> None:
+        """``#DIGEST`` adds a password, and ``!DIGEST`` removes one."""
+        passwords = self._server.passwords
+        for rule in rules:
+            if rule.startswith("#"):
+                passwords.add(rule[1:])
+            else:
+                passwords.discard(rule[1:])
+        self._server.settings["requirepass"] = ""
+        self._server.password_digests = passwords
 
     def cluster(self, what: str, *rest: str) -> Reply:
         if not self._server.cluster_mode:

@@ -18,11 +18,19 @@ from valkey_bootstrap.planning.plan import Facts, Plan, PlannedNode
 from valkey_bootstrap.planning.ports import taken_error
 from valkey_bootstrap.planning.site import Host, Site
 from valkey_bootstrap.runtimes import daemons
-from valkey_bootstrap.runtimes.base import NOTHING, STOP_SECONDS, Action, Ask, Record, Secrets, Vantage
+from valkey_bootstrap.runtimes.base import NOTHING, STOP_SECONDS, Action, Ask, Record, Secrets, Vantage, no_network
 from valkey_bootstrap.runtimes.claims import deleted_meanwhile
-from valkey_bootstrap.runtimes.records import dump_record, load_record, newcomers, reserved_ports
+from valkey_bootstrap.runtimes.records import (
+    amended_record,
+    dump_record,
+    load_record,
+    newcomers,
+    record_text,
+    reserved_ports,
+)
 from valkey_bootstrap.runtimes.servers import Contact, Server
-from valkey_bootstrap.testing.answers import nodes_file
+from valkey_bootstrap.runtimes.stored_state import StoredState
+from valkey_bootstrap.testing.answers import FakeServer, nodes_file
 from valkey_bootstrap.testing.servers import FakeServers
 
 INDEX = append_only_index({})
@@ -135,9 +143,13 @@ class FakeRuntime:
         existing = self._record(plan.name)
         others = [self._record(name) for name in self._kept if name != plan.name]
         self._refuse_taken(newcomers(plan, existing), reserved_ports(others))
-        owner = {} if existing.orphan else dict(existing.owner)
-        record = dump_record(plan, created_at=existing.created_at, owner=owner)
-        self._kept[plan.name].record = record
+        self._kept[plan.name].record = amended_record(plan, existing)
+
+    async def store_state(self, name: str, state: StoredState) -> None:
+        await anyio.lowlevel.checkpoint()
+        if name not in self._kept:
+            raise deleted_meanwhile(name)
+        self._kept[name].record = record_text(replace(self._record(name), state=state))
 
     def _refuse_taken(self, nodes: Sequence[PlannedNode], reserved: Mapping[int, str]) -> None:
         ports = [port for node in nodes for port in (node.addresses.control.port, node.addresses.bus_port)]
@@ -163,6 +175,7 @@ class FakeRuntime:
             written = files if node.name in self.servers.simulation.nodes else {**first, **files}
             self._run(node, _read_config(files[CONFIG_FILE]), created=NODES_FILE in written)
             self.servers[node.name].modules = _read_modules(files[CONFIG_FILE])
+            self.servers[node.name].password_digests = _read_passwords(files[CONFIG_FILE])
             log.write(f"* {node.name} is ready to accept connections at {where}\n")
 
     async def put(self, name: str, node: str, files: Mapping[str, bytes]) -> None:
@@ -175,13 +188,17 @@ class FakeRuntime:
             raise NodeFailed(f"{node} is not running", code="not-running")
 
     async def read(self, name: str, node: str, file: str) -> bytes:
-        """The files are `nodes.conf`, and the list of append-only files unless it was deleted."""
+        """The files are `nodes.conf`, the configuration after CONFIG REWRITE, and the list of append-only files."""
         await anyio.lowlevel.checkpoint()
         if name not in self._kept or node not in self.servers.simulation.nodes:
             return b""
         if file == NODES_FILE:
             return nodes_file(self.servers.simulation.nodes[node]).encode()
-        return b"" if file != INDEX or self.servers[node].files_deleted else b"file x seq 1 type b"
+        if file == CONFIG_FILE:
+            return _rewritten_config(self.servers[node])
+        if file == INDEX and not self.servers[node].files_deleted:
+            return b"file x seq 1 type b"
+        return b""
 
     async def store_secrets(self, name: str, files: Mapping[str, bytes]) -> None:
         await anyio.lowlevel.checkpoint()
@@ -204,6 +221,12 @@ class FakeRuntime:
         if settings.get("appendonly") == "no" and (action == "kill" or settings.get("save") == ""):
             self.servers.simulation.nodes[node].data.clear()
         kept.logs[node].write(f"* {node} ended\n" if action == "stop" else "")
+
+    async def cut(self, record: Record, nodes: Collection[str], *, undo: bool = False) -> None:
+        raise no_network(record.name)
+
+    async def partition(self, record: Record, nodes: Collection[str], *, undo: bool = False) -> None:
+        raise no_network(record.name)
 
     async def logs(self, name: str, node: str, *, tail: int | None = None) -> str:
         await anyio.lowlevel.checkpoint()
@@ -317,3 +340,16 @@ def _read_config(content: bytes) -> dict[str, str]:
 
 def _read_modules(content: bytes) -> list[list[str]]:
     return [shlex.split(line)[1:] for line in content.decode().splitlines() if line.startswith("loadmodule ")]
+
+
+def _read_passwords(content: bytes) -> set[str]:
+    """The digests of the passwords that a configuration file gives the default user in an ACL rule."""
+    rules = [shlex.split(line) for line in content.decode().splitlines() if line.startswith('user "default"')]
+    return {word[1:] for rule in rules for word in rule if word.startswith("#")}
+
+
+def _rewritten_config(server: FakeServer) -> bytes:
+    """The settings of a server that differ from its defaults."""
+    defaults = replace(server, settings={}).known_settings()
+    differing = [pair for pair in server.settings.items() if pair not in defaults.items()]
+    return "".join(f"{shlex.join(pair)}\n" for pair in differing).encode()

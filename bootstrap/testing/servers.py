@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
 
 import anyio.lowlevel
 
@@ -21,7 +23,7 @@ from valkey_bootstrap.reconcile.nodes import (
 )
 from valkey_bootstrap.reconcile.rules.commands import Command
 from valkey_bootstrap.reconcile.rules.migrations import holds_setslot
-from valkey_bootstrap.testing.answers import FAKE_SERVER, FakeServer, answer
+from valkey_bootstrap.testing.answers import FAKE_SERVER, FakeServer, answer, digest_of
 from valkey_bootstrap.testing.simulation import Refused, Simulation
 
 _UNBLOCKED = "UNBLOCKED force unblock from blocking operation, instance state changed (master -> replica?)"
@@ -89,10 +91,10 @@ class FakeServers:
             raise Unreachable(f"{address} cannot be reached: connection refused")
         if found.paused or found.hangs:
             raise Unreachable(f"{address} does not answer in time", code="no-answer")
-        password, given = found.settings.get("requirepass"), credentials.password
-        if password and password != given:
+        passwords, given = found.passwords, credentials.password
+        if passwords and digest_of(given or "") not in passwords:
             raise Unreachable(f"{address} refuses the login: Authentication required.", code="login-failed")
-        if given and not password and credentials.username is None and "aclfile" not in found.settings:
+        if given and not passwords and credentials.username is None and "aclfile" not in found.settings:
             text = "AUTH <password> called without any password configured for the default user."
             raise Unreachable(f"{address} refuses the login: {text}", code="login-failed")
         return found
@@ -143,6 +145,8 @@ class FakeClient(NodeClient):
     async def send(self, *commands: Command) -> Sequence[Reply]:
         """Return the replies as the server gives them. All commands of this client go through this method."""
         await anyio.lowlevel.checkpoint()
+        if len(commands) == 1 and commands[0][0] == "AUTH":
+            return [self._log_in(commands[0][-1])]
         server = self._servers.reach(self.address, self._credentials)
         # If the connection was lost before EXEC, the server has dropped the transaction.
         server.queue = None
@@ -156,6 +160,16 @@ class FakeClient(NodeClient):
                     raise Unreachable(f"{self.address} cannot be reached: connection closed by server")
                 return [ServerError(_UNBLOCKED)]
             return [self._servers.answer(server, command) for command in commands]
+
+    def _log_in(self, password: str) -> Reply:
+        """Use a password from now on if the server needs it. One without a password accepts any from a named user."""
+        with suppress(Unreachable):
+            self._servers.reach(self.address, self._credentials)
+            return "OK"
+        login = replace(self._credentials, password=password)
+        self._servers.reach(self.address, login)
+        self._credentials = login
+        return "OK"
 
     async def run_raw(self, *commands: RawCommand, within: float | None = None) -> Sequence[Reply]:
         texts = [tuple(_text(word) for word in command) for command in commands]

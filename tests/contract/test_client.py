@@ -13,6 +13,7 @@ from tests.support.server_module import build_module
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.lifecycle.reset import reset
 from valkey_bootstrap.operations.observe.status import read_status
+from valkey_bootstrap.operations.security.protection import digest
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.plan import PlannedNode
 from valkey_bootstrap.planning.slots import covering_key, key_slot
@@ -533,3 +534,46 @@ async def test_a_server_finds_the_keys_of_a_command(world: World) -> None:
     found = [await world.ask(plan, 0, "COMMAND", "GETKEYS", *command.split()) for command in asked]
     assert found[:2] == [["x"], ["x"]]
     assert [str(reply).removeprefix("ERR ") for reply in found[2:]] == ["The command has no key arguments"] * 2
+
+
+async def test_a_user_has_several_passwords_until_one_is_required(world: World) -> None:
+    plan = await world.started(nodes=1)
+    where = plan.nodes[0].addresses.control
+
+    async def accepted() -> list[str]:
+        found = []
+        for password in ("old", "new", "third"):
+            async with world.client(where, password) as client:
+                if isinstance(await client.poll(), NodeView):
+                    found.append(password)
+        return found
+
+    assert await world.ask(plan, 0, "CONFIG", "SET", "requirepass", "old") == "OK"
+    async with world.client(where) as client:
+        assert await client.run(("AUTH", "default", "old")) == ["OK"]
+        assert await client.run(("ACL", "SETUSER", "default", f"#{digest('new')}")) == ["OK"]
+    assert await accepted() == ["old", "new"]
+    async with world.client(where, "new") as client:
+        assert await client.run(("ACL", "SETUSER", "default", f"#{digest('old')}", f"!{digest('old')}")) == ["OK"]
+        assert await accepted() == ["new"]
+        assert await client.run(("CONFIG", "SET", "requirepass", "third")) == ["OK"]
+    assert await accepted() == ["third"]
+
+
+async def test_a_memory_limit_of_one_byte_refuses_writes_or_evicts_everything(world: World) -> None:
+    plan = (await world.formed(nodes=1, replicas=0)).plan
+    assert await world.ask(plan, 0, "SET", "key", "value") == "OK"
+    assert await world.ask(plan, 0, "CONFIG", "SET", "maxmemory", "1") == "OK"
+    assert str(await world.ask(plan, 0, "SET", "other", "value")).startswith("OOM command not allowed")
+    # Both values change at once, so that this policy never meets that limit.
+    assert await world.ask(plan, 0, "CONFIG", "SET", "maxmemory-policy", "allkeys-lru", "maxmemory", "0") == "OK"
+    assert await world.ask(plan, 0, "CONFIG", "SET", "maxmemory", "1", "maxmemory-policy", "noeviction") == "OK"
+    assert await world.ask(plan, 0, "GET", "key") == "value"
+    assert await world.ask(plan, 0, "CONFIG", "SET", "maxmemory-policy", "allkeys-lru") == "OK"
+    assert await world.ask(plan, 0, "GET", "key") is None
+
+
+async def test_some_settings_are_only_taken_at_the_start(world: World) -> None:
+    plan = await world.started(nodes=1)
+    assert await world.ask(plan, 0, "CONFIG", "GET", "tcp-backlog") == ["tcp-backlog", "511"]
+    assert "can't set immutable config" in str(await world.ask(plan, 0, "CONFIG", "SET", "tcp-backlog", "511"))

@@ -21,6 +21,7 @@ from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.reconcile.nodes import Unreachable
 from valkey_bootstrap.runtimes.base import Action
 from valkey_bootstrap.runtimes.records import differences
+from valkey_bootstrap.runtimes.stored_state import BeforeFaults, InjectedFault, StoredState, UnfinishedSet
 from valkey_bootstrap.testing import FakeRuntime
 
 # Containers take seconds for each test. CI runs those that no test of a command covers.
@@ -525,6 +526,26 @@ async def test_an_orphan_belongs_to_no_process_after_a_change(world: World, monk
     await world.runtime.amend(plan)
     record = await world.record()
     assert (record.owner, record.orphan) == ({}, False)
+
+
+async def test_the_state_and_the_rest_of_the_record_are_replaced_apart(world: World) -> None:
+    made = await world.prepared(nodes=2)
+    before = await world.record()
+    state = StoredState(
+        faults=(InjectedFault("fill-memory", (world.node(0),), 1.5, {world.node(0): {"maxmemory": "0"}}),),
+        before_faults=BeforeFaults({world.node(0): (world.node(1),)}, {7: world.node(0)}),
+        loading=("/data/it's här.rdb",),
+        unfinished_sets=(UnfinishedSet({"timeout": "9"}, ("maxclients",), {world.node(1): "run"}),),
+        first_password=True,
+        two_passwords=True,
+    )
+    await world.runtime.store_state(world.name, state)
+    assert await world.record() == replace(before, state=state)
+    await world.amended(made, replicas={2: world.node(0)})
+    grown = await world.record()
+    assert (len(grown.nodes), grown.state) == (3, state)
+    await world.runtime.store_state(world.name, StoredState())
+    assert await world.record() == replace(grown, state=StoredState())
 
 
 async def test_amend_may_be_repeated_and_followed_by_others(world: World) -> None:

@@ -166,6 +166,19 @@ def test_an_interrupted_upgrade_is_finished_by_the_printed_command(cluster: Comm
     assert keys_of(cluster) == KEYS
 
 
+@stored("*-interrupted-upgrade")
+def test_serve_finishes_an_interrupted_upgrade(cluster: Command) -> None:
+    with cluster.start("serve", NAME) as process:
+        try:
+            assert process.stdout.readline().startswith("NODE")
+            assert cluster.json("status")["unfinished"] is None
+            assert cluster.ok("call", "INFO", "server").count("valkey_version:9.1") == 2
+            assert keys_of(cluster) == KEYS
+        finally:
+            process.terminate()
+            process.communicate(timeout=60)
+
+
 @stored("*-half-loaded")
 def test_half_loaded_data_is_known_and_completed(cluster: Command, tmp_path: Path) -> None:
     assert "not loaded completely" in cluster.json("status")["unfinished"]
@@ -197,7 +210,7 @@ def state(cluster: Command | Containers) -> object:
 
 
 @pytest.mark.sampled("plain")
-@stored("f1dcc97-plain", "f1dcc97-protected", "f1dcc97-containers", record_format=2)
+@stored("f1dcc97-plain", "f1dcc97-protected", "f1dcc97-containers", record_format=3)
 def test_a_cluster_of_a_newer_version_is_refused_and_stays(cluster: Command | Containers) -> None:
     before = state(cluster)
     for line in COMMANDS:

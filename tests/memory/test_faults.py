@@ -6,7 +6,8 @@ import pytest
 
 import valkey_bootstrap
 from valkey_bootstrap import NodeFailed, NotConverged
-from valkey_bootstrap.operations.maintain.faults import layout_before, missing_effect
+from valkey_bootstrap.operations.maintain.faults import missing_effect
+from valkey_bootstrap.operations.maintain.heal import layout_before
 from valkey_bootstrap.planning.layout import Shard, make_layout
 from valkey_bootstrap.reconcile.rules.views import Silent
 
@@ -195,7 +196,10 @@ async def test_a_policy_that_evicts_never_meets_the_low_memory_limit(command):
     await cluster.fill_memory(0)
     await cluster.heal()
     changes = [words[2:] for _, words in command.changed() if words[:2] == ("CONFIG", "SET") and words[2] in MEMORY]
-    assert changes == [("maxmemory-policy", "noeviction"), ("maxmemory", "1"), *MEMORY.items()]
+    assert changes == [
+        ("maxmemory-policy", "noeviction", "maxmemory", "1"),
+        ("maxmemory", "1gb", "maxmemory-policy", "allkeys-lru"),
+    ]
 
 
 async def test_heal_restores_the_memory_limit_from_before_the_first_fault(command):
@@ -207,12 +211,13 @@ async def test_heal_restores_the_memory_limit_from_before_the_first_fault(comman
 
 
 async def test_a_fault_that_fails_halfway_is_healed(command):
-    cluster = await create(1, 0)
-    command.servers[PRIMARY].refuse(("CONFIG", "SET", "maxmemory"), "not now", times=1)
+    cluster = await create(2, 0)
+    command.servers["valkey1"].refuse(("CONFIG", "SET"), "not now", times=1)
     with pytest.raises(NodeFailed):
-        await cluster.fill_memory(0)
+        await cluster.fill_memory(0, 1)
+    assert command.servers[PRIMARY].settings["maxmemory"] == "1"
     await cluster.heal()
-    assert memory_settings(command.servers[PRIMARY]) == MEMORY
+    assert [memory_settings(server) for server in command.servers] == [MEMORY, MEMORY]
 
 
 async def test_starting_one_node_ends_only_its_fault(command):

@@ -6,7 +6,6 @@ import anyio
 import pytest
 
 from tests.support.snapshots import Entry, snapshot
-from valkey_bootstrap.reconcile.deployment import FILLING_FILE
 
 WHOLE = snapshot(Entry("a"), Entry("b"))
 BAD_SOURCES = {
@@ -85,7 +84,7 @@ def test_a_dead_replica_does_not_keep_data_from_being_loaded(command, seed):
 
 def test_only_a_load_that_succeeds_completes_an_interrupted_creation(command, seed):
     command.ok("--nodes", 1)
-    anyio.run(command.runtime.store_secrets, "valkey", {FILLING_FILE: b"yes"})
+    anyio.run(command.runtime.store_secrets, "valkey", {"filling": b"yes"})
     command.servers["valkey0"].refuse(("SET", "key5"), "OOM command not allowed", times=1)
     assert "the last confirmed line is 5" in command.fails(5, "load", seed)
     assert "not loaded completely" in command.json("status")["unfinished"]

@@ -19,6 +19,7 @@ from valkey_bootstrap.exports.client_access import FIRST_NODES, ClientAccess, ma
 from valkey_bootstrap.exports.clients import CLIENTS, Client, snippet, snippet_lines
 from valkey_bootstrap.exports.compose import compose_file
 from valkey_bootstrap.operations.observe.status import make_status
+from valkey_bootstrap.operations.state.cluster_state import ClusterState
 from valkey_bootstrap.planning.addressing import Address, Audience, NodeAddresses, local_addresses
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.reconcile.client import connector
@@ -263,7 +264,7 @@ async def test_clients_of_the_api_start_with_any_node_and_map_addresses() -> Non
     remap = client.nodes_manager.remap_host_port
     assert [remap(node.addresses.meet.host, node.port) for node in plan.nodes] == here
     assert remap("elsewhere", 7000) == ("elsewhere", 7000)
-    status = make_status(deployment, healthy_views(plan))
+    status = make_status(deployment, ClusterState(), healthy_views(plan))
     text = "\n".join(created_text(status, plan, program="valkey-bootstrap", where=""))
     assert 'RedisCluster(host="127.0.0.1", port=7000, address_remap=lambda node: ("127.0.0.1", node[1]))' in text
 

@@ -7,6 +7,7 @@ from dataclasses import replace
 from valkey_bootstrap.doctor.diagnose import diagnose
 from valkey_bootstrap.doctor.evidence import Evidence
 from valkey_bootstrap.operations.observe.status import make_status
+from valkey_bootstrap.operations.state.cluster_state import ClusterState
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.plan import Node
 from valkey_bootstrap.planning.site import Site
@@ -47,7 +48,7 @@ def met_at_loopback(name: str) -> dict[str, View]:
 
 
 def health(views: dict[str, View]) -> dict[str, str]:
-    status = make_status(Deployment("valkey", None, Access(connector), NODES), views)
+    status = make_status(Deployment("valkey", None, Access(connector), NODES), ClusterState(), views)
     assert not status.healthy
     return {node.name: node.health for node in status.nodes}
 

@@ -160,12 +160,13 @@ def _assumed_plan(spec: ClusterSpec) -> Plan:
 
 
 async def _surveyed_plan(spec: ClusterSpec, given: frozenset[str]) -> Plan:
-    from valkey_bootstrap.operations.forming.plans import plan_here
+    from valkey_bootstrap.api import access_with
+    from valkey_bootstrap.operations.lifecycle.create import plan_creation
     from valkey_bootstrap.reconcile.deployment import record_of
     from valkey_bootstrap.runtimes import choose_runtime
 
     choice = await choose_runtime(spec)
     record = await record_of(spec.name, choice.runtime)
-    plan = await plan_here(spec, choice.runtime, record, given=given)
+    plan = await plan_creation(spec, access_with(), choice.runtime, record, given)
     creations = plan.creations if record is None else ()
     return replace(plan, notes=(*filter(None, (choice.reason,)), *plan.notes), creations=creations)

@@ -63,13 +63,17 @@ class _Deletion:
 
     async def delete_listed(self, *, only_orphans: bool) -> None:
         from valkey_bootstrap.operations.lifecycle.delete import delete as delete_in
+        from valkey_bootstrap.operations.lifecycle.delete import delete_orphan
         from valkey_bootstrap.operations.lookup.find import raise_first
 
         inventory = await list_clusters(self._runtime, state_root=self._state_root)
         raise_first(inventory.errors)
         for each in inventory.found:
-            if each.record.orphan or not only_orphans:
-                await self._attempt(each.record.name, delete_in(each.runtime, each.record.name))
+            name = each.record.name
+            if not only_orphans:
+                await self._attempt(name, delete_in(each.runtime, name))
+            elif each.record.orphan:
+                await self._attempt(name, delete_orphan(each.runtime, name))
 
     async def delete_meant(self, queries: Sequence[ClusterQuery]) -> None:
         from valkey_bootstrap import api

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from valkey_bootstrap.events import Reporter, Timeline
 from valkey_bootstrap.operations.observe.status import Status, make_status
+from valkey_bootstrap.operations.state.cluster_state import ClusterState
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.rules.views import Views
@@ -26,8 +27,10 @@ class Created:
         made: whether this call created the cluster.
         changed: whether this call changed something.
         seconds: how long the call took.
-        proven: whether the cluster was proven ready. Only `serve` also goes on with one that is not.
+        proven: whether the cluster was proven ready. It is not if a part of its first data is missing, or if
+            `serve` goes on with the servers that it could start.
         sources: the data that the cluster begins with.
+        state: what still lasts in the cluster.
     """
 
     deployment: Deployment
@@ -39,11 +42,12 @@ class Created:
     timeline: Timeline
     proven: bool = True
     sources: Sources | None = None
+    state: ClusterState = field(default_factory=ClusterState, repr=False, compare=False)
 
     @property
     def status(self) -> Status:
         """The status of the cluster when it was ready."""
-        return make_status(self.deployment, self.views)
+        return make_status(self.deployment, self.state, self.views)
 
 
 def announce_plan(plan: Plan, reporter: Reporter, *, exists: bool) -> None:

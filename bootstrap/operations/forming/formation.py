@@ -17,7 +17,7 @@ from valkey_bootstrap.operations.forming.forwarded_ports import without_forwarde
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.slots import expand, slots_text
 from valkey_bootstrap.reconcile.clients import TRIES, Clients
-from valkey_bootstrap.reconcile.deployment import Access, Deployment
+from valkey_bootstrap.reconcile.deployment import Access, Deployment, Managed
 from valkey_bootstrap.reconcile.loop import look_seconds, poll_seconds, run_steps
 from valkey_bootstrap.reconcile.probe import read_holders, refused_writes
 from valkey_bootstrap.reconcile.proof import Proof, prove
@@ -72,6 +72,21 @@ class Formation:
     managed: bool  # whether this tool started the servers
     fresh: bool = False  # whether the cluster is new, so that its servers have never run before
     by_shards: bool = False  # see `admit`
+
+    @classmethod
+    def of(
+        cls,
+        cluster: Managed,
+        plan: Plan,
+        clients: Clients,
+        reporter: Reporter,
+        deadline: Deadline,
+        *,
+        fresh: bool = False,
+    ) -> Formation:
+        """Return the formation of a managed cluster."""
+        vantages = cluster.runtime.vantages(cluster.record)
+        return cls(plan, clients, cluster.access, reporter, deadline, vantages, managed=True, fresh=fresh)
 
     def inquiry(self) -> Inquiry:
         # Imported here, because most formations do not need the doctor.

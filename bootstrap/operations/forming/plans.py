@@ -35,7 +35,6 @@ async def plan_here(
         busy: ports that turned out to be in use, each with its holder. The plan avoids them, too.
     """
     if record is not None:
-        refuse_unfinished(record)
         await in_thread(refuse_differences, spec, record, given)  # it looks for the server's binary
         # Fields that the user did not give keep their recorded values.
         spec = spec_of(record)
@@ -46,7 +45,6 @@ async def plan_here(
 
 async def plan_again(cluster: Managed, reporter: Reporter) -> Plan:
     """Return the plan of an existing cluster, and create what its nodes lack, such as folders or their image."""
-    refuse_unfinished(cluster.record)
     if not cluster.record.running:
         # The image may have been removed, since no container uses it.
         await cluster.runtime.fetch(cluster.record, reporter)
@@ -66,20 +64,6 @@ async def survey(spec: ClusterSpec, runtime: Runtime, record: Record | None) -> 
 async def prepared(plan: Plan, runtime: Runtime) -> Plan:
     """Create what the nodes of a plan need before they start, and return the plan with its symbols filled in."""
     return fill_symbols(plan, await runtime.prepare(plan))
-
-
-def refuse_unfinished(record: Record) -> None:
-    """Raise `Conflict` if a change of the cluster's nodes was interrupted.
-
-    Only the interrupted command knows the shape that the cluster should get.
-    """
-    if record.underway is None:
-        return
-    hint = f"finish it: `valkey-bootstrap {record.underway.command} -c {record.name}`"
-    if not record.underway.upgrades:
-        hint += f"; or choose another size: `valkey-bootstrap scale {record.name} --nodes N`"
-    message = f'a change of "{record.name}" is unfinished: {record.underway.command}'
-    raise Conflict(message, code="unfinished", hint=hint)
 
 
 def refuse_differences(spec: ClusterSpec, record: Record, given: frozenset[str] | None = None) -> None:

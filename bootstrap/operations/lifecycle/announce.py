@@ -11,9 +11,11 @@ from valkey_bootstrap.errors import NotConverged, UsageError
 from valkey_bootstrap.events import Observer, Reporter
 from valkey_bootstrap.operations.forming.created import Created
 from valkey_bootstrap.operations.forming.formation import Deadline, Formation
-from valkey_bootstrap.operations.forming.plans import prepared, refuse_unfinished
+from valkey_bootstrap.operations.forming.plans import prepared
 from valkey_bootstrap.operations.security.protection import certify, load_secrets
 from valkey_bootstrap.operations.servers.new_certificates import renew
+from valkey_bootstrap.operations.state.frame import changing
+from valkey_bootstrap.operations.state.table import Intent
 from valkey_bootstrap.planning.addressing import LOOPBACK, Address, local_addresses
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.configuration import client_port_setting, client_settings
@@ -27,6 +29,7 @@ from valkey_bootstrap.reconcile.deployment import (
 )
 from valkey_bootstrap.reconcile.loop import poll_seconds
 from valkey_bootstrap.reconcile.rules.agreement import Agreement, agree
+from valkey_bootstrap.reconcile.rules.commands import config_set
 from valkey_bootstrap.reconcile.rules.views import Views, seen
 from valkey_bootstrap.reconcile.tuning import fast_window, in_use, own_window
 from valkey_bootstrap.runtimes.base import Record, Runtime
@@ -41,9 +44,9 @@ async def announce(
     when they are started again. `ports` are in the order of the nodes. Without `host`, the present one stays.
     """
     reporter = Reporter(cluster.name, observer)
-    async with managed(cluster).claimed() as deployment, deployment.clients() as clients:
+    async with changing(managed(cluster), Intent("announce"), reporter) as change, change.cluster.clients() as clients:
+        deployment = change.cluster
         runtime, record, spec = deployment.runtime, deployment.record, deployment.spec
-        refuse_unfinished(record)
         replace(spec, announce_host=host, bind=LOOPBACK).check()
         site = await runtime.survey(record)
         _check_ports(record, ports, site.server)
@@ -53,8 +56,7 @@ async def announce(
         )
         plan = await prepared(build_plan(spec, site, kept=replace(record.kept, nodes=nodes)), runtime)
         if spec.tls:
-            deadline, vantages = Deadline.after(timeout), runtime.vantages(record)
-            formation = Formation(plan, clients, deployment.access, reporter, deadline, vantages, managed=True)
+            formation = Formation.of(deployment, plan, clients, reporter, Deadline.after(timeout))
             await _renew_certificates(formation, record, runtime)
         # Recorded first: if this command is killed, the next start of a server announces the new address.
         await runtime.amend(plan)
@@ -62,7 +64,11 @@ async def announce(
         with reporter.phase("announce", f"Announcing {total}", f"Announced {total}", total=len(ports)):
             views = await _announce(plan, clients, reporter, timeout)
         made = await deployment.refreshed()
-    return Created(made, plan, views, made=False, changed=True, seconds=reporter.elapsed, timeline=reporter.timeline)
+        state = await change.final_state()
+    seconds = reporter.elapsed
+    return Created(
+        made, plan, views, made=False, changed=True, seconds=seconds, timeline=reporter.timeline, state=state
+    )
 
 
 def _check_ports(record: Record, ports: Sequence[int], server: ServerInfo) -> None:
@@ -107,7 +113,7 @@ async def _announce(plan: Plan, clients: Clients, reporter: Reporter, timeout: f
         assert node.addresses.announced is not None, "it was just decided for all nodes"
         port = node.port
         settings = client_settings(node.addresses.announced, port, plan.server, tls=plan.spec.tls)
-        commands[node.name] = [("CONFIG", "SET", *(word for pair in settings.items() for word in pair))]
+        commands[node.name] = [config_set(settings)]
     agreement = Agreement(None, ())
     with anyio.move_on_after(timeout):
         async with fast_window(own_window(plan, in_use), running, reporter):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -34,9 +34,11 @@ from valkey_bootstrap.operations.security.protection import (
 from valkey_bootstrap.operations.servers.liveness import watching
 from valkey_bootstrap.operations.servers.new_certificates import renew
 from valkey_bootstrap.operations.servers.starting import start_nodes
+from valkey_bootstrap.operations.state.frame import Change, admit
+from valkey_bootstrap.operations.state.table import Condition, Intent
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.spec import ClusterSpec
-from valkey_bootstrap.reconcile.deployment import FILLING_FILE, Access, Managed, existing_record, record_of
+from valkey_bootstrap.reconcile.deployment import Access, Managed, existing_record, record_of
 from valkey_bootstrap.reconcile.rules.views import Views
 from valkey_bootstrap.runtimes import choose_runtime
 from valkey_bootstrap.runtimes.base import Record, Runtime, Secrets
@@ -63,6 +65,7 @@ class CreateOptions:
         certificates: the certificates to use if `ClusterSpec.tls` is set. None uses those that are stored for the
             cluster, or creates new ones.
         sources: the data that a new cluster gets before it counts as ready.
+        row: the row in the table of commands and states, if another command than `create` is at work.
     """
 
     timeout: float = 60.0
@@ -72,6 +75,13 @@ class CreateOptions:
     certificates: Certificates | None = None
     given: frozenset[str] | None = None
     sources: Sources | None = None
+    row: str = ""
+
+    @property
+    def intent(self) -> Intent:
+        if self.row:
+            return Intent(self.row)
+        return Intent("create" if self.sources is None else "create --from")
 
 
 async def create(
@@ -116,139 +126,224 @@ async def create_claimed(
         reporter.emit("note.made", message=f'replacing the cluster "{spec.name}" of a program that was killed')
         await delete_claimed(runtime, spec.name)
         record = None
+    creation = _Creation(spec, access, runtime, reporter, options)
+    change = await creation.admit(record) if record else None
     # The time that this takes depends on the image registry and the connection, so the deadline begins afterwards.
     await runtime.fetch(record, reporter)
-    deadline = Deadline.after(options.timeout)
-    return await _Creation(spec, access, runtime, reporter, deadline, options).run(record)
+    return await creation.run_on_free_ports(change, Deadline.after(options.timeout))
+
+
+async def plan_creation(
+    spec: ClusterSpec, access: Access, runtime: Runtime, record: Record | None, given: frozenset[str]
+) -> Plan:
+    """Return the plan that `create` would follow on this machine, or raise the error that it would raise."""
+    if record is not None:
+        await admit(await open_deployment(record, runtime, access), Intent("create"), Reporter(spec.name), dry_run=True)
+    return await plan_here(spec, runtime, record, given=given)
+
+
+@dataclass(frozen=True, slots=True)
+class _Decided:
+    """What a creation has decided before it changes anything.
+
+    Args:
+        record: the record of the cluster, None if there is none yet.
+        fresh: whether no server of the cluster has ever run. Such a creation begins anew, also if it has a record:
+            it was killed early, so that its password and keys may be missing.
+        stored: the secret files that the cluster had before.
+        secrets: those that it gets.
+        data: what it still has to load.
+    """
+
+    plan: Plan
+    record: Record | None
+    fresh: bool
+    stored: Secrets
+    secrets: Secrets
+    data: Data | None
+
+    @property
+    def new(self) -> bool:
+        return self.record is None
 
 
 @dataclass(frozen=True, slots=True)
 class _Creation:
-    """Carries out one call of `create`, while the caller holds the claim on the cluster's name."""
+    """Carries out one call of `create`, while the caller holds the claim on the cluster's name.
+
+    The methods take the `Change` of a cluster that exists, and None for a new one.
+    """
 
     spec: ClusterSpec
     access: Access
     runtime: Runtime
     reporter: Reporter
-    deadline: Deadline
     options: CreateOptions
 
-    async def run(self, record: Record | None) -> Created:
-        """Create the cluster. If another program takes a planned port or subnet first, make a new plan."""
-        busy: dict[int, str] = {}
+    async def admit(self, record: Record) -> Change[Managed]:
+        """Read the state of an existing cluster. Raises `Conflict` if other work has to be finished first."""
+        cluster = await open_deployment(record, self.runtime, self.access)
+        return await admit(cluster, self.options.intent, self.reporter)
+
+    async def run_on_free_ports(self, change: Change[Managed] | None, deadline: Deadline) -> Created:
+        """Call `run`. If another program takes a planned port or subnet first, call it again with a new plan."""
+        busy_ports: dict[int, str] = {}
         for _ in range(PORT_TRIES - 1):
             try:
-                return await self._try(record, busy)
+                return await self.run(change, deadline, busy_ports)
             except Taken as error:
-                # An existing cluster keeps its ports and subnet, and ports that the user chose are not replaced.
-                if record := await record_of(self.spec.name, self.runtime):
-                    if isinstance(error, PortTaken) and error.ports.keys() <= _own_ports(record):
-                        # The cluster's own servers use these ports: a killed command started them a moment ago. The
-                        # next try finds them running.
-                        continue
-                    raise
+                record = await record_of(self.spec.name, self.runtime)
+                if record is not None:
+                    # An existing cluster keeps its ports and subnet. But its own servers may be what uses them: a
+                    # killed command started them a moment ago. The next try finds them running.
+                    if not _taken_by_own_servers(error, record):
+                        raise
+                    change = await self.admit(record)
+                    continue
                 if isinstance(error, PortTaken):
                     if isinstance(self.spec.base_port, int):
-                        raise
+                        raise  # the user chose these ports
                     # The next survey may miss them again: it does not see all programs on the engine's machine.
-                    busy |= error.ports
+                    busy_ports |= error.ports
                 self.reporter.emit("note.made", message=f"{error.message}: taking another one")
-        return await self._try(record, busy)
+        return await self.run(change, deadline, busy_ports)
 
-    async def _try(self, record: Record | None, busy: Mapping[int, str]) -> Created:
-        spec, runtime, reporter, options = self.spec, self.runtime, self.reporter, self.options
-        # A creation that was killed before its first server started begins anew: its password and keys may be missing.
-        new, fresh = record is None, record is None or record.blank
-        plan = await plan_here(spec, runtime, record, given=options.given, busy=busy)
-        stored = await runtime.stored_secrets(spec.name)
-        secrets = protect(plan.spec, options.login, options.certificates, stored, exists=not fresh)
-        data = await self._missing_data(plan, fresh=fresh, begun=bool(stored.files.get(FILLING_FILE)))
-        announce_plan(plan, reporter, exists=not new)
-        async with rollback(runtime, spec.name, reporter, made=new, retain=options.retain):
-            plan = await self._prepare(plan, record)
-            secrets = await certify(secrets, plan.nodes)
-            if has_new_certificate(secrets, stored):
-                await check_own_certificate(secrets, plan)
-            if fresh:
-                await runtime.store_secrets(spec.name, {**secrets.files, **({FILLING_FILE: b"yes"} if data else {})})
-            access = self.access.with_login(credentials_of(secrets))
-            cluster = await open_deployment(await existing_record(spec.name, runtime), runtime, access)
-            views, changed = await self._start_and_form(plan, cluster, secrets, None if fresh else stored)
-            if data:
-                from valkey_bootstrap.operations.transfer.load import fill
-
-                await fill(cluster, data, reporter, timeout=options.timeout)
-                await runtime.store_secrets(spec.name, {FILLING_FILE: b""})
-            seconds = reporter.elapsed
+    async def run(self, change: Change[Managed] | None, deadline: Deadline, busy_ports: Mapping[int, str]) -> Created:
+        """Take the steps of a creation. If one fails, a new cluster is removed again."""
+        decided = await self._decide(change, deadline, busy_ports)
+        announce_plan(decided.plan, self.reporter, exists=not decided.new)
+        async with rollback(self.runtime, self.spec.name, self.reporter, made=decided.new, retain=self.options.retain):
+            plan = await self._record_cluster(decided)
+            secrets = await self._issue_secrets(decided, plan)
+            change = await self._open(change, secrets)
+            await self._note_missing_data(change, decided)
+            async with change.cluster.clients() as clients:
+                formation = Formation.of(change.cluster, plan, clients, self.reporter, deadline, fresh=decided.fresh)
+                started = await self._start_servers(change, formation, secrets, decided.stored)
+                async with watching(plan, self.runtime):
+                    views, formed = await form_and_prove(formation)
+            await self._load_data(change, decided.data)
+            changed = started or formed or decided.data is not None
             # The observer may raise here, too. Then the rollback removes the cluster.
-            reporter.emit("cluster.ready", seconds=round(seconds, 3), created=new, **FLOOR)
-        return Created(
-            cluster, plan, views, new, changed or bool(data), seconds, reporter.timeline, True, options.sources
-        )
+            return await self._report(change, plan, views, new=decided.new, changed=changed)
 
-    async def _missing_data(self, plan: Plan, *, fresh: bool, begun: bool) -> Data | None:
-        """Return the checked data that the cluster still has to get. The time for reading it does not count."""
-        sources, name = self.options.sources, plan.name
+    async def _decide(
+        self, change: Change[Managed] | None, deadline: Deadline, busy_ports: Mapping[int, str]
+    ) -> _Decided:
+        """Make the plan, and check the login, the certificates and the data. Nothing is changed."""
+        options = self.options
+        record = change.cluster.record if change else None
+        fresh = record is None or record.blank
+        plan = await plan_here(self.spec, self.runtime, record, given=options.given, busy=busy_ports)
+        stored = await self.runtime.stored_secrets(plan.name)
+        secrets = protect(plan.spec, options.login, options.certificates, stored, exists=not fresh)
+        half_loaded = change is not None and change.stored.loading is not None
+        data = await self._missing_data(plan, fresh=fresh, half_loaded=half_loaded)
+        if data is not None:
+            deadline.begin_again()  # the time for reading the data does not count
+        return _Decided(plan, record, fresh, stored, secrets, data)
+
+    async def _missing_data(self, plan: Plan, *, fresh: bool, half_loaded: bool) -> Data | None:
+        """Return the checked data that the cluster still has to get."""
+        sources = self.options.sources
         if sources is None:
             return None
-        if not (fresh or begun):
-            more = f"`valkey-bootstrap load SOURCE -c {name}`"
+        if not (fresh or half_loaded):
+            more = f"`valkey-bootstrap load SOURCE -c {plan.name}`"
             self.reporter.emit("note.made", message=f"the cluster exists, and keeps its data; to add some: {more}")
             return None
         data = await sources.read(self.reporter, self.options.timeout)
         data.refuse_unfit(plan.server, plan.spec.settings, modules=any(node.modules for node in plan.nodes))
         if data.scripts and not fresh:
-            message = f'some commands for the data of "{name}" may have run, and must not be repeated'
             raise Conflict(
-                message, code="unfinished", hint=f"first delete the cluster: `valkey-bootstrap delete {name}`"
+                f'some commands for the data of "{plan.name}" may have run, and must not be repeated',
+                code="unfinished",
+                hint=f"first delete the cluster: `valkey-bootstrap delete {plan.name}`",
             )
-        self.deadline.begin_again()
         return data
 
-    async def _prepare(self, plan: Plan, record: Record | None) -> Plan:
-        """Record the cluster, and create its folder or network."""
-        if record is None and plan.network is not None:
+    async def _record_cluster(self, decided: _Decided) -> Plan:
+        """Record the cluster, and create its folder or network. Return the plan with what is known only now."""
+        plan = decided.plan
+        if decided.new and plan.network is not None:
             name = plan.network.name
             with self.reporter.phase("network", f"Creating network {name}", f"Created network {name}"):
                 return await prepared(plan, self.runtime)
         plan = await prepared(plan, self.runtime)
-        if record is not None and record.orphan:
+        if decided.record is not None and decided.record.orphan:
             # The user wants to keep the cluster, and `delete --orphans` must not delete it.
             await self.runtime.amend(plan)
         return plan
 
-    async def _start_and_form(
-        self, plan: Plan, cluster: Managed, secrets: Secrets, stored: Secrets | None
-    ) -> tuple[Views, bool]:
-        """Start the servers and form the cluster. Return the views of the last poll, and whether anything was changed.
+    async def _issue_secrets(self, decided: _Decided, plan: Plan) -> Secrets:
+        """Return the secrets with a valid certificate for each node. Those of a fresh cluster are stored at once."""
+        secrets = await certify(decided.secrets, plan.nodes)
+        if has_new_certificate(secrets, decided.stored):
+            await check_own_certificate(secrets, plan)
+        if decided.fresh:
+            await self.runtime.store_secrets(plan.name, secrets.files)
+        return secrets
 
-        `stored` are the files that were stored before this command. None says that none of the servers has ever run.
-        """
-        record = cluster.record
-        async with cluster.clients() as clients:
-            formation = Formation(
-                plan,
-                clients,
-                cluster.access,
-                self.reporter,
-                self.deadline,
-                self.runtime.vantages(record),
-                managed=True,
-                fresh=stored is None,
-            )
-            if stored is not None:
-                await use_new_password(plan.spec, secrets, stored, clients.only(record.running))
-                record = await renew(formation, record, self.runtime, secrets, stored)
-                # New certificates are stored only after the running servers use them. If this command is killed before
-                # that, the next one finds the old certificates and replaces them again.
-                await self.runtime.store_secrets(plan.name, secrets.files)
-            files = partial(server_files, user=plan.spec.user, secrets=secrets)
-            started = await start_nodes(formation, record, self.runtime, files)
-            async with watching(plan, self.runtime):
-                views, formed = await form_and_prove(formation)
-        return views, formed or started > 0
+    async def _open(self, change: Change[Managed] | None, secrets: Secrets) -> Change[Managed]:
+        """Return the change of the cluster as it is recorded now, with the login of these secrets."""
+        record = await existing_record(self.spec.name, self.runtime)
+        cluster = await open_deployment(record, self.runtime, self.access.with_login(credentials_of(secrets)))
+        if change is None:
+            return Change(cluster, self.reporter)
+        return replace(change, cluster=cluster)
+
+    async def _note_missing_data(self, change: Change[Managed], decided: _Decided) -> None:
+        """Record the sources before a server starts: after a kill, no command may call the cluster ready."""
+        sources = self.options.sources
+        if sources is not None and decided.data is not None:
+            await change.record(replace(change.stored, loading=await sources.full_names()))
+
+    async def _start_servers(
+        self, change: Change[Managed], formation: Formation, secrets: Secrets, stored: Secrets
+    ) -> bool:
+        """Start the servers that do not run, and return whether there were any."""
+        plan = formation.plan
+        record = change.cluster.record
+        if not formation.fresh:
+            await use_new_password(plan.spec, secrets, stored, formation.clients.only(record.running))
+            record = await renew(formation, record, self.runtime, secrets, stored)
+            # New certificates are stored only after the running servers use them. If this command is killed before
+            # that, the next one finds the old certificates and replaces them again.
+            await self.runtime.store_secrets(plan.name, secrets.files)
+        await change.finish_other_work()
+        files = partial(server_files, user=plan.spec.user, secrets=secrets)
+        return await start_nodes(formation, record, self.runtime, files) > 0
+
+    async def _load_data(self, change: Change[Managed], data: Data | None) -> None:
+        if data is None:
+            return
+        from valkey_bootstrap.operations.transfer.load import fill
+
+        await fill(change.cluster, data, self.reporter, timeout=self.options.timeout)
+        await change.record(replace(change.stored, loading=None))
+
+    async def _report(self, change: Change[Managed], plan: Plan, views: Views, *, new: bool, changed: bool) -> Created:
+        """Report that the cluster is ready, unless a part of its first data is still missing. Return the result."""
+        state = await change.final_state()
+        ready = not state.has(Condition.LOADING)
+        seconds = self.reporter.elapsed
+        if ready:
+            self.reporter.emit("cluster.ready", seconds=round(seconds, 3), created=new, **FLOOR)
+        return Created(
+            change.cluster,
+            plan,
+            views,
+            made=new,
+            changed=changed,
+            seconds=seconds,
+            timeline=self.reporter.timeline,
+            proven=ready,
+            sources=self.options.sources,
+            state=state,
+        )
 
 
-def _own_ports(record: Record) -> set[int]:
+def _taken_by_own_servers(error: Taken, record: Record) -> bool:
     running = [node.addresses for node in record.nodes if node.name in record.running]
-    return {port for each in running for port in (each.control.port, each.bus_port)}
+    own_ports = {port for each in running for port in (each.control.port, each.bus_port)}
+    return isinstance(error, PortTaken) and error.ports.keys() <= own_ports

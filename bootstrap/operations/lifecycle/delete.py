@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager
 from math import inf
 
 import anyio
 
-from valkey_bootstrap.errors import Conflict, NodeFailed, NotConverged
+from valkey_bootstrap.errors import NodeFailed, NotConverged
 from valkey_bootstrap.operations.lookup.find import only, raise_first
+from valkey_bootstrap.operations.state.frame import claim_in_turn
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.deployment import Deployment, managed
 from valkey_bootstrap.runtimes import Inventory
@@ -25,6 +24,14 @@ async def delete(runtime: Runtime, name: str) -> bool:
         return await delete_claimed(runtime, name)
 
 
+async def delete_orphan(runtime: Runtime, name: str) -> bool:
+    """Delete a cluster that was listed as an orphan, unless a command has taken it over or replaced it since then."""
+    async with runtime.claim(name):
+        if not any(record.orphan for record in await runtime.inventory(name)):
+            return False
+        return await delete_claimed(runtime, name)
+
+
 async def delete_claimed(runtime: Runtime, name: str) -> bool:
     """Do the work of `delete`, while the caller holds the claim on the cluster's name."""
     existed = bool(await runtime.inventory(name))
@@ -35,21 +42,6 @@ async def delete_claimed(runtime: Runtime, name: str) -> bool:
             hint=f"try again: `valkey-bootstrap delete {name}`; or remove them by hand",
         )
     return existed
-
-
-@asynccontextmanager
-async def claim_in_turn(runtime: Runtime, name: str, *, until: float) -> AsyncIterator[None]:
-    """Claim a cluster's name for the block. Wait for another operation until the event loop's time is `until`."""
-    async with AsyncExitStack() as stack:
-        while True:
-            try:
-                await stack.enter_async_context(runtime.claim(name))
-                break
-            except Conflict:
-                if anyio.current_time() > until:
-                    raise
-                await anyio.sleep(0.1)
-        yield
 
 
 async def delete_own(deployment: Deployment, *, until: float = 0.0) -> bool:

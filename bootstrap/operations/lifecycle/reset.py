@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
 
 import anyio
 
@@ -17,10 +18,10 @@ from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.forming.formation import Deadline, Formation, form_and_prove, hide
 from valkey_bootstrap.operations.forming.plans import plan_again, plan_with, prepared
-from valkey_bootstrap.operations.lifecycle.delete import claim_in_turn
 from valkey_bootstrap.operations.servers.starting import start_existing
 from valkey_bootstrap.operations.servers.stopping import delete_nodes
-from valkey_bootstrap.operations.state.fault_log import lift_faults
+from valkey_bootstrap.operations.state.frame import changing
+from valkey_bootstrap.operations.state.table import Intent
 from valkey_bootstrap.planning.moves import SlotMove
 from valkey_bootstrap.planning.plan import Plan, PlannedNode
 from valkey_bootstrap.planning.scaling import moves_between
@@ -41,6 +42,9 @@ from valkey_bootstrap.reconcile.rules.topology import current_layout
 from valkey_bootstrap.reconcile.rules.views import LATE, LOADING, NodeView, Silent, View, Views, seen
 from valkey_bootstrap.runtimes.base import Record, Runtime
 
+if TYPE_CHECKING:
+    from valkey_bootstrap.operations.transfer.sources import Sources
+
 AGREE_SECONDS = 0.5
 """How long nodes may disagree before the cluster is formed again. After a failover, gossip is sometimes late."""
 
@@ -51,41 +55,62 @@ _EVERYWHERE: tuple[Command, ...] = (("CLIENT", "UNPAUSE"), ("SCRIPT", "FLUSH", "
 _ON_PRIMARIES: tuple[Command, ...] = (*_EVERYWHERE, ("FUNCTION", "FLUSH", "SYNC"))
 
 
-async def reset(deployment: Deployment, plan: Plan | None, reporter: Reporter, *, timeout: float) -> Deployment:
+async def reset(
+    deployment: Deployment, plan: Plan | None, reporter: Reporter, *, timeout: float, sources: Sources | None = None
+) -> Deployment:
     """Make a cluster what its plan says: all servers run, all nodes have their planned roles, and no data is left.
 
     A healthy cluster needs one poll and one round of commands. If slots have moved, the same servers are formed into a
     new cluster, and get new node ids. Nodes that were added are removed with their data, and removed ones are created
-    again, also if that change was interrupted. Without `plan`, the record counts.
+    again, also if that change was interrupted. Without `plan`, the record counts. At the end, `sources` are loaded.
     """
     cluster = managed(deployment, "delete their data")
-    deadline, runtime = Deadline.after(timeout), cluster.runtime
+    deadline = Deadline.after(timeout)
+    intent = Intent("reset" if plan else "reset after attach")
     # A failed test may have left an operation running.
-    async with claim_in_turn(runtime, cluster.name, until=deadline.at):
-        cluster = await cluster.refreshed()
-        if plan is not None and (plan.spec.settings, plan.spec.user, plan.server.path) != _configuration(cluster):
-            # What `set` and `upgrade` have changed stays.
-            first = replace(cluster, record=replace(cluster.record, nodes=plan.nodes))
-            plan = await prepared(await plan_with(first, nodes=len(plan.nodes), replicas=plan.spec.replicas), runtime)
-        if plan is None or await _undo_changes(plan, cluster.record, runtime):
-            cluster = await cluster.refreshed()
-            plan = await plan_again(cluster, reporter)
+    async with changing(cluster, intent, reporter, wait_until=deadline.at) as change:
+        await change.finish_other_work()
+        cluster, plan = await _restore_nodes(change.cluster, plan, reporter)
         async with cluster.clients() as clients:
-            await lift_faults(runtime, cluster.record, clients)
-            # Stopped servers are not polled. On a network of containers, that would only end with a timeout.
-            states = {server.state for server in (await runtime.inspect(cluster.name)).values()}
-            views = await clients.poll() if states == {"running"} else {}
-            if _is_as_planned(plan, views):
-                # If this fails, a failover may have ended since the poll. The repair shows whether something else is
-                # wrong.
-                with suppress(NodeFailed):
-                    await _empty(plan, clients, views)
-                    return cluster
-            vantages = runtime.vantages(cluster.record)
-            formation = Formation(plan, clients, cluster.access, reporter, deadline, vantages, managed=True)
-            views = await _Repair(formation, runtime).run()
-            await _empty(plan, clients, views)
+            await _empty_and_repair(cluster, plan, clients, reporter, deadline)
+        if sources is not None:
+            from valkey_bootstrap.operations.transfer.load import fill
+
+            data = await sources.read(reporter, timeout)
+            await fill(cluster, data, reporter, timeout=timeout, again=plan.layout)
+        if change.stored.loading is not None:
+            await change.record(replace(change.stored, loading=None))
     return cluster
+
+
+async def _restore_nodes(cluster: Managed, plan: Plan | None, reporter: Reporter) -> tuple[Managed, Plan]:
+    """Record the planned nodes again, and remove added ones. What `set` and `upgrade` have changed stays."""
+    if plan is None:
+        return cluster, await plan_again(cluster, reporter)
+    if (plan.spec.settings, plan.spec.user, plan.server.path) != _configuration(cluster):
+        first = replace(cluster, record=replace(cluster.record, nodes=plan.nodes))
+        plan = await plan_with(first, nodes=len(plan.nodes), replicas=plan.spec.replicas)
+        plan = await prepared(plan, cluster.runtime)
+    if await _undo_changes(plan, cluster.record, cluster.runtime):
+        cluster = await cluster.refreshed()
+        plan = await plan_again(cluster, reporter)
+    return cluster, plan
+
+
+async def _empty_and_repair(
+    cluster: Managed, plan: Plan, clients: Clients, reporter: Reporter, deadline: Deadline
+) -> None:
+    # Stopped servers are not polled. On a network of containers, that would only end with a timeout.
+    servers = await cluster.runtime.inspect(cluster.name)
+    if all(server.state == "running" for server in servers.values()):
+        views = await clients.poll()
+        if _is_as_planned(plan, views):
+            # If this fails, a failover may have ended since the poll. The repair shows whether something else is wrong.
+            with suppress(NodeFailed):
+                await _empty(plan, clients, views)
+                return
+    views = await _Repair(Formation.of(cluster, plan, clients, reporter, deadline), cluster.runtime).run()
+    await _empty(plan, clients, views)
 
 
 def _configuration(cluster: Managed) -> tuple[Mapping[str, str], str | None, str]:

@@ -16,6 +16,8 @@ from valkey_bootstrap.operations.lookup.find import find_node
 from valkey_bootstrap.operations.observe.status import Status, make_status, not_in_time, with_stopped
 from valkey_bootstrap.operations.security.protection import open_deployment, own_login
 from valkey_bootstrap.operations.servers.starting import start_existing
+from valkey_bootstrap.operations.state.frame import changing
+from valkey_bootstrap.operations.state.table import Intent
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.deployment import Deployment, existing_record, managed
@@ -35,24 +37,31 @@ async def start(deployment: Deployment, observer: Observer | None, *, timeout: f
 
     This also completes a creation that was interrupted, since the record has the requested specification.
     """
-    async with managed(deployment).claimed() as cluster:
-        name, access, runtime = cluster.name, cluster.access, cluster.runtime
-        options = CreateOptions(timeout, login=own_login(cluster.spec.user, access), given=NOTHING_GIVEN)
+    runtime, name = managed(deployment).runtime, deployment.name
+    async with runtime.claim(name):
+        cluster = await managed(deployment).refreshed()
+        access = cluster.access
+        options = CreateOptions(timeout, login=own_login(cluster.spec.user, access), given=NOTHING_GIVEN, row="start")
         created = await create_claimed(ClusterSpec(name=name), access, runtime, Reporter(name, observer), options)
         # The caller may use another login than the cluster's own.
         return replace(created, deployment=await open_deployment(await existing_record(name, runtime), runtime, access))
 
 
-async def start_some(cluster: Deployment, refs: Sequence[str | int], reporter: Reporter, *, timeout: float) -> Status:
+async def start_some(
+    deployment: Deployment, refs: Sequence[str | int], reporter: Reporter, *, timeout: float
+) -> Status:
     """Start some servers, and wait until they are part of the cluster again. Other servers may stay stopped."""
-    async with managed(cluster).claimed() as deployment, deployment.clients() as clients:
-        names = {(await find_node(deployment, ref)).name for ref in refs}
-        plan = await plan_again(deployment, reporter)
-        deadline = Deadline.after(timeout)
-        formation = Formation(plan, clients, deployment.access, reporter, deadline, (), managed=True)
-        await start_existing(formation, deployment.runtime, only=names)
-        await _join(formation, names, names | deployment.record.running)
-        return make_status(deployment, await with_stopped(deployment, await clients.poll()))
+    intent = Intent("start --node")
+    async with changing(managed(deployment), intent, reporter) as change, change.cluster.clients() as clients:
+        cluster = change.cluster
+        names = {(await find_node(cluster, ref)).name for ref in refs}
+        plan = await plan_again(cluster, reporter)
+        formation = Formation.of(cluster, plan, clients, reporter, Deadline.after(timeout))
+        await change.end_faults_of(names)
+        await start_existing(formation, cluster.runtime, only=names)
+        await _join(formation, names, names | cluster.record.running)
+        views = await with_stopped(cluster, await clients.poll())
+        return make_status(cluster, await change.final_state(), views)
 
 
 async def _join(formation: Formation, names: Collection[str], running: Collection[str]) -> None:

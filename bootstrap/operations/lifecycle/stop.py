@@ -9,18 +9,21 @@ from valkey_bootstrap.operations.lookup.find import find_node
 from valkey_bootstrap.operations.servers.keeping_keys import save_again
 from valkey_bootstrap.operations.servers.stopping import stop_servers
 from valkey_bootstrap.operations.servers.unsaved_settings import warn_of_lost_settings
+from valkey_bootstrap.operations.state.frame import changing
+from valkey_bootstrap.operations.state.table import Intent
 from valkey_bootstrap.reconcile.deployment import Deployment, managed
 
 
 async def stop(cluster: Deployment, refs: Sequence[str | int], reporter: Reporter) -> tuple[str, ...]:
     """Stop the running servers of a cluster, or those of `refs`, and return their names."""
-    async with managed(cluster).claimed() as deployment:
+    async with changing(managed(cluster), Intent("stop"), reporter) as change:
+        deployment = change.cluster
         runtime, record = deployment.runtime, deployment.record
         chosen = {(await find_node(deployment, ref)).name for ref in refs} or {node.name for node in deployment.nodes}
         running = [name for name in deployment.addresses if name in chosen & record.running]
         async with deployment.clients() as clients:
             await save_again(runtime, record, clients)
-            await warn_of_lost_settings(deployment, clients.only(running), reporter)
+            await warn_of_lost_settings(change, clients.only(running))
         if running and deployment.saves_nothing:
             reporter.warn("these servers save nothing: keys that no running replica has are lost")
         return await stop_servers(runtime, deployment.name, running)

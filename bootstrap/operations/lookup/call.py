@@ -9,7 +9,7 @@ from typing import Any, Literal
 from valkey_bootstrap.concurrency import each
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.operations.lookup.host_names import by_host_names
-from valkey_bootstrap.operations.observe.status import NodeStatus, make_status
+from valkey_bootstrap.operations.observe.status import NodeStatus, describe_nodes
 from valkey_bootstrap.planning.plan import Node, Role
 from valkey_bootstrap.planning.slots import expand, key_slot
 from valkey_bootstrap.reconcile.clients import Clients, error_text
@@ -60,7 +60,7 @@ async def call(
     deployment = await deployment.refreshed()
     async with deployment.clients() as clients:
         views = await clients.poll()
-        nodes = make_status(deployment, views).nodes
+        nodes = describe_nodes(deployment, views)
         roles = {node.name: node.role for node in nodes}
         if which == "owner":
             which = await _owner(command, nodes, clients, views) or "all"

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from valkey_bootstrap.errors import RuntimeUnavailable, UsageError
 from valkey_bootstrap.operations.lookup.cluster_query import ClusterQuery, KnownCluster, choose_cluster
 from valkey_bootstrap.operations.lookup.host_names import by_host_names
-from valkey_bootstrap.operations.observe.status import make_status
+from valkey_bootstrap.operations.observe.status import describe_nodes
 from valkey_bootstrap.operations.security.protection import open_deployment
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.plan import Node
@@ -133,5 +133,5 @@ async def find_node(deployment: Deployment, ref: str | int) -> Node:
         # The reference may be a node id. The nodes are asked for their ids only now, since a name has to work even if
         # no node answers.
         async with deployment.clients() as clients:
-            rows = make_status(deployment, await clients.poll()).nodes
+            rows = describe_nodes(deployment, await clients.poll())
         return resolve_node(ref, deployment.nodes, {row.name: row.id for row in rows})

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from difflib import get_close_matches
 from functools import partial
@@ -13,7 +13,7 @@ from valkey_bootstrap.concurrency import to_the_end
 from valkey_bootstrap.errors import BootstrapError, Conflict, UsageError
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.forming.plans import plan_again, plan_with, prepared
-from valkey_bootstrap.operations.maintain.restart import Rolling, lone_primaries, refuse_unhealthy
+from valkey_bootstrap.operations.maintain.restart import RollingRestart, lone_primaries, refuse_unhealthy
 from valkey_bootstrap.operations.observe.status import not_healthy
 from valkey_bootstrap.operations.security.protection import write_configuration
 from valkey_bootstrap.operations.servers.unsaved_settings import (
@@ -22,6 +22,10 @@ from valkey_bootstrap.operations.servers.unsaved_settings import (
     switch_on_appending,
     warn_of_lost_settings,
 )
+from valkey_bootstrap.operations.state.cluster_state import ClusterState
+from valkey_bootstrap.operations.state.fault_kinds import MEMORY_SETTINGS
+from valkey_bootstrap.operations.state.frame import Change, changing
+from valkey_bootstrap.operations.state.table import Intent
 from valkey_bootstrap.planning.configuration import DEFAULT_SETTINGS, saves_every_write, saves_nothing
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
 from valkey_bootstrap.planning.settings import FILE_SETTINGS, deviations, usual_name, with_changes
@@ -31,9 +35,10 @@ from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment, Managed, managed
 from valkey_bootstrap.reconcile.nodes import ServerError
 from valkey_bootstrap.reconcile.rules.agreement import agree
-from valkey_bootstrap.reconcile.rules.commands import Command
+from valkey_bootstrap.reconcile.rules.commands import config_set
 from valkey_bootstrap.reconcile.rules.views import Views, seen
 from valkey_bootstrap.reconcile.tuning import read_settings
+from valkey_bootstrap.runtimes.stored_state import UnfinishedSet
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,13 +67,14 @@ def _own(deployment: Deployment) -> Managed:
 
 
 async def list_settings(deployment: Deployment) -> Settings:
-    async with _own(deployment).claimed() as cluster:
-        return await _listed(cluster)
+    # This needs the claim, since the servers rewrite their configuration files to show their settings.
+    async with changing(_own(deployment), Intent("set"), Reporter(deployment.name)) as change:
+        return await _listed(change.cluster, change.state)
 
 
-async def _listed(cluster: Managed) -> Settings:
+async def _listed(cluster: Managed, state: ClusterState) -> Settings:
     async with cluster.clients() as clients:
-        by_hand = await set_by_hand(cluster, clients.only(cluster.record.running))
+        by_hand = await set_by_hand(cluster, state, clients.only(cluster.record.running))
     return Settings(cluster.name, dict(sorted({**DEFAULT_SETTINGS, **cluster.spec.settings}.items())), by_hand)
 
 
@@ -76,9 +82,13 @@ async def configure(
     deployment: Deployment, given: Mapping[str, str], unset: Collection[str], reporter: Reporter, *, timeout: float
 ) -> Settings:
     """Give all nodes these settings, take back those of `unset`, and record that."""
-    async with _own(deployment).claimed() as cluster, cluster.clients() as clients:
-        _refuse_keys(cluster.name, given, unset)
-        before = Rolling(cluster, await plan_again(cluster, reporter), clients, reporter, timeout)
+    own = _own(deployment)
+    _refuse_keys(own.name, given, unset)
+    about_memory = not {*given, *unset}.isdisjoint(MEMORY_SETTINGS)
+    intent = Intent("set maxmemory=VALUE" if about_memory else "set KEY=VALUE")
+    async with changing(own, intent, reporter) as change, change.cluster.clients() as clients:
+        cluster = change.cluster
+        before = RollingRestart(change, cluster, await plan_again(cluster, reporter), clients, timeout)
         settings = with_changes(cluster.spec.settings, given, unset)
         after = replace(before, plan=await prepared(await plan_with(cluster, settings=settings), cluster.runtime))
         stopped = cluster.addresses.keys() - cluster.record.running
@@ -93,10 +103,29 @@ async def configure(
         if cluster.record.running:
             # This tool's own defaults are known, and those of the servers are not.
             known = {key: DEFAULT_SETTINGS[key] for key in unset if key in DEFAULT_SETTINGS}
-            await _change_running(before, after, {**known, **given}, set(unset) - known.keys())
+            request = UnfinishedSet(given, tuple(unset), runs={})
+            await _change_running(before, after, {**known, **given}, set(unset) - known.keys(), request)
         else:
             await _change_stopped(after)
-        return await _listed(await cluster.refreshed())
+        await _record_unfinished(change, _other_unfinished(change, {*given, *unset}))
+        return await _listed(await cluster.refreshed(), await change.final_state())
+
+
+def _other_unfinished(change: Change[Managed], keys: Collection[str]) -> list[UnfinishedSet]:
+    """Return what interrupted commands have left, without the settings that this command takes over."""
+    taken = set(map(usual_name, keys))
+    left = []
+    for earlier in change.stored.unfinished_sets:
+        given = {key: value for key, value in earlier.given.items() if usual_name(key) not in taken}
+        unset = tuple(key for key in earlier.unset if usual_name(key) not in taken)
+        if given or unset:
+            left.append(UnfinishedSet(given, unset, earlier.runs))
+    return left
+
+
+async def _record_unfinished(change: Change[Managed], unfinished: Sequence[UnfinishedSet]) -> None:
+    if tuple(unfinished) != change.stored.unfinished_sets:
+        await change.record(replace(change.stored, unfinished_sets=tuple(unfinished)))
 
 
 def _refuse_keys(cluster: str, given: Mapping[str, str], unset: Collection[str]) -> None:
@@ -121,12 +150,19 @@ async def warn_if_served(cluster: Managed, reporter: Reporter) -> None:
         )
 
 
-async def _change_running(before: Rolling, after: Rolling, given: Mapping[str, str], unset: Collection[str]) -> None:
+async def _change_running(
+    before: RollingRestart,
+    after: RollingRestart,
+    given: Mapping[str, str],
+    unset: Collection[str],
+    request: UnfinishedSet,
+) -> None:
     cluster, running = after.cluster, after.clients.only(after.cluster.record.running)
     views = await running.poll_patiently()
     if views.keys() != seen(views).keys():
         raise not_healthy(cluster, agree(views, cluster.announced), len(views))
     _refuse_fewer_databases(given, unset, views)
+    request = replace(request, runs={name: view.run for name, view in seen(views).items()})
     first = min(seen(views), key=lambda name: seen(views)[name].myself.role == "primary")
     fixed = await _fixed_keys(first, running, [*given, *unset])
     live = {key: value for key, value in given.items() if key not in fixed}
@@ -144,10 +180,10 @@ async def _change_running(before: Rolling, after: Rolling, given: Mapping[str, s
         refuse_unhealthy(cluster, views, trying, patient=True)
         lone_primaries(after.plan, trying, views)
         await before.check(trying, views)
-        await warn_of_lost_settings(cluster, running.only(trying), after.reporter, {*given, *unset})
+        await warn_of_lost_settings(after.change, running.only(trying), {*given, *unset})
         tried = await after.try_first(trying, before)
         live |= await read_settings(tried[0], after.clients, set(unset) - fixed) or {}
-    elif live and isinstance(refusal := (await running.run(first, _config_set(live)))[0], ServerError):
+    elif live and isinstance(refusal := (await running.run(first, config_set(live)))[0], ServerError):
         key, reason = re.sub(r".*argument '(.*?)'\) - ", r"\1\n", refusal.text).rpartition("\n")[::2]
         what = f"{key}={live[key]}" if key in live else "the settings"
         raise UsageError(f"{first} refuses {what}: {reason}; nothing was changed", code="bad-setting")
@@ -155,24 +191,22 @@ async def _change_running(before: Rolling, after: Rolling, given: Mapping[str, s
     # 2. The record changes. From then on, a server starts from its append-only file if the record says so.
     if live.get("appendonly", "").lower() == "yes":
         await switch_on_appending(running)
+    await _record_unfinished(
+        after.change, [*_other_unfinished(after.change, {*request.given, *request.unset}), request]
+    )
     await cluster.runtime.amend(after.plan)
 
     # 3. The other nodes follow.
     if live:
         keys, total = listing(list(live), 3), plural(len(running.names), "node")
         with after.reporter.phase("set", f"Setting {keys}", f"Set {keys} on {total}"):
-            await running.run_checked({name: [_config_set(live)] for name in running.names})
+            await running.run_checked({name: [config_set(live)] for name in running.names})
     await write_configuration(after.plan, cluster, running)
     if rest := [name for name in restarting if name not in tried]:
         await after.run(rest)
     elif fixed and not tried:
         # A killed command may have restarted the last server, and not have seen it join.
         await after.settle()
-
-
-def _config_set(settings: Mapping[str, str]) -> Command:
-    """Return the command that sets all of these values, or none."""
-    return ("CONFIG", "SET", *(word for pair in settings.items() for word in pair))
 
 
 def _refuse_fewer_databases(given: Mapping[str, str], unset: Collection[str], views: Views) -> None:
@@ -194,7 +228,7 @@ async def _fixed_keys(name: str, clients: Clients, keys: Collection[str]) -> set
     return {key for key, reply in zip(present, replies, strict=True) if "can't set" in str(reply)}
 
 
-async def _outdated(after: Rolling, keys: Collection[str]) -> list[str]:
+async def _outdated(after: RollingRestart, keys: Collection[str]) -> list[str]:
     """Return the running nodes that would have another value for one of these settings after a restart."""
     if not keys:
         return []
@@ -206,7 +240,7 @@ async def _outdated(after: Rolling, keys: Collection[str]) -> list[str]:
     return [name for name in running.names if asked & differing.get(name, asked)]
 
 
-async def _change_stopped(after: Rolling) -> None:
+async def _change_stopped(after: RollingRestart) -> None:
     """Let one server start with the new settings, stop it again, and record them."""
     cluster, plan = after.cluster, after.plan
     name = (plan.replicas or plan.primaries)[0].name

@@ -1,4 +1,7 @@
-"""Causes faults in a managed cluster on purpose, and heals it. Both return when their effect is there."""
+"""Causes a fault in a managed cluster on purpose, and returns when its effect is there.
+
+`state/fault_kinds.py` has what each fault does to its nodes. This module has the steps that all of them share.
+"""
 
 from __future__ import annotations
 
@@ -6,43 +9,26 @@ import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, NamedTuple
 
 import anyio
 
 from valkey_bootstrap.concurrency import together
 from valkey_bootstrap.errors import Conflict, NotConverged, UsageError
-from valkey_bootstrap.events import Observer, Reporter
-from valkey_bootstrap.operations.forming.plans import plan_again, refuse_unfinished
-from valkey_bootstrap.operations.lifecycle.start import start
+from valkey_bootstrap.events import PhaseReporter, Reporter
 from valkey_bootstrap.operations.lookup.find import find_node
-from valkey_bootstrap.operations.maintain.restart import Rolling
-from valkey_bootstrap.operations.observe.status import Status, make_status
-from valkey_bootstrap.operations.state.fault_log import (
-    EFFECTS,
-    LOSES_NODES,
-    Caused,
-    Damage,
-    Kind,
-    read_damage,
-    store_damage,
-)
-from valkey_bootstrap.planning.layout import Layout, Shard, make_layout
+from valkey_bootstrap.operations.state.fault_kinds import KINDS, FaultKind, Victims
+from valkey_bootstrap.operations.state.frame import Change, changing
+from valkey_bootstrap.operations.state.table import Condition, Intent
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
 from valkey_bootstrap.planning.slots import common, key_slot
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment, Managed, managed
 from valkey_bootstrap.reconcile.loop import poll_seconds
-from valkey_bootstrap.reconcile.probe import refused_writes
-from valkey_bootstrap.reconcile.rules.next_steps import Goal
 from valkey_bootstrap.reconcile.rules.topology import current_layout
 from valkey_bootstrap.reconcile.rules.views import NodeView, Views, seen
-from valkey_bootstrap.reconcile.tuning import fast_window, in_use, own_window, read_settings
-from valkey_bootstrap.runtimes.base import Action
-
-if TYPE_CHECKING:
-    from valkey_bootstrap.runtimes.engine.runtime import EngineRuntime
+from valkey_bootstrap.runtimes.stored_state import BeforeFaults, FaultName, InjectedFault, StoredState
 
 COPY_SECONDS = 1.0
 """How long replicas get for the writes that their primary had when the fault was asked for."""
@@ -66,247 +52,234 @@ class Fault:
 
     def as_dict(self) -> dict[str, Any]:
         """Return the JSON form."""
-        found = {"kind": self.kind, "nodes": list(self.nodes), "successors": self.successors}
-        return {"format_version": FORMAT_VERSION, **found, "seconds": round(self.seconds, 3)}
+        return {
+            "format_version": FORMAT_VERSION,
+            "kind": self.kind,
+            "nodes": list(self.nodes),
+            "successors": self.successors,
+            "seconds": round(self.seconds, 3),
+        }
 
 
 @dataclass(frozen=True, slots=True)
-class Victims:
-    """The nodes for a fault: named ones, or the primary of a key."""
+class FaultRequest:
+    """A fault that a user asks for.
 
-    refs: Sequence[str | int]
+    Args:
+        kind: the name of the command that causes it.
+        nodes: the nodes that get it, as the user names them.
+        key: instead of `nodes`, a key whose primary gets it.
+        wait: whether to wait until replicas have taken over from lost primaries.
+        timeout: seconds to wait for that at most.
+    """
+
+    kind: FaultName
+    nodes: Sequence[str | int]
     key: str | bytes | None
+    wait: bool
+    timeout: float
 
 
-async def cause(
-    deployment: Deployment, kind: Kind, victims: Victims, reporter: Reporter, *, wait: bool, timeout: float
-) -> Fault:
-    """Cause a fault. It is recorded first, so that `heal` finds it however this call ends."""
-    async with managed(deployment, f"{kind} them").claimed() as cluster, cluster.clients() as everyone:
-        refuse_unfinished(cluster.record)
-        _refuse_impossible(cluster, kind, victims)
-        damage = await read_damage(cluster.runtime, cluster.name)
+async def cause(deployment: Deployment, request: FaultRequest, reporter: Reporter) -> Fault:
+    """Cause a fault, and wait for its effect if the request says so."""
+    own = managed(deployment, f"{request.kind} them")
+    async with changing(own, Intent(request.kind), reporter) as change, change.cluster.clients() as all_clients:
+        cluster = change.cluster
         # Each poll would wait for the nodes that earlier faults have made silent.
-        clients = everyone.only(cluster.record.running - damage.lost)
-        nodes = seen(await clients.poll_patiently())
-        names = [(await find_node(cluster, ref)).name for ref in victims.refs] or [_owner(victims.key or "", nodes)]
-        if silent := [name for name in names if name not in nodes]:
-            hint = f"bring it back first: {cluster.command('heal')}"
-            raise Conflict(f"{listing(silent)} does not answer already", code="not-healthy", hint=hint)
-        lost_primaries = {name: nodes[name] for name in names if nodes[name].myself.slots and kind in LOSES_NODES}
-        leaders = lost_primaries if wait else {}
-        if leaders:
-            refuse_without_successor(names, nodes)
-        if not damage.faults:
-            damage = Damage(shards={shard.primary: [*shard.replicas] for shard in current_layout(nodes).shards})
-        if kind == "hold-slot" and sum(bool(view.myself.slots) for view in nodes.values()) < 2:
-            raise UsageError("a slot can only move if there are two primaries", code="fault-impossible")
-        fault = Caused(kind, names, time.time())
-        for name in names if kind == "fill-memory" else ():
-            fault.undo[name] = await read_settings(name, clients, ("maxmemory", "maxmemory-policy")) or {}
-        held = {str(key_slot(victims.key or "")): names[0]} if kind == "hold-slot" else {}
-        damage = replace(damage, faults=[*damage.faults, fault], owners=held | damage.owners)
+        clients = all_clients.only(cluster.record.running - change.state.lost_nodes)
+        kind = KINDS[request.kind](cluster, clients)
 
-        with reporter.phase("fault", f"Breaking {listing(names)}", f"{listing(names)}: {EFFECTS[kind]}") as phase:
-            await together(
-                partial(_secure_last_writes, name, nodes, clients, phase.progress, reporter) for name in lost_primaries
-            )
-            await store_damage(cluster.runtime, cluster.name, damage)
-            try:
-                await _inflict(cluster, clients, fault, nodes, victims.key or "")
-            except UsageError:
-                await store_damage(cluster.runtime, cluster.name, replace(damage, faults=damage.faults[:-1]))
-                raise
-            watched = clients.only(nodes.keys() - ({*names} if kind != "partition" else set()))
-            if wait and kind in LOSES_NODES:
-                lost = {name: nodes[name].id for name in names}
-                views, missing = await _poll_until(
-                    watched, lambda now: missing_effect(lost, now), phase.progress, timeout
-                )
-                if missing:
-                    hint = f"undo it: {cluster.command('heal')}; or allow more time with --timeout"
-                    raise NotConverged(f"after {timeout:g} s, {missing}", hint=hint)
-                nodes = {name: view for name, view in seen(views).items() if name not in names}
-        successors = {name: _owner_of(view.myself.slots[0][0], nodes) for name, view in leaders.items()}
-        return Fault(kind, tuple(names), successors, reporter.elapsed)
+        _refuse_unclear_nodes(cluster, request)
+        kind.check()
+        victims = await _find_victims(cluster, request, clients)
+        loses_nodes = kind.condition is Condition.NODES_LOST
+        lost_primaries = _primaries_among(victims) if loses_nodes else []
+        if request.wait and lost_primaries:
+            refuse_without_successor(victims.names, victims.answering)
+
+        names = listing(victims.names)
+        successors = {}
+        with reporter.phase("fault", f"Breaking {names}", f"{names}: {kind.effect}") as phase:
+            await together(partial(_secure_last_writes, name, victims, clients, phase) for name in lost_primaries)
+            await _record_and_cause(change, request.kind, kind, victims)
+            if request.wait and loses_nodes:
+                survivors = await _await_loss(kind, victims, phase, request.timeout)
+                successors = {name: _successor(victims.answering[name], survivors) for name in lost_primaries}
+        return Fault(request.kind, tuple(victims.names), successors, reporter.elapsed)
 
 
-def _refuse_impossible(cluster: Managed, kind: Kind, victims: Victims) -> None:
-    if bool(victims.refs) == (victims.key is not None) or (kind == "hold-slot" and victims.refs):
-        hint = (
-            "give --key KEY"
-            if kind == "hold-slot"
-            else f"give --key KEY, or nodes: {listing([*cluster.addresses], 12)}"
-        )
-        raise UsageError(f"`{kind}` does not know which node is meant", hint=hint)
-    announced = cluster.record.announcement
-    if kind in ("cut", "partition") and (announced is None or announced.strategy in ("gateway", "host-name")):
-        reason = (
-            "these nodes share the network of this machine"
-            if announced is None
-            else "these nodes meet at ports of this machine"
-        )
-        raise UsageError(
-            f"`{kind}` needs containers that reach each other at addresses of their own: {reason}",
-            code="fault-impossible",
-            hint="use `freeze`, which the other nodes cannot tell from a cut",
-        )
+# Which nodes get the fault, and whether the cluster can do without them.
 
 
-def _owner(key: str | bytes, nodes: Mapping[str, NodeView]) -> str:
-    return _owner_of(key_slot(key), nodes)
+def _refuse_unclear_nodes(cluster: Managed, request: FaultRequest) -> None:
+    """Raise `UsageError` unless the request has either nodes or a key. Only a key says which slot to hold."""
+    has_key = request.key is not None
+    if request.kind == "hold-slot":
+        clear = has_key and not request.nodes
+        hint = "give --key KEY"
+    else:
+        clear = has_key != bool(request.nodes)
+        hint = f"give --key KEY, or nodes: {listing([*cluster.addresses], 12)}"
+    if not clear:
+        raise UsageError(f"`{request.kind}` does not know which node is meant", hint=hint)
+
+
+async def _find_victims(cluster: Managed, request: FaultRequest, clients: Clients) -> Victims:
+    answering = seen(await clients.poll_patiently())
+    if request.key is not None:
+        slot = key_slot(request.key)
+        return Victims([_owner_of(slot, answering)], slot, answering)
+    names = [(await find_node(cluster, ref)).name for ref in request.nodes]
+    silent = [name for name in names if name not in answering]
+    if silent:
+        hint = f"bring it back first: {cluster.command('heal')}"
+        raise Conflict(f"{listing(silent)} does not answer already", code="not-healthy", hint=hint)
+    return Victims(names, None, answering)
+
+
+def _primaries_among(victims: Victims) -> list[str]:
+    return [name for name in victims.names if victims.answering[name].myself.slots]
 
 
 def _owner_of(slot: int, nodes: Mapping[str, NodeView]) -> str:
     for name, view in nodes.items():
         if common(view.myself.slots, [(slot, slot)]):
             return name
-    raise Conflict(
-        f"no node that answers has slot {slot}", code="not-healthy", hint="`valkey-bootstrap heal` undoes faults"
-    )
+    hint = "`valkey-bootstrap heal` undoes faults"
+    raise Conflict(f"no node that answers has slot {slot}", code="not-healthy", hint=hint)
 
 
 def refuse_without_successor(names: Collection[str], nodes: Mapping[str, NodeView]) -> None:
-    """Raise `Conflict` unless each of these primaries has a replica that the remaining primaries can elect."""
+    """Raise `Conflict` unless each primary among the named nodes has a replica that the other primaries can elect."""
     hint = "to lose its slots for a while, add --no-wait"
-    others = [view for name, view in nodes.items() if name not in names]
-    for name in (name for name in names if nodes[name].myself.slots):
-        if not any(view.myself.primary == nodes[name].id and view.link == "up" for view in others):
+    survivors = [view for name, view in nodes.items() if name not in names]
+    followed = {view.myself.primary for view in survivors if view.link == "up"}
+    for name in names:
+        if nodes[name].myself.slots and nodes[name].id not in followed:
             raise Conflict(f"{name} has no replica that could take over", code="no-successor", hint=hint)
-    primaries = sum(bool(peer.slots) for peer in others[0].peers.values())
-    if 2 * (voters := sum(bool(view.myself.slots) for view in others)) <= primaries:
-        message = (
-            f"no replica can take over: that needs the votes of most primaries, and {voters} of {primaries} are left"
-        )
-        raise Conflict(message, code="no-successor", hint=hint)
+
+    # A survivor also knows the primaries that earlier faults have taken away. They count, but cannot vote.
+    primaries = sum(bool(peer.slots) for peer in survivors[0].peers.values())
+    voters = sum(bool(view.myself.slots) for view in survivors)
+    if voters <= primaries / 2:
+        votes = f"that needs the votes of most primaries, and {voters} of {primaries} are left"
+        raise Conflict(f"no replica can take over: {votes}", code="no-successor", hint=hint)
 
 
-async def _secure_last_writes(
-    name: str, nodes: Mapping[str, NodeView], clients: Clients, tell: Callable[[int, str], None], reporter: Reporter
-) -> None:
-    """Let the replicas of a primary copy its last writes, and warn if none of them confirms these."""
-    primary = nodes[name]
-    copied = await _let_replicas_copy(clients, primary, nodes, tell)
-    if not copied and _has_replica(primary):
-        reporter.warn(f"no replica of {name} has confirmed its last writes: they may be lost")
+# Before the fault.
 
 
-async def _let_replicas_copy(
-    clients: Clients, primary: NodeView, nodes: Mapping[str, NodeView], tell: Callable[[int, str], None]
-) -> bool:
-    """Give the replicas of a primary up to `COPY_SECONDS` for its last writes. Return whether one of them has these.
+async def _secure_last_writes(name: str, victims: Victims, clients: Clients, phase: PhaseReporter) -> None:
+    """Give the replicas of a primary up to `COPY_SECONDS` for its last writes. Warn if none of them confirms these.
 
-    Only its replicas that have just answered are asked, since a silent node would use up the time.
+    Only replicas that have just answered are asked, since a silent node would use up the time.
     """
-    replicas = {name: view for name, view in nodes.items() if view.myself.primary == primary.id}
+    primary = victims.answering[name]
+    replicas = {other: view for other, view in victims.answering.items() if view.myself.primary == primary.id}
 
     def behind(views: Views) -> list[str]:
         latest = replicas | seen(views)
-        return [name for name, view in latest.items() if view.offset < primary.offset]
+        return [other for other, view in latest.items() if view.offset < primary.offset]
 
     def missing(views: Views) -> str:
         late = behind(views)
         return f"{listing(late)} has not received all writes" if late else ""
 
-    views, _ = await _poll_until(clients.only(replicas), missing, tell, COPY_SECONDS)
-    return len(behind(views)) < len(replicas)
+    last = await _poll_until(clients.only(replicas), missing, phase, COPY_SECONDS)
+    confirmed = len(behind(last.views)) < len(replicas)
+    has_replica = any(peer.primary == primary.id for peer in primary.peers.values())
+    if has_replica and not confirmed:
+        phase.reporter.warn(f"no replica of {name} has confirmed its last writes: they may be lost")
 
 
-def _has_replica(primary: NodeView) -> bool:
-    return any(peer.primary == primary.id for peer in primary.peers.values())
+# The fault itself.
 
 
-def missing_effect(lost: Mapping[str, str], views: Views) -> str:
+async def _record_and_cause(change: Change[Managed], name: FaultName, kind: FaultKind, victims: Victims) -> None:
+    """Record the fault first, so that `heal` finds it however this command ends."""
+    without_fault = change.stored
+    fault = InjectedFault(name, tuple(victims.names), time.time(), await kind.settings_to_restore(victims))
+    await change.record(_with_fault(without_fault, fault, victims))
+    try:
+        await kind.cause(victims)
+    except UsageError:
+        # The fault is impossible here, and nothing was changed.
+        await change.record(without_fault)
+        raise
+
+
+def _with_fault(stored: StoredState, fault: InjectedFault, victims: Victims) -> StoredState:
+    """Return the state with one more fault, and with what `heal` has to restore."""
+    before = stored.before_faults
+    if not stored.faults:
+        shards = current_layout(victims.answering).shards
+        before = BeforeFaults({shard.primary: shard.replicas for shard in shards})
+    if fault.kind == "hold-slot":
+        assert victims.slot is not None, "it is refused without a key"
+        # If the slot was held before, its first owner gets it back.
+        before = replace(before, owners={victims.slot: victims.names[0], **before.owners})
+    return replace(stored, faults=(*stored.faults, fault), before_faults=before)
+
+
+# After the fault.
+
+
+async def _await_loss(kind: FaultKind, victims: Victims, phase: PhaseReporter, timeout: float) -> dict[str, NodeView]:
+    """Wait until the cluster works without the victims. Return what the other nodes report then."""
+    lost_ids = {name: victims.answering[name].id for name in victims.names}
+    asked = set(victims.answering)
+    if kind.silences:
+        asked -= set(victims.names)
+    last = await _poll_until(kind.clients.only(asked), partial(missing_effect, lost_ids), phase, timeout)
+    if last.missing:
+        hint = f"undo it: {kind.cluster.command('heal')}; or allow more time with --timeout"
+        raise NotConverged(f"after {timeout:g} s, {last.missing}", hint=hint)
+    return {name: view for name, view in seen(last.views).items() if name not in victims.names}
+
+
+def missing_effect(lost_ids: Mapping[str, str], views: Views) -> str:
     """Return what the nodes do not show yet of the loss of some of them (name -> id), "" if they show it all.
 
-    All others must serve clients, and send none to a lost node. One that still answers must refuse them.
+    All others must serve clients, and send none to a lost node. A lost node that still answers must refuse them.
     """
-    nodes = seen(views)
-    for name in views:
-        if name not in nodes:
+    for name, view in views.items():
+        if not isinstance(view, NodeView):
             return f"{name} does not answer"
-        if name in lost:
-            if nodes[name].state == "ok":
+        if name in lost_ids:
+            if view.state == "ok":
                 return f"{name} still serves clients"
-        elif old := [
-            other for other, node in lost.items() if node in nodes[name].peers and nodes[name].peers[node].slots
-        ]:
-            return f"no replica has taken over from {listing(old)}, as far as {name} knows"
-        elif nodes[name].state != "ok":
+            continue
+        owners = {peer.id for peer in view.peers.values() if peer.slots}
+        still_leading = [lost for lost, node_id in lost_ids.items() if node_id in owners]
+        if still_leading:
+            return f"no replica has taken over from {listing(still_leading)}, as far as {name} knows"
+        if view.state != "ok":
             return f"{name} does not serve clients"
     return ""
 
 
+def _successor(primary: NodeView, survivors: Mapping[str, NodeView]) -> str:
+    """Return the node that has the slots of a lost primary now."""
+    first_slot, _ = primary.myself.slots[0]
+    return _owner_of(first_slot, survivors)
+
+
+class _LastPoll(NamedTuple):
+    views: Views
+    missing: str  # "" if nothing is missing
+
+
 async def _poll_until(
-    clients: Clients, missing: Callable[[Views], str], tell: Callable[[int, str], None], seconds: float
-) -> tuple[Views, str]:
-    """Poll until nothing is missing, or the time is up. Return the last views, and what is missing."""
-    views: Views = {}
-    text = "the nodes do not answer"
+    clients: Clients, missing: Callable[[Views], str], phase: PhaseReporter, seconds: float
+) -> _LastPoll:
+    """Poll until `missing` finds nothing, or the time is up."""
+    last = _LastPoll({}, "the nodes do not answer")
     with anyio.move_on_after(seconds):
-        while text := missing(views := await clients.poll()):
-            tell(0, text)
+        while True:
+            views = await clients.poll()
+            last = _LastPoll(views, missing(views))
+            if not last.missing:
+                break
+            phase.progress(0, last.missing)
             await anyio.sleep(poll_seconds(len(views)))
-    return views, text
-
-
-async def _inflict(
-    cluster: Managed, clients: Clients, fault: Caused, nodes: Mapping[str, NodeView], key: str | bytes
-) -> None:
-    runtime, names = cluster.runtime, fault.nodes
-    if fault.kind in ("kill", "freeze"):
-        action: Action = "kill" if fault.kind == "kill" else "pause"
-        await together(partial(runtime.control, cluster.name, name, action) for name in names)
-    elif fault.kind in ("cut", "partition"):
-        await cast("EngineRuntime", runtime).separate(cluster.record, names, together=fault.kind == "partition")
-    elif fault.kind == "fill-memory":
-        full = [("CONFIG", "SET", "maxmemory-policy", "noeviction"), ("CONFIG", "SET", "maxmemory", "1")]
-        await clients.run_checked(dict.fromkeys(names, full))
-    else:
-        source, slot = names[0], str(key_slot(key))
-        target = next(name for name, view in nodes.items() if view.myself.slots and name != source)
-        await clients.run_checked({target: [("CLUSTER", "SETSLOT", slot, "IMPORTING", nodes[source].id)]})
-        await clients.run_checked({source: [("CLUSTER", "SETSLOT", slot, "MIGRATING", nodes[target].id)]})
-
-
-async def heal(deployment: Deployment, observer: Observer | None, *, timeout: float) -> Status:
-    """End all faults, start what is stopped, and let the primaries from before the first fault lead again."""
-    cluster, reporter = managed(deployment, "heal them"), Reporter(deployment.name, observer)
-    damage = await read_damage(cluster.runtime, cluster.name)
-    if damage.owners:
-        await _return_slots(cluster, damage.owners, observer, timeout)
-    async with cluster.claimed() as cluster, cluster.clients() as clients:
-        rolling = Rolling(cluster, await plan_again(cluster, reporter), clients, reporter, timeout)
-        with reporter.phase("heal", "Healing", "Healed") as phase:
-            tell = partial(phase.progress, 0)
-            # A primary that still has its usual settings when a node asks for its data sends it up to a second later.
-            working = clients.only(cluster.record.running - damage.lost)
-            async with fast_window(own_window(rolling.plan, in_use), working, reporter):
-                await rolling.start(None)
-                # First the nodes that come back must learn who leads: their own data is older.
-                views = await rolling.settle(tell)
-            if (layout := layout_before(damage.shards, now := current_layout(seen(views)))) != now:
-                views = await rolling.reach(Goal(rolling.plan.nodes, layout), tell)
-        await store_damage(cluster.runtime, cluster.name, Damage())
-        return make_status(cluster, views, await refused_writes(clients, views, cluster.watcher))
-
-
-async def _return_slots(cluster: Managed, owners: Mapping[str, str], observer: Observer | None, timeout: float) -> None:
-    """Finish the moves of held slots, since both nodes may have keys of them. Then move them back."""
-    from valkey_bootstrap.operations.reshape.change import reshape
-    from valkey_bootstrap.operations.reshape.requests import Reshard
-
-    layout = current_layout(seen((await start(cluster, observer, timeout=timeout)).views))
-    for slot, owner in owners.items():
-        if shard := layout.shard_of(owner):
-            back = Reshard((shard.primary,), ((int(slot), int(slot)),), 0, ())
-            await reshape(cluster, back, Reporter(cluster.name, observer), timeout=timeout)
-
-
-def layout_before(shards: Mapping[str, Sequence[str]], now: Layout) -> Layout:
-    """Return the present slots with the earlier primaries and replicas. If nodes have changed since, roles stay."""
-    present = {name: now.shard_of(name) for name in shards}
-    same = {*shards, *(name for replicas in shards.values() for name in replicas)} == {*now.nodes}
-    if not same or set(present.values()) != set(now.shards) or len(shards) != len(now.shards):
-        return now
-    return make_layout(Shard(name, shard.slots, tuple(shards[name])) for name, shard in present.items() if shard)
+    return last

@@ -10,7 +10,7 @@ from dataclasses import replace
 from secrets import token_urlsafe
 
 from valkey_bootstrap.concurrency import each
-from valkey_bootstrap.errors import Conflict, NodeFailed
+from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.forming.plans import plan_again, plan_with, prepared
 from valkey_bootstrap.operations.maintain.configure import warn_if_served
@@ -22,16 +22,20 @@ from valkey_bootstrap.operations.security.protection import (
     Login,
     digest,
     load_secrets,
-    open_deployment,
+    newest_of_two_passwords,
+    with_stored_login,
     with_user,
     write_configuration,
 )
+from valkey_bootstrap.operations.state.frame import Change, changing
+from valkey_bootstrap.operations.state.table import Intent
 from valkey_bootstrap.planning.configuration import ACL_FILE
+from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.spec import DEFAULT_USER
 from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment, Managed, managed
-from valkey_bootstrap.reconcile.nodes import Credentials, ServerError
+from valkey_bootstrap.reconcile.nodes import ServerError
 from valkey_bootstrap.reconcile.rules.agreement import agree
 from valkey_bootstrap.reconcile.rules.commands import Command
 from valkey_bootstrap.reconcile.rules.views import seen
@@ -39,73 +43,86 @@ from valkey_bootstrap.reconcile.rules.views import seen
 
 async def change_password(deployment: Deployment, password: str | None, reporter: Reporter) -> Managed:
     """Let all nodes accept a new password beside the old one, and use it themselves. None generates one."""
-    async with managed(deployment, "change their password").claimed() as cluster:
-        with_user(cluster.spec, Login(password))
-        plan = await plan_again(cluster, reporter)
-        await warn_if_served(cluster, reporter)
-        if cluster.spec.user is None:
-            return await _first_password(cluster, password, reporter)
-        async with cluster.clients() as clients:
-            await _require_all(cluster, clients)
-            files = (await load_secrets(plan, cluster.runtime, cluster.access, clients, starting=())).files
-            present, old = files[PASSWORD_FILE].decode(), files.get(OLD_PASSWORD_FILE, b"").decode()
-            changing = old not in ("", present)
-            new = password or (present if changing else token_urlsafe(PASSWORD_BYTES))
-            if changing and new != present:
-                hint = f"retire the old one first: `valkey-bootstrap set {cluster.name} --retire-old`"
-                raise Conflict(f'"{cluster.name}" accepts two passwords already', code="two-passwords", hint=hint)
-            total = plural(len(clients.names), "node")
-            with reporter.phase("password", "Adding the password", f"Added the password on {total}"):
-                await _change_user(cluster, clients, f"#{digest(new)}", saving=ACL_FILE in files)
-                if new != present:
-                    await cluster.runtime.store_secrets(cluster.name, {OLD_PASSWORD_FILE: present.encode()})
-                    await cluster.runtime.store_secrets(cluster.name, {PASSWORD_FILE: new.encode()})
-                await _run_secretly(clients, [("CONFIG", "SET", "masterauth", new)])
-                await write_configuration(plan, cluster, clients)
-        return await _with_stored_login(cluster)
+    own = managed(deployment, "change their password")
+    with_user(own.spec, Login(password))
+    intent = Intent("set --generate-password") if password is None else Intent("set --password-file", digest(password))
+    async with changing(own, intent, reporter) as change:
+        plan = await plan_again(change.cluster, reporter)
+        await warn_if_served(change.cluster, reporter)
+        if change.cluster.spec.user is None:
+            return await _set_first_password(change, password)
+        await _add_password(change, plan, password)
+        return await with_stored_login(change.cluster)
+
+
+async def _add_password(change: Change[Managed], plan: Plan, password: str | None) -> None:
+    cluster, runtime = change.cluster, change.cluster.runtime
+    async with cluster.clients() as clients:
+        await _require_all(cluster, clients)
+        files = (await load_secrets(plan, runtime, cluster.access, clients, starting=())).files
+        present = files[PASSWORD_FILE].decode()
+        # With two passwords, this call repeats the one that added the second.
+        new = present if change.stored.two_passwords else password or token_urlsafe(PASSWORD_BYTES)
+        total = plural(len(clients.names), "node")
+        with change.reporter.phase("password", "Adding the password", f"Added the password on {total}"):
+            await _change_user(cluster, clients, f"#{digest(new)}", saving=ACL_FILE in files)
+            if new != present:
+                await change.record(replace(change.stored, two_passwords=True))
+                await runtime.store_secrets(cluster.name, {OLD_PASSWORD_FILE: present.encode()})
+                await runtime.store_secrets(cluster.name, {PASSWORD_FILE: new.encode()})
+            await _run_secretly(clients, [("CONFIG", "SET", "masterauth", new)])
+            await write_configuration(plan, cluster, clients)
 
 
 async def retire_old_password(deployment: Deployment, reporter: Reporter) -> Managed:
     """Let no node accept the password from before `change_password`. Clients that are logged in stay so."""
-    async with managed(deployment, "change their password").claimed() as found:
-        plan, files = await plan_again(found, reporter), (await found.runtime.stored_secrets(found.name)).files
-        if files.get(OLD_PASSWORD_FILE, b"") in (b"", files.get(PASSWORD_FILE)):
-            reporter.warn(f'"{found.name}" has no old password')
-            return found
-        cluster, new = await _with_stored_login(found), files[PASSWORD_FILE].decode()
+    async with changing(managed(deployment, "change their password"), Intent("set --retire-old"), reporter) as change:
+        runtime, name = change.cluster.runtime, change.cluster.name
+        plan = await plan_again(change.cluster, reporter)
+        stored = await runtime.stored_secrets(name)
+        new = newest_of_two_passwords(stored)
+        if new is None:
+            reporter.warn(f'"{name}" has no old password')
+            return change.cluster
+        old = digest(stored.files[OLD_PASSWORD_FILE].decode())
+        has_acl_file = ACL_FILE in stored.files
+        cluster = await with_stored_login(change.cluster)
         async with cluster.clients() as clients:
             await _require_all(cluster, clients)
             total = plural(len(clients.names), "node")
             with reporter.phase("password", "Retiring the old password", f"Retired the old password on {total}"):
                 await _run_secretly(clients, [("CONFIG", "SET", "masterauth", new)])
-                old = digest(files[OLD_PASSWORD_FILE].decode())
                 # A server refuses to remove a password that it does not have.
-                await _change_user(cluster, clients, f"#{old}", f"!{old}", saving=ACL_FILE in files)
-                if cluster.spec.user == DEFAULT_USER and ACL_FILE not in files:
+                await _change_user(cluster, clients, f"#{old}", f"!{old}", saving=has_acl_file)
+                if cluster.spec.user == DEFAULT_USER and not has_acl_file:
                     await _run_secretly(clients, [("CONFIG", "SET", "requirepass", new)])
-                await cluster.runtime.store_secrets(cluster.name, {OLD_PASSWORD_FILE: b""})
+                await runtime.store_secrets(name, {OLD_PASSWORD_FILE: b""})
                 await write_configuration(plan, cluster, clients)
+                await change.record(replace(change.stored, two_passwords=False))
         return cluster
 
 
-async def _first_password(cluster: Managed, password: str | None, reporter: Reporter) -> Managed:
+async def _set_first_password(change: Change[Managed], password: str | None) -> Managed:
     """Protect a cluster that had no password. Servers cannot accept clients with and without one at the same time."""
-    runtime, stored = cluster.runtime, (await cluster.runtime.stored_secrets(cluster.name)).files
-    begun = stored.get(PASSWORD_FILE, b"").decode()
+    cluster, runtime = change.cluster, change.cluster.runtime
+    stored = await runtime.stored_secrets(cluster.name)
+    begun = stored.files.get(PASSWORD_FILE, b"").decode()
     new = password or begun or token_urlsafe(PASSWORD_BYTES)
     async with cluster.clients() as clients:
         # After a kill, some servers ask for the stored password. Those that do not, accept any for a named user.
         await each(clients.names, lambda name: clients.run(name, ("AUTH", DEFAULT_USER, begun or new)))
         await _require_all(cluster, clients)
         total = plural(len(clients.names), "node")
-        with reporter.phase("password", "Setting the password", f"Set the password on {total}"):
+        with change.reporter.phase("password", "Setting the password", f"Set the password on {total}"):
             await runtime.store_secrets(cluster.name, {PASSWORD_FILE: new.encode()})
+            # This is over as soon as the record has a user.
+            await change.record(replace(change.stored, first_password=True))
             await _run_secretly(clients, [("CONFIG", "SET", "masterauth", new, "requirepass", new)])
             plan = await prepared(await plan_with(cluster, user=DEFAULT_USER), runtime)
             await runtime.amend(plan)
-            cluster = await _with_stored_login(await cluster.refreshed())
+            cluster = await with_stored_login(await cluster.refreshed())
             await write_configuration(plan, cluster, clients)
-    reporter.warn("new connections need the password from now on")
+    change.reporter.warn("new connections need the password from now on")
     return cluster
 
 
@@ -132,8 +149,3 @@ async def _run_secretly(clients: Clients, commands: Sequence[Command]) -> None:
     if refused:
         hint = "the cluster's own user needs the permissions +acl and +config"
         raise NodeFailed(f"{listing(list(refused))} refused the password", code="refused", nodes=refused, hint=hint)
-
-
-async def _with_stored_login(cluster: Managed) -> Managed:
-    login: Credentials = replace(cluster.access.credentials, user=None, password=None)
-    return await open_deployment(cluster.record, cluster.runtime, cluster.access.with_login(login))

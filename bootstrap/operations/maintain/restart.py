@@ -21,6 +21,8 @@ from valkey_bootstrap.operations.servers.keeping_keys import save_again
 from valkey_bootstrap.operations.servers.starting import start_existing
 from valkey_bootstrap.operations.servers.stopping import stop_servers
 from valkey_bootstrap.operations.servers.unsaved_settings import warn_of_lost_settings
+from valkey_bootstrap.operations.state.frame import Change, changing
+from valkey_bootstrap.operations.state.table import Intent
 from valkey_bootstrap.planning.configuration import NODES_FILE, saves_nothing
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.site import ServerInfo
@@ -43,20 +45,26 @@ _PASSING: tuple[DoubtKind, ...] = ("belief", "replication", "hidden", "link", "f
 
 async def restart(deployment: Deployment, refs: Sequence[str | int], reporter: Reporter, *, timeout: float) -> Status:
     """Restart all servers of a cluster, or those of `refs`, which need not answer."""
-    async with managed(deployment).claimed() as cluster, cluster.clients() as clients:
+    async with (
+        changing(managed(deployment), Intent("restart"), reporter) as change,
+        change.cluster.clients() as clients,
+    ):
+        cluster = change.cluster
         views = await clients.poll_patiently()
-        names = list(dict.fromkeys([(await find_node(cluster, ref)).name for ref in refs] or seen(views)))
+        named = [(await find_node(cluster, ref)).name for ref in refs]
+        names = list(dict.fromkeys(named or seen(views)))
         refuse_unhealthy(cluster, views, names)
-        rolling = Rolling(cluster, await plan_again(cluster, reporter), clients, reporter, timeout)
+        rolling = RollingRestart(change, cluster, await plan_again(cluster, reporter), clients, timeout)
         await rolling.check(names, views)
-        await warn_of_lost_settings(cluster, clients.only(seen(views).keys() & names), reporter)
-        return make_status(cluster, await rolling.run(names))
+        await warn_of_lost_settings(change, clients.only(seen(views).keys() & names))
+        views = await rolling.run(names)
+        return make_status(cluster, await change.final_state(), views)
 
 
 def refuse_unhealthy(cluster: Managed, views: Views, names: Collection[str], *, patient: bool = False) -> None:
     """Raise `Conflict` unless a restart of the named nodes leaves a healthy cluster.
 
-    With `patient`, doubts that pass by themselves are no obstacle: `Rolling.run` waits for their end.
+    With `patient`, doubts that pass by themselves are no obstacle: `RollingRestart.run` waits for their end.
     """
     agreement, silent = agree(views, cluster.announced), views.keys() - seen(views).keys()
     # A server that runs a script does not stop before the script ends.
@@ -103,18 +111,22 @@ def lone_primaries(plan: Plan, names: Collection[str], views: Views) -> list[str
 
 
 @dataclass(frozen=True, slots=True)
-class Rolling:
+class RollingRestart:
     """Restarts servers so that they run as `plan` says. `timeout` counts for each of them.
 
-    `others` are the versions that nodes may run before their turn.
+    The runtime of `cluster` starts the servers. `others` are the versions that nodes may run before their turn.
     """
 
+    change: Change[Managed]
     cluster: Managed
     plan: Plan
     clients: Clients
-    reporter: Reporter
     timeout: float
     others: Collection[ServerInfo] = ()
+
+    @property
+    def reporter(self) -> Reporter:
+        return self.change.reporter
 
     async def check(self, names: Collection[str], views: Views) -> None:
         """Say before a server stops what would be lost or missing, such as keys, a password or a certificate."""
@@ -135,7 +147,7 @@ class Rolling:
                 views = await self._in_turn(name, partial(phase.progress, number))
         return views
 
-    async def try_first(self, names: Collection[str], before: Rolling) -> list[str]:
+    async def try_first(self, names: Collection[str], before: RollingRestart) -> list[str]:
         """Restart the first of these servers, and return its name. If that fails, it runs again as it did `before`.
 
         Several servers are the first if they do not work now.
@@ -195,6 +207,7 @@ class Rolling:
         await stop_servers(self.cluster.runtime, self.plan.name, [name for name in names if name in running])
 
     async def _stop_and_start(self, names: Sequence[str]) -> None:
+        await self.change.end_faults_of(names)
         try:
             await self.stop(names)
         finally:
@@ -203,8 +216,8 @@ class Rolling:
 
     async def start(self, names: Collection[str] | None) -> None:
         """Start those of these servers, or of all, that do not run, and wait until they answer."""
-        quiet, deadline = Reporter(self.plan.name), Deadline.after(self.timeout)
-        formation = Formation(self.plan, self.clients, self.cluster.access, quiet, deadline, (), managed=True)
+        deadline = Deadline.after(self.timeout)
+        formation = Formation.of(self.cluster, self.plan, self.clients, self.reporter.warnings_only(), deadline)
         await start_existing(formation, self.cluster.runtime, only=names)
 
     async def reach(self, goal: Goal, tell: Tell, may_remain: Collection[DoubtKind] = ()) -> Views:

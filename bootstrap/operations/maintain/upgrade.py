@@ -10,12 +10,14 @@ from typing import Any
 
 from valkey_bootstrap.errors import BootstrapError, Conflict, UsageError
 from valkey_bootstrap.events import Reporter
-from valkey_bootstrap.operations.forming.plans import plan_with, prepared, refuse_unfinished
-from valkey_bootstrap.operations.maintain.restart import Rolling, lone_primaries, refuse_unhealthy, restart_order
+from valkey_bootstrap.operations.forming.plans import plan_with, prepared
+from valkey_bootstrap.operations.maintain.restart import RollingRestart, lone_primaries, refuse_unhealthy, restart_order
 from valkey_bootstrap.operations.observe.status import Status, make_status
 from valkey_bootstrap.operations.reshape.failover import best_replica
 from valkey_bootstrap.operations.security.protection import write_configuration
 from valkey_bootstrap.operations.servers.unsaved_settings import warn_of_lost_settings
+from valkey_bootstrap.operations.state.frame import changing
+from valkey_bootstrap.operations.state.table import Condition, Intent
 from valkey_bootstrap.planning.configuration import ANNOUNCE_HOSTNAME, ENDPOINT_TYPE
 from valkey_bootstrap.planning.plan import FORMAT_VERSION, Plan, PlannedNode, UnfinishedChange
 from valkey_bootstrap.planning.site import ServerInfo
@@ -61,10 +63,10 @@ async def upgrade(
     deployment: Deployment, target: Target, reporter: Reporter, *, timeout: float, dry_run: bool = False
 ) -> Upgrade:
     """Restart all nodes that run another server. The record names the old one until all have the new one."""
-    async with managed(deployment, "upgrade them").claimed() as cluster, cluster.clients() as clients:
-        record = cluster.record
-        if not (resumed := record.underway is not None and record.underway.upgrades):
-            refuse_unfinished(record)
+    own = managed(deployment, "upgrade them")
+    async with changing(own, Intent("upgrade"), reporter) as change, change.cluster.clients() as clients:
+        cluster, record = change.cluster, change.cluster.record
+        resumed = change.state.has(Condition.UPGRADING)
         new = replace(cluster, runtime=cluster.runtime.with_server(_path(cluster, target), pull=target.pull))
         if not dry_run:
             await new.runtime.fetch(record, reporter)
@@ -83,9 +85,11 @@ async def upgrade(
         if dry_run:
             return Upgrade(cluster.name, str(plan.server), steps)
 
-        after = Rolling(new, await prepared(plan, new.runtime), clients, reporter, timeout, tuple(running.values()))
+        after = RollingRestart(
+            change, new, await prepared(plan, new.runtime), clients, timeout, tuple(running.values())
+        )
         await after.check(names, views)
-        await warn_of_lost_settings(cluster, clients.only(running.keys() & names), reporter)
+        await warn_of_lost_settings(change, clients.only(running.keys() & names))
         old = replace(cluster, runtime=cluster.runtime.with_server((await plan_with(cluster)).server.path))
         before = replace(after, cluster=old, plan=await prepared(await plan_with(old), old.runtime))
         mixed = replace(after, plan=_beside_older(after.plan, before.plan))
@@ -104,7 +108,15 @@ async def upgrade(
             error.hint = "; ".join(filter(None, (error.hint, "then run the same command again")))
             raise
         await cluster.runtime.amend(after.plan)
-        return Upgrade(cluster.name, str(plan.server), steps, make_status(cluster, views))
+        return Upgrade(cluster.name, str(plan.server), steps, make_status(cluster, await change.final_state(), views))
+
+
+async def finish_upgrade(cluster: Managed, reporter: Reporter, *, timeout: float) -> None:
+    """Finish an interrupted upgrade, with the server that its recorded command names."""
+    assert cluster.record.underway is not None
+    _, flag, path = shlex.split(cluster.record.underway.command)
+    target = Target(image=path) if flag == "--image" else Target(server=path)
+    await upgrade(cluster, target, reporter, timeout=timeout)
 
 
 def _path(cluster: Managed, target: Target) -> str:

@@ -11,8 +11,8 @@ from valkey_bootstrap.doctor.evidence import Evidence, Finding
 from valkey_bootstrap.doctor.gather import gather, gather_reports
 from valkey_bootstrap.errors import RuntimeUnavailable
 from valkey_bootstrap.events import Reporter
-from valkey_bootstrap.operations.observe.status import Status, make_status, unfinished_change, with_stopped
-from valkey_bootstrap.operations.state.fault_log import read_damage
+from valkey_bootstrap.operations.observe.status import Status, make_status, observed_state, with_stopped
+from valkey_bootstrap.operations.state.fault_kinds import effect_of
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.placement import Place
 from valkey_bootstrap.planning.plan import FORMAT_VERSION, Node
@@ -21,6 +21,7 @@ from valkey_bootstrap.reconcile.deployment import Deployment, interrupted
 from valkey_bootstrap.reconcile.rules.views import seen
 from valkey_bootstrap.runtimes.base import Vantage
 from valkey_bootstrap.runtimes.dialling import LocalVantage
+from valkey_bootstrap.runtimes.stored_state import InjectedFault
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,16 +85,17 @@ async def examine(deployment: Deployment, reporter: Reporter, *, quick: bool = F
         else:
             known, vantages = await with_runtime_facts(deployment, known)
             evidence = await gather(clients, known, vantages, reporter)
-        change = await unfinished_change(deployment, clients, evidence.views)
+        state = await observed_state(deployment, clients, evidence.views)
     # All other findings may follow from faults that were caused on purpose.
-    faults, heal = (await read_damage(deployment.runtime, deployment.name)).faults, deployment.command("heal")
-    caused = [Finding(name, "on-purpose", fault.effect, f"undo it: {heal}") for fault in faults for name in fault.nodes]
-    found = tuple(caused) or diagnose(evidence)
+    findings = _on_purpose(deployment, state.stored.faults) or diagnose(evidence)
     views = await with_stopped(deployment, evidence.views)
-    status = make_status(deployment, views, evidence.refusals, evidence.before, unfinished=change)
-    return Diagnosis(
-        replace(status, faults=tuple(map(str, faults))), found, evidence, remap(deployment.nodes, evidence)
-    )
+    status = make_status(deployment, state, views, evidence.refusals, evidence.before)
+    return Diagnosis(status, findings, evidence, remap(deployment.nodes, evidence))
+
+
+def _on_purpose(deployment: Deployment, faults: Sequence[InjectedFault]) -> tuple[Finding, ...]:
+    repair = f"undo it: {deployment.command('heal')}"
+    return tuple(Finding(name, "on-purpose", effect_of(fault), repair) for fault in faults for name in fault.nodes)
 
 
 def known_of(deployment: Deployment) -> Evidence:

@@ -11,13 +11,14 @@ import anyio
 
 from valkey_bootstrap.concurrency import each
 from valkey_bootstrap.errors import Conflict, NotConverged, RuntimeUnavailable
-from valkey_bootstrap.operations.state.fault_log import read_damage
+from valkey_bootstrap.operations.state.cluster_state import ClusterState, loading_advice, read_state
+from valkey_bootstrap.operations.state.fault_kinds import describe_fault
 from valkey_bootstrap.planning.addressing import NodeAddresses
 from valkey_bootstrap.planning.plan import FORMAT_VERSION, Node, Role
 from valkey_bootstrap.planning.slots import SlotRange, common
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.clients import Clients
-from valkey_bootstrap.reconcile.deployment import Deployment, Managed, interrupted, is_filling
+from valkey_bootstrap.reconcile.deployment import Deployment, Managed, interrupted
 from valkey_bootstrap.reconcile.login_fields import LoginFields, takes_login_fields
 from valkey_bootstrap.reconcile.nodes import Credentials
 from valkey_bootstrap.reconcile.probe import refused_writes
@@ -147,14 +148,14 @@ async def read_status(deployment: Deployment) -> Status:
     async with deployment.clients() as clients:
         views = await clients.poll()
         before: Views = {}
-        if (found := agree(views, deployment.announced)).of(*SLOTS_MOVE) and found.only("hidden", *SLOTS_MOVE):
+        agreement = agree(views, deployment.announced)
+        if agreement.of(*SLOTS_MOVE) and agreement.only("hidden", *SLOTS_MOVE):
             await anyio.sleep(MOVE_SECONDS)
-            before, views = views, await clients.poll()
+            before = views
+            views = await clients.poll()
         refusals = await refused_writes(clients, views, deployment.watcher)
-        unfinished = await unfinished_change(deployment, clients, views)
-        views = await with_stopped(deployment, views)
-        faults = tuple(map(str, (await read_damage(deployment.runtime, deployment.name)).faults))
-        return replace(make_status(deployment, views, refusals, before, unfinished=unfinished), faults=faults)
+        state = await observed_state(deployment, clients, views)
+    return make_status(deployment, state, await with_stopped(deployment, views), refusals, before)
 
 
 async def with_stopped(deployment: Deployment, views: Views) -> Views:
@@ -173,15 +174,27 @@ async def with_stopped(deployment: Deployment, views: Views) -> Views:
     return {**views, **{name: Silent(STOPPED) for name in silent if name not in running}}
 
 
-async def unfinished_change(deployment: Deployment, clients: Clients, views: Views) -> str:
-    """Return the sentence for `Status.unfinished`. `views` are what the nodes reported at the last poll."""
+async def observed_state(deployment: Deployment, clients: Clients, views: Views) -> ClusterState:
+    """Return the state of a cluster, also with the interrupted work that only its nodes show."""
+    state = await read_state(deployment)
+    # The command that loads the rest of the data forms the cluster first.
+    if state.finishing or state.stored.loading is not None:
+        return state
+    return replace(state, finishing=await interrupted_formation(deployment, clients, views))
+
+
+async def interrupted_formation(deployment: Deployment, clients: Clients, views: Views) -> str:
+    """Return the command that finishes an interrupted formation, "" if there is none.
+
+    The nodes show it: they have never met, or still have temporary settings. `views` are from the last poll.
+    """
     found = await interrupted(deployment, clients)
-    now, _ = await each(found.settings.keys() & seen(views).keys(), lambda name: read_settings(name, clients, DEFAULTS))
-    left = {name: left_by_command(values or {}, found.settings[name]) for name, values in now.items()}
-    if found.recorded or any(left.values()) or (deployment.runtime is not None and never_met(views)):
-        return f"a change of this cluster is not finished; if no other command is running, finish it: `{found.command}`"
-    if await is_filling(deployment):
-        return "its data is not loaded completely; if no other command is running, repeat `create` with its --from"
+    if found.recorded or (deployment.runtime is not None and never_met(views)):
+        return found.command
+    asked = found.settings.keys() & seen(views).keys()
+    present, _ = await each(asked, lambda name: read_settings(name, clients, DEFAULTS))
+    if any(left_by_command(values or {}, found.settings[name]) for name, values in present.items()):
+        return found.command
     return ""
 
 
@@ -226,38 +239,57 @@ def not_in_time(doctor: str, text: str, loop: Loop, goal: Goal) -> NotConverged:
 
 def make_status(
     deployment: Deployment,
+    state: ClusterState,
     views: Views,
     refusals: Mapping[str, str] | None = None,
     before: Views | None = None,
-    *,
-    unfinished: str = "",
 ) -> Status:
-    """Return the status that follows from these views, and from the refused writes. This function is pure.
+    """Return the status that follows from the state, these views and the refused writes. This function is pure.
 
-    `judge` explains the arguments.
+    `judge` explains the last three arguments.
     """
     nodes = seen(views)
-    found = judge(views, {**met_at_loopback(nodes), **deployment.announced}, refusals, before)
+    judged = judge(views, {**met_at_loopback(nodes), **deployment.announced}, refusals, before)
     # Without the servers' own lines, a status consists of values that `dataclasses.asdict` turns into JSON.
-    agreement = Agreement(found.layout, tuple(replace(doubt, peer=None) for doubt in found.told))
-    health = _health(agreement)
+    agreement = Agreement(judged.layout, tuple(replace(doubt, peer=None) for doubt in judged.told))
+    return Status(
+        name=deployment.name,
+        runtime=deployment.runtime.kind if deployment.runtime else "none",
+        nodes=describe_nodes(deployment, views, _health(agreement)),
+        agreement=agreement,
+        credentials=replace(deployment.access.credentials, password=None),
+        unfinished=_unfinished(deployment.name, state),
+        gaps=lost_redundancy(views, agreement),
+        unserved=unserved(views, refusals or {}),
+        successors=dict(_successors(deployment, nodes)),
+        faults=tuple(map(describe_fault, state.stored.faults)),
+    )
+
+
+def describe_nodes(
+    deployment: Deployment, views: Views, health: Mapping[str, str] | None = None
+) -> tuple[NodeStatus, ...]:
+    """Return the id, the role and the slots of each node, as it or the others report them. `health` is by node."""
+    nodes = seen(views)
     names = {view.id: name for name, view in nodes.items()}
     for node in deployment.nodes:
-        if node.name not in nodes and (peer := _known_by_others(node, nodes)) is not None:
+        if node.name in nodes:
+            continue
+        peer = _known_by_others(node, nodes)
+        if peer is not None:
             names.setdefault(peer.id, node.name)
-    rows = tuple(_row(node, nodes, names, health.get(node.name, "ok")) for node in deployment.nodes)
-    kind = deployment.runtime.kind if deployment.runtime else "none"
-    return Status(
-        deployment.name,
-        kind,
-        rows,
-        agreement,
-        replace(deployment.access.credentials, password=None),
-        unfinished,
-        lost_redundancy(views, agreement),
-        unserved(views, refusals or {}),
-        dict(_successors(deployment, nodes)),
-    )
+    health = health or {}
+    return tuple(_row(node, nodes, names, health.get(node.name, "ok")) for node in deployment.nodes)
+
+
+def _unfinished(name: str, state: ClusterState) -> str:
+    """Return the sentence for `Status.unfinished`."""
+    unless = "if no other command is running"
+    if state.finishing:
+        return f"a change of this cluster is not finished; {unless}, finish it: `{state.finishing}`"
+    if state.stored.loading is not None:
+        return f"its data is not loaded completely; {unless}, {loading_advice(name, state.stored.loading)}"
+    return ""
 
 
 def _successors(deployment: Deployment, nodes: Mapping[str, NodeView]) -> Iterator[tuple[str, str]]:

@@ -13,7 +13,8 @@ from valkey_bootstrap.concurrency import beside
 from valkey_bootstrap.errors import NotConverged, RuntimeUnavailable
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.observe.status import Status, make_status, with_stopped
-from valkey_bootstrap.reconcile.deployment import Deployment, is_filling
+from valkey_bootstrap.operations.state.cluster_state import read_state
+from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.loop import look_seconds, poll_seconds
 from valkey_bootstrap.reconcile.nodes import Unreachable
 from valkey_bootstrap.reconcile.probe import refused_writes
@@ -131,18 +132,26 @@ async def _poll(find: Callable[[], Awaitable[Deployment]], nodes: int | None, *,
         deployment = await find()
     except Unreachable as error:
         return _Poll(error.message, refusal=None if error.code == "unreachable" else error)
+    state = await read_state(deployment)
     async with deployment.clients() as clients:
         views = await clients.poll()
         if not seen(views):
             views = await with_stopped(deployment, views)
         # The status tolerates replicas that still copy data or that clients are not told of yet.
-        status, ready = make_status(deployment, views), agree(views, deployment.announced)
-        if not status.unserved if serving else status.healthy and ready.healthy:
-            status = make_status(deployment, views, await refused_writes(clients, views, deployment.watcher))
-    agreement = status.agreement if ready.healthy else ready
+        status = make_status(deployment, state, views)
+        strict = agree(views, deployment.announced)
+        looks_ready = not status.unserved if serving else status.healthy and strict.healthy
+        if looks_ready:
+            refusals = await refused_writes(clients, views, deployment.watcher)
+            status = make_status(deployment, state, views, refusals)
+    agreement = status.agreement if strict.healthy else strict
+
     found = len(deployment.nodes)
-    number = "" if nodes in (None, found) else f"{found} of {nodes} nodes found"
-    missing = "; ".join(filter(None, (number, status.unserved if serving else summarize(agreement, found))))
-    if not missing and await is_filling(deployment):
+    lacking = []
+    if nodes not in (None, found):
+        lacking.append(f"{found} of {nodes} nodes found")
+    lacking.append(status.unserved if serving else summarize(agreement, found))
+    missing = "; ".join(filter(None, lacking))
+    if not missing and state.stored.loading is not None:
         missing = "its data is not loaded completely"
     return _Poll(missing, status, agreement.by_node(), deployment.command("doctor"))

@@ -16,6 +16,7 @@ import anyio
 from valkey_bootstrap.concurrency import beside, each
 from valkey_bootstrap.errors import NodeFailed, RuntimeUnavailable
 from valkey_bootstrap.operations.observe.status import Status, make_status, with_stopped
+from valkey_bootstrap.operations.state.cluster_state import ClusterState, read_state
 from valkey_bootstrap.planning.site import ServerInfo
 from valkey_bootstrap.planning.slots import expand
 from valkey_bootstrap.reconcile.clients import Clients
@@ -62,20 +63,14 @@ class Sample:
 
 async def watch(find: Callable[[], Awaitable[Deployment]], report: Callable[[Sample], None]) -> NoReturn:
     """Report a sample several times a second. `find` returns the cluster with the nodes that it has now."""
-    cluster, history = await find(), History()
-
-    async def await_other_nodes() -> Deployment:
-        while True:
-            await anyio.sleep(LOOKUP_SECONDS)
-            with suppress(NodeFailed, RuntimeUnavailable):
-                if ((found := await find()).addresses, found.access) != (cluster.addresses, cluster.access):
-                    return found
-
+    cluster = await find()
+    history = History()
     while True:
         async with cluster.clients() as clients:
-            watcher = _Watcher(cluster, clients, history, {**await with_stopped(cluster, await clients.poll())})
+            views = {**await with_stopped(cluster, await clients.poll())}
+            watcher = _Watcher(cluster, await read_state(cluster), clients, history, views)
             async with beside(watcher.poll_silent), beside(partial(watcher.poll_answering, report)):
-                cluster = await await_other_nodes()
+                cluster = await watcher.follow_record(find)
 
 
 @dataclass(slots=True)
@@ -83,9 +78,20 @@ class _Watcher:
     """Polls the nodes that answer apart from the others, whose timeouts would stop the screen."""
 
     cluster: Deployment
+    state: ClusterState
     clients: Clients
     history: History
     views: dict[str, View]
+
+    async def follow_record(self, find: Callable[[], Awaitable[Deployment]]) -> Deployment:
+        """Keep the state up to date until the cluster has other nodes or another login. Then return it."""
+        while True:
+            await anyio.sleep(LOOKUP_SECONDS)
+            with suppress(NodeFailed, RuntimeUnavailable):
+                found = await find()
+                if (found.addresses, found.access) != (self.cluster.addresses, self.cluster.access):
+                    return found
+                self.state = await read_state(found)
 
     async def poll_silent(self) -> NoReturn:
         while True:
@@ -102,7 +108,7 @@ class _Watcher:
             self.views |= await answering.poll()
             views, nodes = {**self.views}, seen(self.views)
             infos, moving = await _read_work(answering.only(nodes), nodes)
-            status = make_status(self.cluster, views, refusals, before)
+            status = make_status(self.cluster, self.state, views, refusals, before)
             if (now := anyio.current_time()) - counted_at >= RATE_SECONDS:
                 calls = {name: _calls(info) for name, info in infos.items()}
                 rates = {name: max(0, n - counts.get(name, n)) / (now - counted_at) for name, n in calls.items()}

@@ -28,6 +28,10 @@ from valkey_bootstrap.operations.reshape.decision import (
 from valkey_bootstrap.operations.reshape.loop import reach_goal
 from valkey_bootstrap.operations.reshape.requests import RemoveNodes, Request, Scale, check, counts_slots
 from valkey_bootstrap.operations.reshape.servers import ChangeOptions, ClusterServers, external_servers
+from valkey_bootstrap.operations.state import frame
+from valkey_bootstrap.operations.state.fault_kinds import describe_fault
+from valkey_bootstrap.operations.state.frame import D
+from valkey_bootstrap.operations.state.table import Intent
 from valkey_bootstrap.planning.moves import SlotMove
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
 from valkey_bootstrap.planning.scaling import Change
@@ -101,18 +105,32 @@ async def reshape(
         again = "run `reshard` again with the number of slots that are still missing"
     options = ChangeOptions(reporter, timeout, slots_at_once, dry_run, again)
     if not isinstance(deployment, Managed):
-        return await _change(await external_servers(deployment, request, options), options)
+        servers = await external_servers(deployment, request, options)
+        return await _change(frame.Change(deployment, reporter), servers, options)
     if _removes_strangers(request, deployment):
-        from valkey_bootstrap.operations.lookup.discover import discover
+        return await _remove_strangers(deployment, request, options)
 
-        # They joined from another cluster, so the record lacks them. They are removed as external servers.
-        both = await discover([node.addresses.control for node in deployment.nodes], deployment.access)
-        async with deployment.runtime.claim(deployment.name):
-            return await _change(await external_servers(both, request, options), options)
-    from valkey_bootstrap.operations.reshape.managed import managed_servers
+    from valkey_bootstrap.operations.reshape.managed import managed_servers, refuse_given_servers
 
-    async with managed_servers(deployment, request, options) as servers:
-        return await _change(servers, options)
+    refuse_given_servers(deployment, request)
+    async with frame.changing(deployment, _intent(request), reporter, dry_run=dry_run) as change:
+        return await _change(change, await managed_servers(change.cluster, request, options), options)
+
+
+def _intent(request: Request) -> Intent:
+    if isinstance(request, RemoveNodes) and request.lose_data:
+        return Intent("remove-node --lose-data", request.command)
+    return Intent(request.verb, request.command)
+
+
+async def _remove_strangers(deployment: Managed, request: Request, options: ChangeOptions) -> ShapeChange:
+    """Remove servers that joined from another cluster. The record lacks them, so they count as external ones."""
+    from valkey_bootstrap.operations.lookup.discover import discover
+
+    intent = Intent("remove-node HOST:PORT")
+    async with frame.changing(deployment, intent, options.reporter, dry_run=options.dry_run) as change:
+        both = await discover([node.addresses.control for node in change.cluster.nodes], deployment.access)
+        return await _change(change, await external_servers(both, request, options), options)
 
 
 def _removes_strangers(request: Request, deployment: Deployment) -> bool:
@@ -121,7 +139,7 @@ def _removes_strangers(request: Request, deployment: Deployment) -> bool:
     return isinstance(request, RemoveNodes) and all(":" in str(ref) and ref not in known for ref in request.nodes)
 
 
-async def _change(servers: ClusterServers, options: ChangeOptions) -> ShapeChange:
+async def _change(change: frame.Change[D], servers: ClusterServers, options: ChangeOptions) -> ShapeChange:
     situation, reporter = servers.situation, options.reporter
     async with situation.cluster.clients() as clients:
         # New servers are checked first. Otherwise `settle` could change data that they hold for another purpose.
@@ -139,8 +157,11 @@ async def _change(servers: ClusterServers, options: ChangeOptions) -> ShapeChang
             if isinstance(request, Scale) and request.replicas not in (None, situation.replicas):
                 # The next command has to know the number that the user asked for.
                 cluster = await servers.finish(decision.layout)
-            return ShapeChange(cluster, (), (), finished_moves, reporter.elapsed, make_status(cluster, views))
+            status = make_status(cluster, await change.final_state(), views)
+            return ShapeChange(cluster, (), (), finished_moves, reporter.elapsed, status)
 
+        for fault in await change.finish_other_work():
+            reporter.warn(f"this fault was undone first: {describe_fault(fault)}")
         cluster, goal = await servers.begin(decision, clients)
         with _advising(options.again):
             if decision.given_up:
@@ -148,7 +169,7 @@ async def _change(servers: ClusterServers, options: ChangeOptions) -> ShapeChang
             views = await _carry_out(servers, cluster, goal, clients, options)
             cluster = await servers.finish(decision.layout)
     _warn_of_given_up(cluster, decision, reporter)
-    status = make_status(cluster, {name: views[name] for name in cluster.addresses})
+    status = make_status(cluster, await change.final_state(), {name: views[name] for name in cluster.addresses})
     return ShapeChange(cluster, decision.changes, decision.moves, True, reporter.elapsed, status)
 
 

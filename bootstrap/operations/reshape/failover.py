@@ -11,6 +11,8 @@ from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.lookup.find import find_node
 from valkey_bootstrap.operations.observe.status import Status, make_status, not_healthy, not_in_time
 from valkey_bootstrap.operations.servers.keeping_keys import outrank, read_claims
+from valkey_bootstrap.operations.state.frame import changing
+from valkey_bootstrap.operations.state.table import Intent
 from valkey_bootstrap.planning.layout import Layout, Shard, make_layout
 from valkey_bootstrap.planning.slots import is_partition
 from valkey_bootstrap.reconcile.deployment import Deployment, as_member
@@ -28,7 +30,8 @@ async def failover(cluster: Deployment, ref: str | int, reporter: Reporter, *, t
     If the primary answers, no write is lost: it pauses writes until the replica has all data, and then the two change
     roles. If it is dead, the writes that the replica had not received are lost, and a warning says so.
     """
-    async with cluster.claimed() as deployment, deployment.clients() as clients:
+    async with changing(cluster, Intent("failover"), reporter) as change, change.cluster.clients() as clients:
+        deployment = change.cluster
         views = await clients.poll_patiently()
         agreement = agree(views, deployment.announced)
         node = (await find_node(deployment, ref)).name
@@ -40,7 +43,7 @@ async def failover(cluster: Deployment, ref: str | int, reporter: Reporter, *, t
         back = f"to bring {missing} back, {start}"
         if dead and not dead[missing].slots:
             reporter.warn(f"{missing} does not answer, but owns no slots, so no replica has to take over; {back}")
-            return make_status(deployment, views)
+            return make_status(deployment, change.state, views)
         replica = best_replica(node, views, dead)
         if replica is None:
             new = "" if deployment.runtime else " HOST:PORT"
@@ -69,7 +72,7 @@ async def failover(cluster: Deployment, ref: str | int, reporter: Reporter, *, t
                 if deployment.runtime:
                     claims = await read_claims(deployment.runtime, deployment.name, dead)
                     await outrank(claims.values(), living, reporter)
-                return make_status(deployment, views)
+                return make_status(deployment, change.state, views)
             text = f"the failover to {replica} was not complete after {timeout:g} s"
             raise not_in_time(deployment.command("doctor"), text, loop, goal)
 

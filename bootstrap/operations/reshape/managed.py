@@ -6,8 +6,8 @@ after a kill. A change that starts no server needs neither a survey nor a new pl
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Collection, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
+from collections.abc import Collection, Sequence
+from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
 from functools import partial
 
@@ -15,7 +15,7 @@ import anyio
 
 from valkey_bootstrap.concurrency import to_the_end
 from valkey_bootstrap.errors import NodeFailed, UsageError
-from valkey_bootstrap.operations.forming.plans import prepared, refuse_unfinished, survey
+from valkey_bootstrap.operations.forming.plans import prepared, survey
 from valkey_bootstrap.operations.reshape.decision import Decision, Situation, given_up, missed_nodes
 from valkey_bootstrap.operations.reshape.requests import AddNodes, RemoveNodes, Request, Scale
 from valkey_bootstrap.operations.reshape.servers import REMOVE_SECONDS, ChangeOptions
@@ -35,26 +35,25 @@ from valkey_bootstrap.reconcile.deployment import Deployment, Managed
 from valkey_bootstrap.reconcile.rules.next_steps import Goal
 from valkey_bootstrap.reconcile.rules.views import Views
 from valkey_bootstrap.reconcile.tuning import Window, in_use, own_window
-from valkey_bootstrap.runtimes.base import Record
 
 
-@asynccontextmanager
-async def managed_servers(cluster: Managed, request: Request, options: ChangeOptions) -> AsyncIterator[ManagedServers]:
-    """Provide the servers of a cluster. No other command can change it during the block, unless this is a dry run."""
+def refuse_given_servers(cluster: Managed, request: Request) -> None:
     if isinstance(request, AddNodes) and request.servers:
         raise UsageError(
             f'this tool starts the servers of "{cluster.name}" itself: no others can be added',
             code="ours",
             hint=f"leave out the address: `valkey-bootstrap add-node -c {cluster.name}`",
         )
-    async with nullcontext(await cluster.refreshed()) if options.dry_run else cluster.claimed() as current:
-        record, spec = current.record, current.spec
-        _refuse_another_change(record, request)
-        number = _servers_wanted(request, spec.nodes, record.underway)
-        # Starting also checks the password against the stored one.
-        starts = number or record.underway or len(record.running) < spec.nodes or spec.user
-        site = await survey(spec, current.runtime, record) if starts else None
-        yield ManagedServers(current, request, options, site, number)
+
+
+async def managed_servers(cluster: Managed, request: Request, options: ChangeOptions) -> ManagedServers:
+    """Return the servers of a cluster for one change."""
+    record, spec = cluster.record, cluster.spec
+    number = _servers_wanted(request, spec.nodes, record.underway)
+    # Starting also checks the password against the stored one.
+    starts = number or record.underway or len(record.running) < spec.nodes or spec.user
+    site = await survey(spec, cluster.runtime, record) if starts else None
+    return ManagedServers(cluster, request, options, site, number)
 
 
 class ManagedServers:
@@ -131,8 +130,8 @@ class ManagedServers:
         from valkey_bootstrap.operations.servers.starting import start_existing
 
         async with replace(self._cluster, nodes=plan.nodes).clients() as clients:
-            reporter, deadline = self._options.reporter, Deadline.after(self._options.timeout)
-            formation = Formation(plan, clients, self._cluster.access, reporter, deadline, (), managed=True)
+            deadline = Deadline.after(self._options.timeout)
+            formation = Formation.of(self._cluster, plan, clients, self._options.reporter, deadline)
             await start_existing(formation, self._runtime, only=names)
 
     async def _take_back(self, new: Sequence[str]) -> None:
@@ -164,19 +163,6 @@ class ManagedServers:
         members = [node for node in self._plan.nodes if layout.shard_of(node.name)]
         await self._runtime.amend(_with_layout(self._plan, members, layout, _replicas_after(self.situation, layout)))
         return await self._cluster.refreshed()
-
-
-def _refuse_another_change(record: Record, request: Request) -> None:
-    # Two requests can replace any interrupted change: `Scale`, since it describes the whole shape, and the removal of a
-    # dead node, without which no change could be finished.
-    replaces = isinstance(request, Scale) or (isinstance(request, RemoveNodes) and request.lose_data)
-    if (
-        record.underway is None
-        or (replaces and not record.underway.upgrades)
-        or record.underway.command == request.command
-    ):
-        return
-    refuse_unfinished(record)
 
 
 def _servers_wanted(request: Request, nodes: int, underway: UnfinishedChange | None) -> int:

@@ -6,7 +6,7 @@ import shlex
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from fractions import Fraction
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, ClassVar
 
 from valkey_bootstrap.errors import Conflict, UsageError
 from valkey_bootstrap.planning.layout import Layout
@@ -37,6 +37,7 @@ class AddNodes:
         servers: servers that run already. Only clusters that this tool did not create take them.
     """
 
+    verb: ClassVar[str] = "add-node"
     number: int = 1
     primaries: bool = False
     replica_of: tuple[Ref, ...] = ()
@@ -47,7 +48,7 @@ class AddNodes:
         """The command and its arguments, for messages and to recognise a request that is repeated."""
         what = ["--primary"] if self.primaries else [f"--replica-of={ref}" for ref in self.replica_of]
         number = [] if self.servers or self.number == 1 else [f"--count={self.number}"]
-        return shlex.join(["add-node", *map(str, self.servers), *number, *what])
+        return shlex.join([self.verb, *map(str, self.servers), *number, *what])
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,6 +60,7 @@ class RemoveNodes:
         lose_data: continue even if nodes that do not answer have the only copy of some keys.
     """
 
+    verb: ClassVar[str] = "remove-node"
     nodes: tuple[Ref, ...]
     fewer_replicas: bool = False
     lose_data: bool = False
@@ -66,7 +68,7 @@ class RemoveNodes:
     @property
     def command(self) -> str:
         flags = ["--fewer-replicas"] * self.fewer_replicas + ["--lose-data"] * self.lose_data
-        return shlex.join(["remove-node", *map(str, self.nodes), *flags])
+        return shlex.join([self.verb, *map(str, self.nodes), *flags])
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,6 +80,7 @@ class Rebalance:
         threshold: by how many per cent a primary may miss its share. If none misses it by more, no slot moves.
     """
 
+    verb: ClassVar[str] = "rebalance"
     weights: Mapping[Ref, Fraction] = field(default_factory=dict)
     threshold: Fraction = THRESHOLD
 
@@ -85,7 +88,7 @@ class Rebalance:
     def command(self) -> str:
         weights = [f"--weight={ref}={_number(weight)}" for ref, weight in self.weights.items()]
         threshold = [] if self.threshold == THRESHOLD else [f"--threshold={_number(self.threshold)}"]
-        return shlex.join(["rebalance", *weights, *threshold])
+        return shlex.join([self.verb, *weights, *threshold])
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,6 +101,7 @@ class Reshard:
         sources: the primaries that the slots are taken from. Empty means all others.
     """
 
+    verb: ClassVar[str] = "reshard"
     to: tuple[Ref, ...]
     slots: tuple[SlotRange, ...] = ()
     count: int = 0
@@ -107,19 +111,20 @@ class Reshard:
     def command(self) -> str:
         what = f"--slots={format_ranges(self.slots)}" if self.slots else f"--count={self.count}"
         sources, targets = [f"--from={ref}" for ref in self.sources], [f"--to={ref}" for ref in self.to]
-        return shlex.join(["reshard", what, *sources, *targets])
+        return shlex.join([self.verb, what, *sources, *targets])
 
 
 @dataclass(frozen=True, slots=True)
 class Scale:
     """A request for a number of nodes, and of replicas for each primary. None leaves that number as it is."""
 
+    verb: ClassVar[str] = "scale"
     nodes: int
     replicas: int | None = None
 
     @property
     def command(self) -> str:
-        return f"scale --nodes {self.nodes}" + ("" if self.replicas is None else f" --replicas {self.replicas}")
+        return f"{self.verb} --nodes {self.nodes}" + ("" if self.replicas is None else f" --replicas {self.replicas}")
 
 
 Request = AddNodes | RemoveNodes | Rebalance | Reshard | Scale

@@ -17,7 +17,7 @@ import anyio
 from valkey_bootstrap.errors import NodeFailed, UsageError
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.lookup.host_names import by_host_names
-from valkey_bootstrap.operations.observe.status import unfinished_change
+from valkey_bootstrap.operations.observe.status import interrupted_formation
 from valkey_bootstrap.operations.reshape.decision import Decision, Situation
 from valkey_bootstrap.operations.reshape.requests import AddNodes, Rebalance, Request, Scale, counts_slots, named_nodes
 from valkey_bootstrap.planning.addressing import external_addresses
@@ -104,7 +104,7 @@ class ExternalServers:
 
     async def left_unfinished(self, clients: Clients, views: Views) -> bool:
         """Without a record, only temporary settings show that a command was killed."""
-        return bool(await unfinished_change(self.situation.cluster, clients, views))
+        return bool(await interrupted_formation(self.situation.cluster, clients, views))
 
     async def begin(self, decision: Decision, clients: Clients) -> tuple[Deployment, Goal]:
         """New servers run already, and are checked again: they may have data now."""

@@ -283,6 +283,14 @@ async def write_configuration(plan: Plan, cluster: Managed, running: Clients) ->
     await together(partial(cluster.runtime.put, plan.name, name, {CONFIG_FILE: files[name]}) for name in running.names)
 
 
+def newest_of_two_passwords(stored: Secrets) -> str | None:
+    """Return the password of a cluster whose servers also accept an older one. None if they do not."""
+    password = _text(stored.files, PASSWORD_FILE)
+    if _text(stored.files, OLD_PASSWORD_FILE) in ("", password):
+        return None
+    return password
+
+
 def _as_stored(password: str | None, stored: Secrets) -> str | None:
     return password_as_stored(password, [_text(stored.files, name) for name in (PASSWORD_FILE, OLD_PASSWORD_FILE)])
 
@@ -373,3 +381,9 @@ def password_as_stored(given: str | None, stored: Collection[str]) -> str | None
     if given and given not in stored and marked in stored:
         return marked
     return given
+
+
+async def with_stored_login(cluster: Managed) -> Managed:
+    """Return a cluster with its own user and the password that is stored now, whatever login it had."""
+    without_login = replace(cluster.access.credentials, user=None, password=None)
+    return await open_deployment(cluster.record, cluster.runtime, cluster.access.with_login(without_login))

@@ -18,7 +18,6 @@ from valkey_bootstrap.operations.forming.formation import Formation, hide
 from valkey_bootstrap.operations.security.protection import load_secrets, server_files
 from valkey_bootstrap.operations.servers.keeping_keys import outrank, read_claims, refuse_deleted_files, without_data
 from valkey_bootstrap.operations.servers.liveness import check_alive, log_excerpt
-from valkey_bootstrap.operations.state.fault_log import lift_faults
 from valkey_bootstrap.planning.configuration import NODES_FILE, append_only_index, empty_data_files, saves_every_write
 from valkey_bootstrap.planning.plan import PlannedNode
 from valkey_bootstrap.planning.ports import lasting_holders
@@ -65,7 +64,6 @@ async def start_nodes(
     """
     plan, clients, keep = formation.plan, formation.clients, not (formation.fresh or disposable)
     if not formation.fresh:
-        await lift_faults(runtime, record, clients, only)
         for name, server in (await runtime.inspect(plan.name)).items():
             if server.state == "paused" and (only is None or name in only):
                 await runtime.control(plan.name, name, "resume")

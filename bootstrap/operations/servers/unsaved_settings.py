@@ -8,14 +8,16 @@ import anyio
 
 from valkey_bootstrap.concurrency import each
 from valkey_bootstrap.errors import Conflict
-from valkey_bootstrap.events import Reporter
+from valkey_bootstrap.operations.state.cluster_state import ClusterState
+from valkey_bootstrap.operations.state.frame import Change
 from valkey_bootstrap.planning.configuration import CONFIG_FILE, DEFAULT_SETTINGS
-from valkey_bootstrap.planning.settings import deviations, read_rewritten, set_command
+from valkey_bootstrap.planning.settings import deviations, read_rewritten, set_command, usual_name
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Managed
+from valkey_bootstrap.reconcile.rules.commands import COVERAGE
 from valkey_bootstrap.reconcile.rules.pace import left_by_command
-from valkey_bootstrap.reconcile.rules.views import parse_info
+from valkey_bootstrap.reconcile.rules.views import HIDDEN, parse_info, seen
 from valkey_bootstrap.reconcile.tuning import read_settings
 
 WRITE_SECONDS = 300.0
@@ -42,22 +44,33 @@ async def present_settings(cluster: Managed, clients: Clients, also: Iterable[st
     return found
 
 
-async def set_by_hand(cluster: Managed, clients: Clients) -> dict[str, dict[str, str]]:
-    """Return node name -> the values that it would lose. Those that a killed command has left do not count."""
+async def set_by_hand(cluster: Managed, state: ClusterState, clients: Clients) -> dict[str, dict[str, str]]:
+    """Return node name -> the values that it would lose. Those that a command of this tool has left do not count."""
     found = {}
     for name, present in (await present_settings(cluster, clients)).items():
-        left = left_by_command(present, cluster.configured) if "cluster-ping-interval" in present else {}
-        own = deviations(present, {**DEFAULT_SETTINGS, **cluster.spec.settings})
-        if values := {key: value for key, value in own.items() if key not in left}:
+        explained = state.explained_settings(name)
+        if "cluster-ping-interval" in present:
+            explained.update(left_by_command(present, cluster.configured))
+        if COVERAGE in present and await _hides_its_state(name, clients):
+            explained.add(COVERAGE)
+        ignored = set(map(usual_name, explained))
+        differing = deviations(present, {**DEFAULT_SETTINGS, **cluster.spec.settings})
+        values = {key: value for key, value in differing.items() if usual_name(key) not in ignored}
+        if values:
             found[name] = values
     return found
 
 
-async def warn_of_lost_settings(
-    cluster: Managed, stopping: Clients, reporter: Reporter, replaced: Collection[str] = ()
-) -> None:
+async def _hides_its_state(name: str, clients: Clients) -> bool:
+    """Return whether a killed creation or reset has left a server as `hide_state` makes it."""
+    views = seen(await clients.only([name]).poll())
+    return any(view.state == HIDDEN for view in views.values())
+
+
+async def warn_of_lost_settings(change: Change[Managed], stopping: Clients, replaced: Collection[str] = ()) -> None:
     """Name what servers lose when they stop, without the settings that are `replaced` anyway."""
-    found = await set_by_hand(cluster, stopping)
+    cluster, reporter = change.cluster, change.reporter
+    found = await set_by_hand(cluster, change.state, stopping)
     if outdated := [name for name, values in found.items() if values.get("appendonly") == "no"]:
         # These servers would start with the keys that they had when it was switched off.
         await switch_on_appending(stopping.only(outdated))

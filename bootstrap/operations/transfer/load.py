@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import dataclasses
 import re
+import shlex
 import time
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from functools import partial
 from itertools import chain, islice
-from typing import Any
+from typing import Any, NamedTuple
 
 import anyio
 
@@ -18,6 +20,8 @@ from valkey_bootstrap.data.files import PIECE
 from valkey_bootstrap.data.snapshot import EXPIRING_FIELDS, Key, Snapshot, type_name
 from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.events import PhaseReporter, Reporter
+from valkey_bootstrap.operations.state.frame import changing
+from valkey_bootstrap.operations.state.table import Intent
 from valkey_bootstrap.operations.transfer.run_script import Primaries, run_script
 from valkey_bootstrap.operations.transfer.save import slot_owners
 from valkey_bootstrap.operations.transfer.sources import LIMITS, Data, Sources
@@ -26,9 +30,10 @@ from valkey_bootstrap.planning.plan import FORMAT_VERSION
 from valkey_bootstrap.planning.site import ServerInfo
 from valkey_bootstrap.planning.slots import key_slot
 from valkey_bootstrap.planning.text import harmless, plural
-from valkey_bootstrap.reconcile.deployment import FILLING_FILE, Deployment, Managed, is_filling
+from valkey_bootstrap.reconcile.clients import Clients
+from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.nodes import ServerError
-from valkey_bootstrap.reconcile.rules.views import parse_info, seen
+from valkey_bootstrap.reconcile.rules.views import NodeView, parse_info, seen
 from valkey_bootstrap.reconcile.tuning import read_settings
 
 BATCH_KEYS = 10_000
@@ -62,22 +67,37 @@ class Loaded:
 async def load(
     deployment: Deployment, sources: Sources, reporter: Reporter, *, replace: bool, timeout: float
 ) -> Loaded:
-    async with deployment.claimed() as cluster:
-        checks = []
+    """Check all sources against every primary, and then load them."""
+    names = await sources.full_names()
+    async with changing(deployment, Intent("load", shlex.join(names)), reporter) as change:
+        cluster = change.cluster
         async with cluster.clients() as clients:
-            for name, view in (await slot_owners(cluster, clients)).items():
-                (info,) = await clients.run(name, ("INFO", "modules"))
-                # Valkey 9.1 lists its own Lua as a module.
-                modules = re.search("^module:name=(?!lua,)", str(info), re.MULTILINE) is not None
-                settings = await read_settings(name, clients, LIMITS) or {}
-                checks.append((ServerInfo(view.flavor, view.version, ""), settings, modules))
+            owners = await slot_owners(cluster, clients)
+            limits = [await _read_limits(name, view, clients) for name, view in owners.items()]
         data = await sources.read(reporter, timeout)
-        for server, settings, modules in checks:
-            data.refuse_unfit(server, settings, modules=modules)
+        for limit in limits:
+            data.refuse_unfit(limit.server, limit.settings, modules=limit.has_modules)
         result = await fill(cluster, data, reporter, replace=replace, timeout=timeout)
-        if isinstance(cluster, Managed) and await is_filling(cluster):
-            await cluster.runtime.store_secrets(cluster.name, {FILLING_FILE: b""})
+        # Only the sources of an interrupted creation complete it. e9f1d8c did not note them: then any sources do.
+        if change.stored.loading in (names, ()):
+            await change.record(dataclasses.replace(change.stored, loading=None))
     return result
+
+
+class _Limits(NamedTuple):
+    """What decides whether a primary can take some data."""
+
+    server: ServerInfo
+    settings: Mapping[str, str]
+    has_modules: bool
+
+
+async def _read_limits(name: str, view: NodeView, clients: Clients) -> _Limits:
+    (modules,) = await clients.run(name, ("INFO", "modules"))
+    # Valkey 9.1 lists its own Lua as a module.
+    has_modules = re.search("^module:name=(?!lua,)", str(modules), re.MULTILINE) is not None
+    settings = await read_settings(name, clients, LIMITS) or {}
+    return _Limits(ServerInfo(view.flavor, view.version, ""), settings, has_modules)
 
 
 async def fill(

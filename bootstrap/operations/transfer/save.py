@@ -19,6 +19,8 @@ from valkey_bootstrap.data.snapshot import Snapshot
 from valkey_bootstrap.errors import Conflict, NodeFailed, NotConverged, UsageError
 from valkey_bootstrap.events import PhaseReporter, Reporter
 from valkey_bootstrap.operations.observe.status import not_healthy
+from valkey_bootstrap.operations.state.frame import changing
+from valkey_bootstrap.operations.state.table import Intent
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
 from valkey_bootstrap.planning.slots import is_partition
 from valkey_bootstrap.planning.text import listing, plural
@@ -145,7 +147,8 @@ async def refuse_moved(cluster: Deployment, clients: Clients, before: Mapping[st
 
 async def save(deployment: Deployment, folder: Path, reporter: Reporter, *, same_moment: bool, timeout: float) -> Saved:
     """Write a snapshot of each primary, and a description. Only then do the snapshots get their names."""
-    async with deployment.claimed() as cluster, cluster.clients() as clients:
+    async with changing(deployment, Intent("save"), reporter) as change, change.cluster.clients() as clients:
+        cluster = change.cluster
         owners = await slot_owners(cluster, clients)
         paths = {name: folder / f"{name.replace(':', '-')}.rdb" for name in owners}
         command = f"valkey-bootstrap save FOLDER -c {cluster.name}"

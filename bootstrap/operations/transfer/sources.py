@@ -74,15 +74,19 @@ class Sources:
     access: Access
     _data: Data | None = None
 
+    async def full_names(self) -> tuple[str, ...]:
+        """Return the places as a command in any folder has to name them."""
+        return tuple([await in_thread(_full_name, place) for place in self.places])
+
     async def read(self, reporter: Reporter, timeout: float) -> Data:
         """Return the data. It is read once: later calls return what the sources had then."""
         if self._data is None:
             found: list[Snapshot | Script] = []
             for place in self.places:
-                running = is_address(place) and not await in_thread(Path(place).exists)
-                found += await (
-                    self._fetch(place, reporter, timeout) if running else in_thread(_open_place, Path(place))
-                )
+                if await in_thread(_is_server, place):
+                    found += await self._fetch(place, reporter, timeout)
+                else:
+                    found += await in_thread(_open_place, Path(place))
             files = plural(len(found), "file")
             with reporter.phase("check", f"Checking {files}", f"Checked {files}"):
                 self._data = await in_thread(_surveyed, found)
@@ -107,6 +111,16 @@ class Sources:
                 if cluster:
                     await refuse_moved(cluster, clients, owners)
             return [await in_thread(Snapshot, name, file) for name, file in files.items()]
+
+
+def _is_server(place: str) -> bool:
+    return is_address(place) and not Path(place).exists()
+
+
+def _full_name(place: str) -> str:
+    if _is_server(place):
+        return place
+    return str(Path(place).resolve())
 
 
 def _open_place(path: Path) -> list[Snapshot | Script]:

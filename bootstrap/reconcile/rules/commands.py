@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import ClassVar
 
 from valkey_bootstrap.planning.addressing import Address
@@ -12,6 +13,11 @@ Command = tuple[str, ...]
 
 COVERAGE = "cluster-require-full-coverage"
 """The setting that makes a node report `cluster_state:fail` while it knows slots without an owner."""
+
+
+def config_set(settings: Mapping[str, str]) -> Command:
+    """Return the command that sets all of these values, or none."""
+    return ("CONFIG", "SET", *(word for pair in settings.items() for word in pair))
 
 
 class Step:

@@ -4,9 +4,9 @@ The network's labels hold the whole record, with the fields of ``cluster.json``.
 hold the record without nodes, and the part of their own node. So a cluster is still found if its network or its
 containers were pruned while it was stopped.
 
-Labels cannot be changed after an object was created. When nodes are added or removed, the new record is stored in the
-labels of a new, empty volume. Each change creates another one with the next number. The record with the highest number
-counts. Without one of these volumes, the network's record counts.
+Labels cannot be changed after an object was created. When the nodes or the state change, the new record is stored in
+the labels of a new, empty volume. Each change creates another one with the next number. The record with the highest
+number counts. Without one of these volumes, the network's record counts.
 """
 
 from __future__ import annotations
@@ -38,9 +38,16 @@ Labels = Mapping[str, str]
 
 
 def network_labels(plan: Plan, *, created_at: str, owner: dict[str, Any]) -> dict[str, str]:
-    """Return the labels of a cluster's network. A volume with a new record has them too, and its number."""
-    document = json.loads(dump_record(plan, created_at=created_at, owner=owner))
-    return {CLUSTER: plan.name, RECORD: _compact(document)}
+    """Return the labels of a cluster's network.
+
+    They have no state: that would come back when the volume with the newer record is pruned.
+    """
+    return record_labels(plan.name, dump_record(plan, created_at=created_at, owner=owner))
+
+
+def record_labels(cluster: str, record: str) -> dict[str, str]:
+    """Return the labels that hold a whole record. A volume with a new record also has its number."""
+    return {CLUSTER: cluster, RECORD: _compact(json.loads(record))}
 
 
 def renewal_name(cluster: str, generation: int) -> str:

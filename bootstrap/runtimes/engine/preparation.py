@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from datetime import UTC, datetime
 
 from docker import APIClient
@@ -18,13 +19,15 @@ from valkey_bootstrap.planning.plan import Facts, Plan, PlannedNode, fill_symbol
 from valkey_bootstrap.planning.ports import taken_error
 from valkey_bootstrap.planning.subnets import Network
 from valkey_bootstrap.runtimes import daemons
+from valkey_bootstrap.runtimes.base import Record
 from valkey_bootstrap.runtimes.claims import deleted_meanwhile
 from valkey_bootstrap.runtimes.engine import labels
 from valkey_bootstrap.runtimes.engine.facts import find_place, taken_ports
 from valkey_bootstrap.runtimes.engine.failures import engine_errors, name_taken, said_by
 from valkey_bootstrap.runtimes.engine.images import Images
 from valkey_bootstrap.runtimes.engine.inventory import find_network, list_records
-from valkey_bootstrap.runtimes.records import newcomers
+from valkey_bootstrap.runtimes.records import amended_record, newcomers, record_text
+from valkey_bootstrap.runtimes.stored_state import StoredState
 
 
 def prepare_network(api: APIClient, images: Images, plan: Plan, owner: int | None) -> Facts:
@@ -44,21 +47,33 @@ def prepare_network(api: APIClient, images: Images, plan: Plan, owner: int | Non
 
 
 def replace_record(api: APIClient, images: Images, plan: Plan) -> None:
-    """Store the record in the labels of a new volume, and remove older ones."""
-    existing = next(iter(list_records(api, plan.name)), None)
-    if existing is None:
-        raise deleted_meanwhile(plan.name)
+    """Record the nodes and the specification of a plan."""
+    existing = _existing_record(api, plan.name)
     _refuse_foreign_objects(api, plan)
     _refuse_taken(api, newcomers(plan, existing))
     bound = fill_symbols(plan, _facts(images, plan))
-    owner = {} if existing.orphan else dict(existing.owner)
-    wanted = labels.network_labels(bound, created_at=existing.created_at, owner=owner)
-    with engine_errors(f"store the record of {plan.name}"):
-        found = api.volumes(filters={"label": f"{labels.CLUSTER}={plan.name}"}).get("Volumes") or ()
+    _renew_record(api, plan.name, amended_record(bound, existing))
+
+
+def replace_state(api: APIClient, name: str, state: StoredState) -> None:
+    _renew_record(api, name, record_text(replace(_existing_record(api, name), state=state)))
+
+
+def _existing_record(api: APIClient, name: str) -> Record:
+    for record in list_records(api, name):
+        return record
+    raise deleted_meanwhile(name)
+
+
+def _renew_record(api: APIClient, name: str, record: str) -> None:
+    """Store a record in the labels of a new volume, and remove older ones."""
+    wanted = labels.record_labels(name, record)
+    with engine_errors(f"store the record of {name}"):
+        found = api.volumes(filters={"label": f"{labels.CLUSTER}={name}"}).get("Volumes") or ()
         stored = {labels.generation_of(each["Labels"]): each for each in found if labels.GENERATION in each["Labels"]}
         latest = max(stored, default=0)
         if not stored or stored[latest]["Labels"].get(labels.RECORD) != wanted[labels.RECORD]:
-            _store_record(api, plan.name, latest + 1, wanted)
+            _store_record(api, name, latest + 1, wanted)
             latest += 1
         # Remove the volumes with older records, including those that a command left when it was killed here.
         for each in (stored[number] for number in stored if number < latest):

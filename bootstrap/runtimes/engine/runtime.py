@@ -56,11 +56,12 @@ from valkey_bootstrap.runtimes.engine.inventory import (
 from valkey_bootstrap.runtimes.engine.links import no_partitions, set_blocked, set_connected
 from valkey_bootstrap.runtimes.engine.logs import log_after, log_of
 from valkey_bootstrap.runtimes.engine.netns import NamespaceVantage, can_enter
-from valkey_bootstrap.runtimes.engine.preparation import prepare_network, replace_record
+from valkey_bootstrap.runtimes.engine.preparation import prepare_network, replace_record, replace_state
 from valkey_bootstrap.runtimes.engine.removal import Owned, owned_by, remove_owned
 from valkey_bootstrap.runtimes.engine.sidecar import SidecarVantage
 from valkey_bootstrap.runtimes.secret_files import FOLDER, remove_files, store_files, stored_files
 from valkey_bootstrap.runtimes.servers import Server
+from valkey_bootstrap.runtimes.stored_state import StoredState
 
 FOLLOW_SECONDS = 0.2
 
@@ -99,6 +100,7 @@ class EngineRuntime:
         self._made_by = 0
         self._making = threading.Lock()
         self._place: EnginePlace | None = None
+        self._id = ""
         self._pids: dict[tuple[str, str], int] = {}
         self._images = Images(lambda: self._api)
 
@@ -160,7 +162,7 @@ class EngineRuntime:
     @asynccontextmanager
     async def claim(self, name: str) -> AsyncIterator[None]:
         """Take a lock file in the state root, and a lock at the engine."""
-        engine = await self._call(engine_id)
+        engine = await self._engine_id()
         # The lock on the file ends by itself when this process is killed. The engine's lock also keeps out other users
         # and other machines, whose lock files are elsewhere.
         async with claimed(self._root, f".{engine}-{name}.lock", name):
@@ -180,6 +182,9 @@ class EngineRuntime:
 
     async def amend(self, plan: Plan) -> None:
         await self._call(replace_record, self._images, plan)
+
+    async def store_state(self, name: str, state: StoredState) -> None:
+        await self._call(replace_state, name, state)
 
     async def start(
         self, name: str, node: PlannedNode, files: Mapping[str, bytes], *, first: Mapping[str, bytes] = NOTHING
@@ -202,20 +207,21 @@ class EngineRuntime:
         if action in ("stop", "kill"):
             await await_end(node, ended, send, timeout=timeout)
 
-    async def separate(self, record: Record, nodes: Collection[str], *, together: bool, undo: bool = False) -> None:
-        """Take nodes off the network. With `together`, they keep it, and only they and the others cannot meet."""
-        assert record.network is not None
-        if together and await self._locate() != "local":
+    async def cut(self, record: Record, nodes: Collection[str], *, undo: bool = False) -> None:
+        assert record.network is not None, "containers have a network"
+        for node in record.nodes:
+            if node.name in nodes:
+                address = record.network.address(node.index) if undo else None
+                await self._call(set_connected, record.name, node.name, record.network.name, address)
+
+    async def partition(self, record: Record, nodes: Collection[str], *, undo: bool = False) -> None:
+        assert record.network is not None, "containers have a network"
+        if await self._locate() != "local":
             raise no_partitions()
         addresses = {node.name: record.network.address(node.index) for node in record.nodes}
-        for node in addresses if together else addresses.keys() & nodes:
-            if together:
-                others = [address for name, address in addresses.items() if (name in nodes) != (node in nodes)]
-                await self._call(set_blocked, record.name, node, others, blocked=not undo)
-            else:
-                await self._call(
-                    set_connected, record.name, node, record.network.name, addresses[node] if undo else None
-                )
+        for node in addresses:
+            other_side = [address for name, address in addresses.items() if (name in nodes) != (node in nodes)]
+            await self._call(set_blocked, record.name, node, other_side, blocked=not undo)
 
     async def logs(self, name: str, node: str, *, tail: int | None = None) -> str:
         return await self._call(log_of, name, node, tail)
@@ -277,7 +283,13 @@ class EngineRuntime:
 
     async def _secrets(self, name: str) -> Path:
         # The path contains the engine's id, because another engine may have a cluster with this name.
-        return self._root / f".{await self._call(engine_id)}-{name}.{FOLDER}"
+        return self._root / f".{await self._engine_id()}-{name}.{FOLDER}"
+
+    async def _engine_id(self) -> str:
+        """Return the engine's id. It is asked only once."""
+        if not self._id:
+            self._id = await self._call(engine_id)
+        return self._id
 
     async def inspect(self, name: str) -> Mapping[str, Server]:
         records = await self.inventory(name)

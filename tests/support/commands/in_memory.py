@@ -15,6 +15,7 @@ from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.reconcile.nodes import Connect, Credentials, NodeClient, Reply
 from valkey_bootstrap.reconcile.rules.commands import Command
+from valkey_bootstrap.runtimes.stored_state import StoredState
 from valkey_bootstrap.testing import FakeClient, FakeRuntime, FakeServers
 from valkey_bootstrap.testing.simulation import slot_of
 
@@ -144,6 +145,11 @@ class MortalRuntime(FakeRuntime):
         """See `Runtime.amend`."""
         self._memory.check_alive()
         await super().amend(plan)
+
+    async def store_state(self, name: str, state: StoredState) -> None:
+        """See `Runtime.store_state`."""
+        self._memory.check_alive()
+        await super().store_state(name, state)
 
     async def remove(self, name: str, nodes: Collection[str] | None = None) -> Sequence[str]:
         """See `Runtime.remove`."""

@@ -1,0 +1,84 @@
+"""Ends all faults that were caused on purpose, and makes the cluster what it was before the first one."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+
+from valkey_bootstrap.events import Observer, Reporter
+from valkey_bootstrap.operations.forming.plans import plan_again
+from valkey_bootstrap.operations.lifecycle.start import start
+from valkey_bootstrap.operations.maintain.restart import RollingRestart
+from valkey_bootstrap.operations.observe.status import Status, make_status
+from valkey_bootstrap.operations.state.cluster_state import read_state
+from valkey_bootstrap.operations.state.frame import changing
+from valkey_bootstrap.operations.state.table import Intent
+from valkey_bootstrap.planning.layout import Layout, Shard, make_layout
+from valkey_bootstrap.reconcile.deployment import Deployment, Managed, managed
+from valkey_bootstrap.reconcile.probe import refused_writes
+from valkey_bootstrap.reconcile.rules.next_steps import Goal
+from valkey_bootstrap.reconcile.rules.topology import current_layout
+from valkey_bootstrap.reconcile.rules.views import seen
+from valkey_bootstrap.reconcile.tuning import fast_window, in_use, own_window
+from valkey_bootstrap.runtimes.stored_state import BeforeFaults
+
+
+async def heal(deployment: Deployment, observer: Observer | None, *, timeout: float) -> Status:
+    """End all faults, start what is stopped, and let the primaries from before the first fault lead again."""
+    own = managed(deployment, "heal them")
+    reporter = Reporter(own.name, observer)
+    await _return_held_slots(own, observer, timeout)
+    async with changing(own, Intent("heal"), reporter) as change, change.cluster.clients() as clients:
+        cluster = change.cluster
+        rolling = RollingRestart(change, cluster, await plan_again(cluster, reporter), clients, timeout)
+        with reporter.phase("heal", "Healing", "Healed") as phase:
+            tell = partial(phase.progress, 0)
+            # A primary that still has its usual settings when a node asks for its data sends it up to a second later.
+            working = clients.only(cluster.record.running - change.state.lost_nodes)
+            async with fast_window(own_window(rolling.plan, in_use), working, reporter):
+                await change.finish_other_work()
+                await rolling.start(None)
+                # First the nodes that come back must learn who leads: their own data is older.
+                views = await rolling.settle(tell)
+            present = current_layout(seen(views))
+            earlier = layout_before(change.stored.before_faults.shards, present)
+            if earlier != present:
+                views = await rolling.reach(Goal(rolling.plan.nodes, earlier), tell)
+        if change.stored.before_faults != BeforeFaults():
+            await change.record(replace(change.stored, before_faults=BeforeFaults()))
+        refusals = await refused_writes(clients, views, cluster.watcher)
+        return make_status(cluster, await change.final_state(), views, refusals)
+
+
+async def _return_held_slots(cluster: Managed, observer: Observer | None, timeout: float) -> None:
+    """Finish the moves of held slots, since both nodes may have keys of them. Then move them back.
+
+    These are changes of their own. If one is killed, the cluster says so, and names the command that finishes it.
+    """
+    state = await read_state(await cluster.refreshed())
+    owners = state.stored.before_faults.owners
+    if not owners:
+        return
+    from valkey_bootstrap.operations.reshape.change import reshape
+    from valkey_bootstrap.operations.reshape.requests import Reshard
+
+    started = await start(cluster, observer, timeout=timeout)
+    layout = current_layout(seen(started.views))
+    for slot, owner in owners.items():
+        shard = layout.shard_of(owner)
+        if shard is not None:
+            back = Reshard(to=(shard.primary,), slots=((slot, slot),))
+            await reshape(cluster, back, Reporter(cluster.name, observer), timeout=timeout)
+
+
+def layout_before(shards: Mapping[str, Sequence[str]], present: Layout) -> Layout:
+    """Return the present slots with the earlier primaries and replicas. If nodes have changed since, roles stay."""
+    earlier_nodes = {*shards, *(name for replicas in shards.values() for name in replicas)}
+    shard_of = {primary: present.shard_of(primary) for primary in shards}
+    one_in_each_shard = len(shards) == len(present.shards) and set(shard_of.values()) == set(present.shards)
+    if earlier_nodes != set(present.nodes) or not one_in_each_shard:
+        return present
+    return make_layout(
+        Shard(primary, shard.slots, tuple(shards[primary])) for primary, shard in shard_of.items() if shard
+    )

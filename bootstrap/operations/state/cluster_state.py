@@ -1,0 +1,191 @@
+"""Reads what lasts in a cluster, and checks it against the nodes: unfinished work, faults, a second password."""
+
+from __future__ import annotations
+
+import json
+import shlex
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import dataclass, field, replace
+
+from valkey_bootstrap.operations.security.protection import digest, newest_of_two_passwords
+from valkey_bootstrap.operations.state.fault_kinds import KINDS, MEMORY_SETTINGS, describe_fault
+from valkey_bootstrap.operations.state.table import Condition, Lasting
+from valkey_bootstrap.planning.plan import UnfinishedChange
+from valkey_bootstrap.planning.settings import set_command, with_changes
+from valkey_bootstrap.reconcile.clients import Clients
+from valkey_bootstrap.reconcile.deployment import Deployment, Managed
+from valkey_bootstrap.reconcile.tuning import run_ids
+from valkey_bootstrap.runtimes.base import Secrets
+from valkey_bootstrap.runtimes.stored_state import InjectedFault, StoredState, UnfinishedSet, load_faults
+
+_OLD_FAULTS_FILE = "faults"
+_OLD_LOADING_FILE = "filling"
+"""The files among the secrets in which e9f1d8c noted faults, and data that is not loaded yet."""
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterState:
+    """What lasts in a cluster now. The default is the state of external servers, which have no record.
+
+    Args:
+        stored: the recorded state, without what the nodes show to be over.
+        lasting: the same, and an interrupted change of nodes or servers, in the terms of the table.
+        finishing: the command that finishes interrupted work, "" if there is none.
+        old_files: the files among the secrets that still hold a part of the state.
+    """
+
+    stored: StoredState = field(default_factory=StoredState)
+    lasting: tuple[Lasting, ...] = ()
+    finishing: str = ""
+    old_files: tuple[str, ...] = ()
+
+    def has(self, condition: Condition) -> bool:
+        return any(each.condition is condition for each in self.lasting)
+
+    @property
+    def lost_nodes(self) -> set[str]:
+        """The nodes that the others cannot reach because of a fault."""
+        faults = [fault for fault in self.stored.faults if KINDS[fault.kind].condition is Condition.NODES_LOST]
+        return {name for fault in faults for name in fault.nodes}
+
+    def explained_settings(self, node: str) -> set[str]:
+        """Return the settings in which a node may differ from the record, although no user has set them by hand."""
+        keys: set[str] = set()
+        for unfinished in self.stored.unfinished_sets:
+            keys.update(unfinished.given, unfinished.unset)
+        if any(fault.kind == "fill-memory" and node in fault.nodes for fault in self.stored.faults):
+            keys.update(MEMORY_SETTINGS)
+        return keys
+
+
+async def read_state(cluster: Deployment) -> ClusterState:
+    """Return the state of a cluster whose record was just read. Nodes are only asked if it mentions them."""
+    if not isinstance(cluster, Managed):
+        return ClusterState()
+    secrets = await cluster.runtime.stored_secrets(cluster.name)
+    stored = _with_old_files(cluster.record.state, secrets)
+    if stored.faults or stored.unfinished_sets:
+        async with cluster.clients() as clients:
+            stored = await _checked_against_nodes(stored, cluster, clients)
+    if cluster.record.spec.get("user") is not None:
+        stored = replace(stored, first_password=False)
+    newest_password = newest_of_two_passwords(secrets)
+    # Another user of the same container engine has no secrets, and goes by the record.
+    if secrets.files:
+        stored = replace(stored, two_passwords=newest_password is not None)
+    old_files = tuple(name for name in (_OLD_FAULTS_FILE, _OLD_LOADING_FILE) if secrets.files.get(name))
+    return replace(describe_state(cluster, stored, newest_password), old_files=old_files)
+
+
+def _with_old_files(stored: StoredState, secrets: Secrets) -> StoredState:
+    """Add what e9f1d8c stored. These files are emptied when the state is recorded, so one with content is newer."""
+    if secrets.files.get(_OLD_FAULTS_FILE):
+        faults, before_faults = load_faults(json.loads(secrets.files[_OLD_FAULTS_FILE]))
+        stored = replace(stored, faults=faults, before_faults=before_faults)
+    if secrets.files.get(_OLD_LOADING_FILE):
+        stored = replace(stored, loading=())
+    return stored
+
+
+async def _checked_against_nodes(stored: StoredState, cluster: Managed, clients: Clients) -> StoredState:
+    """Return the state without what is over. Of a node that is stopped or silent, the record is believed."""
+    faults: list[InjectedFault] = []
+    silenced: set[str] = set()
+    # Faults that silence nodes come first, so that the checks of the other ones need not wait for these nodes.
+    for fault in sorted(stored.faults, key=lambda fault: not KINDS[fault.kind].silences):
+        kind = KINDS[fault.kind](cluster, clients)
+        running = cluster.record.running.intersection(fault.nodes)
+        if not kind.silences:
+            running -= silenced
+        recovered = await kind.recovered(running)
+        nodes = tuple(name for name in fault.nodes if name in cluster.addresses and name not in recovered)
+        if nodes:
+            faults.append(replace(fault, nodes=nodes))
+        if kind.silences:
+            silenced.update(nodes)
+    faults.sort(key=lambda fault: fault.at)
+
+    answering = clients.only(cluster.record.running - silenced)
+    sets = [each for each in stored.unfinished_sets if await _still_unfinished(each, cluster, answering)]
+    return replace(stored, faults=tuple(faults), unfinished_sets=tuple(sets))
+
+
+async def _still_unfinished(unfinished: UnfinishedSet, cluster: Managed, answering: Clients) -> bool:
+    """Return whether the record lacks these settings, or a server still runs that was started without them."""
+    recorded = cluster.spec.settings
+    if with_changes(recorded, unfinished.given, unfinished.unset) != recorded:
+        return True
+    runs = await run_ids(answering)
+    earlier = {name: run for name, run in unfinished.runs.items() if name in cluster.record.running}
+    return any(runs.get(name, run) == run for name, run in earlier.items())
+
+
+def describe_state(cluster: Managed, stored: StoredState, newest_password: str | None = None) -> ClusterState:
+    """Return the state that follows from a checked record. This function is pure."""
+    name = cluster.name
+    work = list(_interrupted_work(cluster, stored))
+    lasting = [each for each, _ in work]
+    if stored.loading is not None:
+        lasting.append(_loading(name, stored.loading))
+    if stored.two_passwords:
+        lasting.append(_two_passwords(name, newest_password))
+    lasting += _faults(cluster, stored.faults)
+    finishing = next((command for _, command in work), "")
+    return ClusterState(stored, tuple(lasting), finishing)
+
+
+def _interrupted_work(cluster: Managed, stored: StoredState) -> Iterator[tuple[Lasting, str]]:
+    """Yield each change that has begun and is not finished, with the command that finishes it."""
+    name = cluster.name
+    if cluster.record.underway is not None:
+        yield _underway(name, cluster.record.underway, cluster.finishing), cluster.finishing
+    for unfinished in stored.unfinished_sets:
+        command = set_command(name, unfinished.given, unfinished.unset)
+        text = f'new settings have not reached all nodes of "{name}"'
+        yield Lasting(Condition.SETTING, text, f"finish it: `{command}`"), command
+    if stored.first_password:
+        # This takes the stored password.
+        command = f"valkey-bootstrap set {name} --generate-password"
+        text = f'the password has not reached all nodes of "{name}"'
+        yield Lasting(Condition.PROTECTING, text, f"finish it: `{command}`"), command
+
+
+def _underway(name: str, underway: UnfinishedChange, finishing: str) -> Lasting:
+    text = f'a change of "{name}" is unfinished: {underway.command}'
+    advice = f"finish it: `{finishing}`"
+    if underway.upgrades:
+        return Lasting(Condition.UPGRADING, text, advice, subject=underway.command)
+    advice += f"; or choose another size: `valkey-bootstrap scale {name} --nodes N`"
+    return Lasting(Condition.RESHAPING, text, advice, subject=underway.command)
+
+
+def _loading(name: str, sources: Sequence[str]) -> Lasting:
+    text = f'the data of "{name}" is not loaded completely'
+    return Lasting(Condition.LOADING, text, loading_advice(name, sources), subject=shlex.join(sources))
+
+
+def loading_advice(name: str, sources: Collection[str]) -> str:
+    """Say how to load the rest of a new cluster's data. Of a cluster of e9f1d8c, the sources are not known."""
+    if not sources:
+        return "repeat `create` with its --from"
+    command = shlex.join(["valkey-bootstrap", "create", name, *(f"--from={source}" for source in sources)])
+    return f"finish it: `{command}`"
+
+
+def _two_passwords(name: str, newest: str | None) -> Lasting:
+    return Lasting(
+        Condition.TWO_PASSWORDS,
+        f'"{name}" accepts two passwords already',
+        f"retire the old one first: `valkey-bootstrap set {name} --retire-old`",
+        code="two-passwords",
+        subject=digest(newest) if newest else "",
+    )
+
+
+def _faults(cluster: Managed, faults: Sequence[InjectedFault]) -> Iterator[Lasting]:
+    for fault in faults:
+        condition = KINDS[fault.kind].condition
+        if condition is Condition.MEMORY_FULL and cluster.record.running.isdisjoint(fault.nodes):
+            # These servers will start with their recorded settings.
+            continue
+        yield Lasting(condition, describe_fault(fault), f"undo it first: {cluster.command('heal')}", code="fault-lasts")

@@ -1,0 +1,236 @@
+"""Has one class for each fault that can be caused on purpose: how to check, cause, recognise and undo it."""
+
+from __future__ import annotations
+
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+
+from valkey_bootstrap.concurrency import each, together
+from valkey_bootstrap.errors import UsageError
+from valkey_bootstrap.operations.state.table import Condition
+from valkey_bootstrap.planning.text import listing
+from valkey_bootstrap.reconcile.clients import Clients
+from valkey_bootstrap.reconcile.deployment import Managed
+from valkey_bootstrap.reconcile.rules.commands import Command, config_set
+from valkey_bootstrap.reconcile.rules.views import NodeView, seen
+from valkey_bootstrap.reconcile.tuning import read_settings
+from valkey_bootstrap.runtimes.stored_state import FaultName, InjectedFault
+
+MEMORY_SETTINGS = ("maxmemory", "maxmemory-policy")
+"""The settings that `fill-memory` replaces. One command sets both: under its limit, another policy evicts all keys."""
+
+_ONE_BYTE = "1"
+
+
+@dataclass(frozen=True, slots=True)
+class Victims:
+    """The nodes that get a fault.
+
+    Args:
+        names: their names.
+        slot: the slot of the key by which the user chose them, None if the user named them.
+        answering: what all nodes that answer reported just before.
+    """
+
+    names: Sequence[str]
+    slot: int | None
+    answering: Mapping[str, NodeView]
+
+
+@dataclass(frozen=True, slots=True)
+class FaultKind(ABC):
+    """One kind of fault in one cluster. `clients` connect to its nodes."""
+
+    cluster: Managed
+    clients: Clients
+
+    effect = ""
+    """What the nodes are while they have the fault."""
+    condition = Condition.NODES_LOST
+    silences = True
+    """Whether the nodes do not answer this tool any more."""
+
+    def check(self) -> None:  # noqa: B027 - most faults are always possible
+        """Raise `UsageError` if this cluster cannot have the fault."""
+
+    async def settings_to_restore(self, victims: Victims) -> Mapping[str, Mapping[str, str]]:
+        """Return each node's values of the settings that `cause` replaces."""
+        del victims
+        return {}
+
+    @abstractmethod
+    async def cause(self, victims: Victims) -> None:
+        """Give the nodes the fault. If this raises `UsageError`, nothing was changed."""
+
+    @abstractmethod
+    async def recovered(self, running: Collection[str]) -> Collection[str]:
+        """Return those of these running nodes that show that their fault is over."""
+
+    @abstractmethod
+    async def undo(self, fault: InjectedFault) -> None:
+        """End the fault, as far as starting all servers and forming the cluster does not."""
+
+
+class Kill(FaultKind):
+    """The servers end at once, as in a crash."""
+
+    effect = "stopped"
+
+    async def cause(self, victims: Victims) -> None:
+        cluster = self.cluster
+        await together(partial(cluster.runtime.control, cluster.name, name, "kill") for name in victims.names)
+
+    async def recovered(self, running: Collection[str]) -> Collection[str]:
+        return running
+
+    async def undo(self, fault: InjectedFault) -> None:
+        """Starting the servers is enough."""
+
+
+class Freeze(FaultKind):
+    """The servers accept connections, and answer nothing."""
+
+    effect = "frozen"
+
+    async def cause(self, victims: Victims) -> None:
+        cluster = self.cluster
+        await together(partial(cluster.runtime.control, cluster.name, name, "pause") for name in victims.names)
+
+    async def recovered(self, running: Collection[str]) -> Collection[str]:
+        servers = await self.cluster.runtime.inspect(self.cluster.name)
+        return [name for name, server in servers.items() if name in running and server.state == "running"]
+
+    async def undo(self, fault: InjectedFault) -> None:
+        cluster = self.cluster
+        paused = cluster.record.running.intersection(fault.nodes)
+        await each(paused, lambda name: cluster.runtime.control(cluster.name, name, "resume"))
+
+
+class Cut(FaultKind):
+    """The containers lose their network."""
+
+    effect = "taken off the network"
+
+    def check(self) -> None:
+        _require_own_addresses(self.cluster, "cut")
+
+    async def cause(self, victims: Victims) -> None:
+        await self.cluster.runtime.cut(self.cluster.record, victims.names)
+
+    async def recovered(self, running: Collection[str]) -> Collection[str]:
+        servers = await self.cluster.runtime.inspect(self.cluster.name)
+        return [name for name, server in servers.items() if name in running and server.addresses]
+
+    async def undo(self, fault: InjectedFault) -> None:
+        await self.cluster.runtime.cut(self.cluster.record, fault.nodes, undo=True)
+
+
+class Partition(FaultKind):
+    """The containers and all other ones cannot reach each other. Clients reach both groups."""
+
+    effect = "kept from the other nodes"
+    silences = False
+
+    def check(self) -> None:
+        _require_own_addresses(self.cluster, "partition")
+
+    async def cause(self, victims: Victims) -> None:
+        await self.cluster.runtime.partition(self.cluster.record, victims.names)
+
+    async def recovered(self, running: Collection[str]) -> Collection[str]:
+        """No node can show this: links look healthy until the node timeout, and both groups block each other."""
+        del running
+        return ()
+
+    async def undo(self, fault: InjectedFault) -> None:
+        await self.cluster.runtime.partition(self.cluster.record, fault.nodes, undo=True)
+
+
+class FillMemory(FaultKind):
+    """The servers refuse writes for lack of memory, and evict nothing."""
+
+    effect = "out of memory"
+    condition = Condition.MEMORY_FULL
+    silences = False
+
+    async def settings_to_restore(self, victims: Victims) -> Mapping[str, Mapping[str, str]]:
+        return {name: await read_settings(name, self.clients, MEMORY_SETTINGS) or {} for name in victims.names}
+
+    async def cause(self, victims: Victims) -> None:
+        fill = config_set({"maxmemory-policy": "noeviction", "maxmemory": _ONE_BYTE})
+        await self.clients.run_checked({name: [fill] for name in victims.names})
+
+    async def recovered(self, running: Collection[str]) -> Collection[str]:
+        limits, _ = await each(running, lambda name: read_settings(name, self.clients, ["maxmemory"]))
+        return [name for name, limit in limits.items() if limit and limit["maxmemory"] != _ONE_BYTE]
+
+    async def undo(self, fault: InjectedFault) -> None:
+        commands: dict[str, list[Command]] = {}
+        for name in self.cluster.record.running.intersection(fault.nodes):
+            if fault.undo.get(name):
+                commands[name] = [config_set(fault.undo[name])]
+        await self.clients.run_checked(commands)
+
+
+class HoldSlot(FaultKind):
+    """The slot of a key stays in the middle of a move to another primary."""
+
+    effect = "in the middle of a slot move"
+    condition = Condition.SLOT_HELD
+    silences = False
+
+    async def cause(self, victims: Victims) -> None:
+        source = victims.names[0]
+        others = [name for name, view in victims.answering.items() if view.myself.slots and name != source]
+        if not others:
+            raise UsageError("a slot can only move if there are two primaries", code="fault-impossible")
+        target = others[0]
+        importing = ("CLUSTER", "SETSLOT", str(victims.slot), "IMPORTING", victims.answering[source].id)
+        migrating = ("CLUSTER", "SETSLOT", str(victims.slot), "MIGRATING", victims.answering[target].id)
+        await self.clients.run_checked({target: [importing]})
+        await self.clients.run_checked({source: [migrating]})
+
+    async def recovered(self, running: Collection[str]) -> Collection[str]:
+        views = await self.clients.only(running).poll()
+        return [name for name, view in seen(views).items() if not view.myself.open_slots]
+
+    async def undo(self, fault: InjectedFault) -> None:
+        """Forming the cluster finishes the move."""
+
+
+KINDS: Mapping[FaultName, type[FaultKind]] = {
+    "kill": Kill,
+    "freeze": Freeze,
+    "cut": Cut,
+    "partition": Partition,
+    "fill-memory": FillMemory,
+    "hold-slot": HoldSlot,
+}
+
+
+def effect_of(fault: InjectedFault) -> str:
+    """Say what a fault does to its nodes, and since when."""
+    since = time.strftime("%H:%M:%S", time.localtime(fault.at))
+    return f"{KINDS[fault.kind].effect} by `{fault.kind}` at {since}"
+
+
+def describe_fault(fault: InjectedFault) -> str:
+    return f"{listing(fault.nodes)}: {effect_of(fault)}"
+
+
+def _require_own_addresses(cluster: Managed, command: str) -> None:
+    announcement = cluster.record.announcement
+    if announcement is None:
+        reason = "these nodes share the network of this machine"
+    elif announcement.strategy in ("gateway", "host-name"):
+        reason = "these nodes meet at ports of this machine"
+    else:
+        return
+    raise UsageError(
+        f"`{command}` needs containers that reach each other at addresses of their own: {reason}",
+        code="fault-impossible",
+        hint="use `freeze`, which the other nodes cannot tell from a cut",
+    )

@@ -1,0 +1,162 @@
+"""Decides whether a command may change a cluster in which something lasts. `TABLE` has every command and every state.
+
+The table is about what earlier commands have left. Whether the nodes are healthy enough for a change is up to each
+command, since each needs other nodes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from enum import Enum
+
+from valkey_bootstrap.errors import Conflict
+
+
+class Condition(Enum):
+    """The things that can last in a cluster. They are the columns of `TABLE`, in this order."""
+
+    RESHAPING = "a change of nodes or slots was interrupted"
+    UPGRADING = "an upgrade was interrupted, so nodes may run different servers"
+    SETTING = "new settings have not reached all nodes"
+    PROTECTING = "the first password has not reached all nodes"
+    LOADING = "the data that the cluster was created with is not loaded completely"
+    TWO_PASSWORDS = "the servers accept an old password beside the new one"
+    NODES_LOST = "nodes were killed, frozen, cut off or partitioned on purpose"
+    MEMORY_FULL = "running nodes have a memory limit of one byte on purpose"
+    SLOT_HELD = "a slot stays in the middle of a move on purpose"
+
+
+class Verdict(Enum):
+    """What a command does about a condition."""
+
+    GO = "go on"
+    WARN = "go on, and say how to end it; no warning if the command repeats that work"
+    FINISH = "end it first"
+    REPEAT = "go on only if the command repeats that work"
+    REFUSE = "refuse, and name the command that ends it"
+
+
+GO, WARN, FINISH, REPEAT, REFUSE = Verdict
+
+# fmt: off
+TABLE: Mapping[str, tuple[Verdict, ...]] = {
+    #                            reshap- upgrad- setting protect- loading two     nodes   memory  slot
+    #                            ing     ing             ing              passw.  lost    full    held
+    "create":                   (REFUSE, REFUSE, WARN,   WARN,    WARN,   GO,     FINISH, FINISH, FINISH),
+    "create --from":            (REFUSE, REFUSE, WARN,   WARN,    GO,     GO,     FINISH, FINISH, FINISH),
+    "start":                    (REFUSE, REFUSE, WARN,   WARN,    WARN,   GO,     FINISH, FINISH, FINISH),
+    "start --node":             (REFUSE, REFUSE, GO,     GO,      WARN,   GO,     GO,     GO,     GO),
+    # `serve` is `create`, unless one of the first two conditions holds. Users can finish a change only inside its
+    # container, so it must not refuse.
+    "serve":                    (WARN,   FINISH, WARN,   WARN,    WARN,   GO,     FINISH, FINISH, FINISH),
+    "stop":                     (GO,     GO,     GO,     GO,      GO,     GO,     GO,     GO,     GO),
+    "reset":                    (GO,     REFUSE, GO,     GO,      GO,     GO,     FINISH, FINISH, FINISH),
+    # Without the plan of the creation, only the interrupted command knows which nodes the cluster should have.
+    "reset after attach":       (REFUSE, REFUSE, GO,     GO,      GO,     GO,     FINISH, FINISH, FINISH),
+    "announce":                 (REFUSE, REFUSE, GO,     GO,      GO,     GO,     GO,     GO,     GO),
+
+    "restart":                  (REFUSE, REFUSE, GO,     GO,      GO,     GO,     GO,     GO,     GO),
+    # Without arguments, `set` lists the settings. The third row is also for `maxmemory-policy`.
+    "set":                      (GO,     GO,     GO,     GO,      GO,     GO,     GO,     GO,     GO),
+    "set KEY=VALUE":            (REFUSE, REFUSE, GO,     GO,      GO,     GO,     GO,     GO,     GO),
+    "set maxmemory=VALUE":      (REFUSE, REFUSE, GO,     GO,      GO,     GO,     GO,     REFUSE, GO),
+    "set --password-file":      (REFUSE, REFUSE, GO,     GO,      GO,     REPEAT, GO,     GO,     GO),
+    "set --generate-password":  (REFUSE, REFUSE, GO,     GO,      GO,     GO,     GO,     GO,     GO),
+    "set --retire-old":         (REFUSE, REFUSE, GO,     GO,      GO,     GO,     GO,     GO,     GO),
+    "upgrade":                  (REFUSE, GO,     GO,     GO,      GO,     GO,     GO,     GO,     GO),
+
+    "save":                     (GO,     GO,     GO,     GO,      WARN,   GO,     GO,     GO,     GO),
+    "load":                     (GO,     GO,     GO,     GO,      WARN,   GO,     GO,     GO,     GO),
+
+    # `scale` describes the whole shape, so it can replace an interrupted change. So can the removal of a dead node,
+    # without which no change could be finished.
+    "scale":                    (GO,     REFUSE, GO,     GO,      GO,     GO,     GO,     FINISH, GO),
+    "remove-node --lose-data":  (GO,     REFUSE, GO,     GO,      GO,     GO,     GO,     FINISH, GO),
+    "remove-node":              (REPEAT, REFUSE, GO,     GO,      GO,     GO,     GO,     FINISH, GO),
+    # These servers have joined from another cluster, and are not in the record.
+    "remove-node HOST:PORT":    (GO,     GO,     GO,     GO,      GO,     GO,     GO,     GO,     GO),
+    "add-node":                 (REPEAT, REFUSE, GO,     GO,      GO,     GO,     GO,     FINISH, GO),
+    "rebalance":                (REPEAT, REFUSE, GO,     GO,      GO,     GO,     GO,     FINISH, GO),
+    "reshard":                  (REPEAT, REFUSE, GO,     GO,      GO,     GO,     GO,     FINISH, GO),
+    "failover":                 (GO,     GO,     GO,     GO,      GO,     GO,     GO,     GO,     GO),
+
+    "kill":                     (REFUSE, REFUSE, GO,     GO,      GO,     GO,     GO,     GO,     GO),
+    "freeze":                   (REFUSE, REFUSE, GO,     GO,      GO,     GO,     GO,     GO,     GO),
+    "cut":                      (REFUSE, REFUSE, GO,     GO,      GO,     GO,     GO,     GO,     GO),
+    "partition":                (REFUSE, REFUSE, GO,     GO,      GO,     GO,     GO,     GO,     GO),
+    "fill-memory":              (REFUSE, REFUSE, GO,     GO,      GO,     GO,     GO,     GO,     GO),
+    "hold-slot":                (REFUSE, REFUSE, GO,     GO,      GO,     GO,     GO,     GO,     GO),
+    "heal":                     (REFUSE, REFUSE, GO,     GO,      GO,     GO,     FINISH, FINISH, FINISH),
+}
+# fmt: on
+
+WITHOUT_ROW: Mapping[str, str] = {
+    "run": "is `create`, and then `delete`",
+    "delete": "has to work in every state, also in one that cannot be read",
+    "form": "is for external servers, which have no record",
+    "call": "sends what the user says, and takes no claim",
+    **dict.fromkeys(("list", "status", "wait", "logs", "doctor", "export", "completion"), "changes nothing"),
+}
+"""The commands that the table does not decide on, each with the reason."""
+
+
+@dataclass(frozen=True, slots=True)
+class Intent:
+    """What a command is about to do.
+
+    Args:
+        row: its row in `TABLE`.
+        subject: what it works on. If that is the `Lasting.subject` of something that lasts, it repeats that work.
+    """
+
+    row: str
+    subject: str | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Lasting:
+    """One thing that lasts in a cluster.
+
+    Args:
+        condition: its column in `TABLE`.
+        text: what lasts, as a sentence for users.
+        advice: how to end it, with a command.
+        code: the code of the error that refuses a command because of it.
+        subject: see `Intent`.
+    """
+
+    condition: Condition
+    text: str
+    advice: str
+    code: str = "unfinished"
+    subject: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Admission:
+    """The decision that a command may begin: what it has to end first, and what it has to warn of."""
+
+    finish_first: frozenset[Condition] = frozenset()
+    warnings: tuple[str, ...] = ()
+
+
+def verdict_of(row: str, condition: Condition) -> Verdict:
+    """Return one cell of `TABLE`."""
+    return dict(zip(Condition, TABLE[row], strict=True))[condition]
+
+
+def decide(intent: Intent, lasting: Iterable[Lasting]) -> Admission:
+    """Decide whether a command may begin. Raises `Conflict` if it may not."""
+    finish_first = set()
+    warnings = []
+    for each in lasting:
+        verdict = verdict_of(intent.row, each.condition)
+        repeats = intent.subject == each.subject
+        if verdict is REFUSE or (verdict is REPEAT and not repeats):
+            raise Conflict(each.text, code=each.code, hint=each.advice)
+        if verdict is FINISH:
+            finish_first.add(each.condition)
+        if verdict is WARN and not repeats:
+            warnings.append(f"{each.text}; {each.advice}")
+    return Admission(frozenset(finish_first), tuple(warnings))

@@ -1,0 +1,251 @@
+"""What one command leaves in a cluster, the next one knows. `test_model.py` tries this in any order."""
+
+import json
+from dataclasses import replace
+
+import anyio
+import pytest
+
+import valkey_bootstrap
+from valkey_bootstrap import blocking
+from valkey_bootstrap.api import access_with
+from valkey_bootstrap.operations.lifecycle.create import CreateOptions
+from valkey_bootstrap.operations.lifecycle.delete import delete_orphan
+from valkey_bootstrap.operations.serve import served, watch
+from valkey_bootstrap.operations.state import table
+
+SIX = ("--nodes", 6, "--replicas", 1)
+
+
+def record_format(command):
+    return json.loads(command.runtime._kept["valkey"].record)["format_version"]
+
+
+def allow(monkeypatch, row):
+    """Let a command go on in every state, to show what its refusal prevents."""
+    monkeypatch.setitem(table.TABLE, row, (table.GO,) * len(table.Condition))
+
+
+@pytest.fixture
+def seed(tmp_path):
+    path = tmp_path / "seed.txt"
+    path.write_text("SET a 1\nSET b 2\n")
+    return path
+
+
+@pytest.fixture
+def half_loaded(command, seed):
+    """A cluster whose creation ended in the middle of its data."""
+    whole = seed.read_text()
+    seed.write_text("SET a 1\nNO-SUCH-COMMAND\n")
+    command.fails(5, "--nodes", 1, "--from", seed, "--retain")
+    seed.write_text(whole)
+    return command
+
+
+# Data that is not loaded completely.
+
+
+@pytest.mark.parametrize("verb", ["start", "create"])
+def test_half_of_the_data_is_not_called_ready(half_loaded, seed, verb):
+    half_loaded.ok("stop")
+    done = half_loaded(verb, "--progress", "json", "--output", "json")
+    events = [json.loads(line) for line in done.stderr.splitlines()]
+    assert "cluster.ready" not in [event["event"] for event in events]
+    assert [event["message"] for event in events if f"--from={seed}" in event.get("message", "")]
+    assert f"--from={seed}" in json.loads(done.stdout)["unfinished"]
+
+
+def test_only_its_own_sources_complete_a_creation(half_loaded, seed, tmp_path, monkeypatch):
+    other = tmp_path / "other.txt"
+    other.write_text("SET c 3\n")
+    assert "not loaded completely" in half_loaded("load", other).stderr
+    assert "not loaded completely" in half_loaded.fails(6, "wait", "--timeout", 0.1)
+    monkeypatch.chdir(tmp_path)
+    assert "warning" not in half_loaded("load", seed.name).stderr
+    assert half_loaded.json("wait")["unfinished"] is None
+
+
+async def test_a_reset_loads_its_data_under_the_claim(command, seed):
+    cluster = await valkey_bootstrap.create(name="valkey", nodes=1, from_=seed)
+    claimed = []
+
+    def observe(event):
+        if event.name == "phase.finished" and event.fields["phase"] == "run":
+            claimed.append("valkey" in command.runtime._claimed)
+
+    await cluster.reset(observer=observe)
+    assert claimed == [True]
+
+
+# Faults.
+
+
+def test_a_fault_ends_with_the_start_of_each_of_its_nodes(command):
+    command.ok(*SIX)
+    command.ok("kill", 3, 4)
+    started = command.json("start", "--node", 3)
+    assert [fault.partition(":")[0] for fault in started["faults"]] == ["valkey4"]
+    command.servers.simulation.set_up("valkey4", up=True)  # as `docker start` does
+    assert command.json("doctor")["faults"] == []
+
+
+def test_a_fault_ends_with_the_removal_of_its_node(command):
+    command.ok(*SIX)
+    command.ok("kill", 3)
+    assert command.json("remove-node", 3, "--fewer-replicas")["faults"] == []
+    command.ok("add-node")
+    command.ok("stop", "--node", 3)
+    assert command.json("status")["faults"] == []
+
+
+@pytest.mark.parametrize("setting", ["maxmemory=200mb", "maxmemory-policy=allkeys-lru"])
+def test_the_memory_settings_are_refused_while_the_memory_is_filled(command, setting):
+    command.ok("--nodes", 3)
+    command.ok("fill-memory", 0)
+    told = command.fails(4, "set", setting)
+    assert "(fault-lasts)" in told
+    assert "`valkey-bootstrap heal valkey`" in told
+    assert command.json("set", "timeout=300")["by_hand"] == {}
+    assert command.json("status")["faults"]
+
+
+def test_without_that_refusal_a_policy_would_evict_all_keys(command, monkeypatch):
+    allow(monkeypatch, "set maxmemory=VALUE")
+    command.ok("--nodes", 3)
+    command.fill()
+    command.ok("fill-memory", 0)
+    command.ok("set", "maxmemory-policy=allkeys-lru")
+    assert not command.kept()
+
+
+def test_a_stopped_node_starts_without_its_filled_memory(command):
+    command.ok(*SIX)
+    command.ok("fill-memory", 3)
+    command.ok("stop", "--node", 3)
+    command.ok("set", "maxmemory=200mb")
+    command.ok("heal")
+    assert {server.settings["maxmemory"] for server in command.servers} == {"200mb"}
+
+
+def test_a_change_of_the_shape_says_that_it_undoes_filled_memory(command):
+    command.ok("--nodes", 3)
+    command.ok("fill-memory", 0)
+    assert command.json("rebalance")["faults"], "it has nothing to do"
+    assert "warning: this fault was undone first: valkey0" in command("add-node", "--primary").stderr
+    assert not command.servers["valkey0"].over_memory_limit
+
+
+def test_heal_passes_on_the_warnings_of_the_start(command):
+    command.ok("--nodes", 3)
+    command.fill()
+    command.ok("kill", 0, "--no-wait")
+    command.servers["valkey0"].files_deleted = True
+    assert "warning: the data files of valkey0 were deleted" in command("heal").stderr
+
+
+async def test_a_block_that_is_cancelled_before_the_takeover_heals(command):
+    cluster = await valkey_bootstrap.create(name="valkey", nodes=6, replicas=1)
+    with anyio.CancelScope() as scope:
+
+        def cancel_while_it_waits(event):
+            if event.name == "phase.progressed" and not command.servers.running("valkey0"):
+                scope.cancel()
+
+        async with cluster.killed(0, observer=cancel_while_it_waits):
+            pytest.fail("no replica takes over here")
+    assert scope.cancelled_caught
+    assert (await cluster.status()).healthy
+
+
+def test_a_blocking_block_that_is_interrupted_before_the_takeover_heals(command):
+    cluster = blocking.create(name="valkey", nodes=6, replicas=1)
+
+    def fail_while_it_waits(event):
+        if event.name == "phase.progressed" and not command.servers.running("valkey0"):
+            raise BrokenPipeError
+
+    with pytest.raises(BrokenPipeError), cluster.killed(0, observer=fail_while_it_waits):
+        pytest.fail("no replica takes over here")
+    assert cluster.status().healthy
+
+
+# Settings and passwords.
+
+
+def test_a_killed_set_is_unfinished_and_not_taken_for_settings_by_hand(command):
+    command.ok(*SIX)
+    assert command.killed_after(5, "set", "timeout=300")
+    assert {server.known_settings()["timeout"] for server in command.servers} == {"0", "300"}
+    assert "`valkey-bootstrap set valkey timeout=300`" in command.json("status")["unfinished"]
+    command.ok("set", "maxmemory=1gb")
+    assert "timeout=300" in command.json("status")["unfinished"]
+    assert "by hand" not in command("stop").stderr
+    assert command.json("start")["unfinished"] is None
+    assert {server.settings["timeout"] for server in command.servers} == {"300"}
+
+
+def test_what_a_killed_creation_has_left_is_not_taken_for_settings_by_hand(command):
+    assert command.killed_after(12, "--nodes", 3)
+    assert "no" in [server.settings.get("cluster-require-full-coverage") for server in command.servers]
+    assert command.json("set")["by_hand"] == {}
+
+
+async def test_serve_follows_a_new_password(command, monkeypatch):
+    monkeypatch.setattr("valkey_bootstrap.operations.serve.POLL_SECONDS", 0.01)
+    spec = valkey_bootstrap.ClusterSpec(nodes=1, runtime="process")
+    options = CreateOptions(login=valkey_bootstrap.Login("first"))
+    async with served(spec, access_with(), observer=None, options=options) as made:
+        cluster = await valkey_bootstrap.attach(spec.name, runtime="process")
+        await cluster.change_password("second")
+        await cluster.retire_old_password()
+        problems = []
+        with anyio.CancelScope() as scope:
+            await watch(made.deployment, lambda poll: (problems.append(poll.problem), scope.cancel()))
+    assert problems == [""]
+    assert len(command.servers["valkey0"].passwords) == 1
+
+
+# The record.
+
+
+@pytest.mark.parametrize(
+    ("begin", "end"),
+    [("kill 0 --no-wait", "heal"), ("fill-memory 0", "start"), ("set --generate-password", "set --retire-old")],
+)
+def test_older_versions_are_kept_out_only_while_they_could_do_harm(command, begin, end):
+    command.ok("--nodes", 1, "--generate-password")
+    assert record_format(command) == 1
+    command.ok(*begin.split())
+    assert record_format(command) == 2
+    assert anyio.run(command.runtime.stored_secrets, "valkey").files.keys() <= {"password", "old-password"}
+    command.ok(*end.split())
+    assert record_format(command) == 1
+
+
+def test_older_versions_are_kept_from_half_of_the_data(half_loaded, seed):
+    assert record_format(half_loaded) == 2
+    half_loaded.ok("load", seed)
+    assert record_format(half_loaded) == 1
+
+
+def test_the_files_of_e9f1d8c_move_into_the_record_at_the_first_change(command):
+    command.ok("--nodes", 2)
+    command.servers["valkey1"].paused = True
+    fault = {"kind": "freeze", "nodes": ["valkey1"], "at": 1.5, "undo": {}}
+    old = {"faults": json.dumps({"faults": [fault], "shards": {}, "owners": {}}).encode(), "filling": b"yes"}
+    anyio.run(command.runtime.store_secrets, "valkey", old)
+    before = command.json("status")
+    assert (len(before["faults"]), record_format(command)) == (1, 1)
+    command.ok("set")
+    assert record_format(command) == 2
+    assert not any(anyio.run(command.runtime.stored_secrets, "valkey").files.values())
+    assert command.json("status") == before
+
+
+async def test_a_listed_orphan_stays_if_a_command_has_taken_it_over(command, monkeypatch):
+    await valkey_bootstrap.create(name="valkey", nodes=1)
+    assert not await delete_orphan(command.runtime, "valkey")
+    (record,) = await command.runtime.inventory("valkey")
+    monkeypatch.setattr(command.runtime, "_record", lambda _: replace(record, orphan=True))
+    assert await delete_orphan(command.runtime, "valkey")
