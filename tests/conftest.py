@@ -9,6 +9,7 @@ from collections.abc import Generator
 from typing import Any
 
 import pytest
+from hypothesis.internal.constants_ast import Constants
 
 pytest.register_assert_rewrite("tests.support")
 
@@ -88,3 +89,11 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> Genera
 @pytest.fixture(scope="session")
 def anyio_backend() -> str:
     return "asyncio"  # redis-py's client needs it
+
+
+@pytest.fixture(autouse=True, scope="session")
+def _same_examples_in_every_run():
+    """Hypothesis also draws the literals of all loaded modules, and these depend on which tests a worker ran before."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("hypothesis.internal.conjecture.providers._get_local_constants", Constants)
+        yield

@@ -1,0 +1,117 @@
+"""Sequences of commands, with kills of the commands and of servers in between, keep the promises of `ClusterModel`.
+
+`save`, `cut`, `partition` and `announce` are missing: servers in memory have no snapshots, networks or published ports.
+"""
+
+import asyncio
+
+import pytest
+from hypothesis import HealthCheck, Phase, given, seed, settings
+from hypothesis import strategies as st
+
+from tests.support.commands.cluster_model import NAME, ClusterModel, Stage
+from tests.support.commands.model_world import NEW
+from tests.support.hypothesis_examples import examples
+from tests.support.jumping_clock import JumpingLoop
+from tests.support.needs import THOROUGH
+from valkey_bootstrap.operations.state import table
+
+STEPS = [
+    "create", "start", "start --node shop0", "start --node shop4", "stop", "stop --node shop1", "serve", "reset",
+    "restart", "restart --node shop0", "failover shop1", "heal",
+    "kill shop1", "kill shop0 shop4 --no-wait", "freeze shop5", "fill-memory shop0 shop1", "hold-slot --key key1",
+    "set timeout=300", "set tcp-backlog=400", "set maxmemory=200mb", "set maxmemory-policy=allkeys-lru",
+    "set --generate-password", "set --retire-old", f"upgrade --server {NEW.path}", "load seed", "load other",
+    "scale --nodes 4", "scale --nodes 6", "add-node", "remove-node shop4 --fewer-replicas",
+    "reshard --to shop0 --count 3", "rebalance --threshold 0",
+    "crash shop0", "crash shop5", "election",
+]  # fmt: skip
+"""Command lines, and what `ClusterModel.take` does besides."""
+
+
+def halfway(has_it):
+    """Kill a command when three servers have what it brings."""
+    return lambda world: sum(map(has_it, world.servers)) >= 3
+
+
+def slots_move(world):
+    return bool(world.servers.simulation.jobs)
+
+
+TROUBLES = {
+    "nothing": [],
+    "half-loaded": [],
+    "reshaping": [("scale --nodes 4", slots_move)],
+    "upgrading": [(f"upgrade --server {NEW.path}", halfway(lambda server: server.version == NEW.version))],
+    "setting": [("set tcp-backlog=300", halfway(lambda server: "tcp-backlog" in server.settings))],
+    "protecting": [("set --generate-password", halfway(lambda server: bool(server.passwords)))],
+    "two-passwords": [("set --generate-password", None), ("set --generate-password", None)],
+    "nodes-lost": [("kill shop0 shop4 --no-wait", None)],
+    "memory-full": [("fill-memory shop0", None)],
+    "slot-held": [("hold-slot --key key1", None)],
+}
+"""For each column of the table of commands and states, the steps that lead to it, each with when it is killed."""
+
+effects = st.none() | st.integers(1, 12) | st.integers(12, 150)
+"""After how many effects on servers and files a command is killed. None lets it end."""
+
+
+@pytest.fixture
+def stage(command, monkeypatch, tmp_path):
+    del command  # It sets up the environment.
+    stage = Stage(tmp_path)
+    monkeypatch.setattr("valkey_bootstrap.runtimes.runtime_for", stage.runtime_for)
+    monkeypatch.setattr("valkey_bootstrap.reconcile.client.connector", stage.connector)
+    # Each poll costs processor time, and a longer pause none.
+    monkeypatch.setattr("valkey_bootstrap.reconcile.loop.FASTEST_POLL", 0.5)
+    monkeypatch.setattr(asyncio.events, "new_event_loop", lambda: JumpingLoop(stage.world.pass_time))
+    return stage
+
+
+def in_trouble(stage, trouble):
+    """Return the model of a cluster in which something lasts."""
+    model = ClusterModel.create(stage, half_loaded=trouble == "half-loaded")
+    for step, killed in TROUBLES[trouble]:
+        model.take(step, killed)
+    status = model.world.json("status", NAME)
+    if trouble not in ("nothing", "two-passwords"):
+        assert status["unfinished"] or status["faults"], "the steps do not lead to this trouble any more"
+    return model
+
+
+@pytest.mark.parametrize("trouble", TROUBLES)
+def test_any_sequence_of_steps(stage, trouble):
+    begin = in_trouble(stage, trouble)
+    begin.check()
+
+    # A failure prints its history. Shrinking it would take minutes.
+    @given(st.lists(st.tuples(st.sampled_from(STEPS), effects), min_size=4, max_size=8))
+    @settings(examples(16), suppress_health_check=list(HealthCheck), phases=[Phase.generate])
+    def keeps_the_promises(steps):
+        model = begin.copy()
+        for step, killed in steps:
+            model.take(step, killed)
+            model.check()
+
+    if not THOROUGH:
+        keeps_the_promises = seed(trouble)(keeps_the_promises)  # other sequences for each trouble
+    keeps_the_promises()
+
+
+@pytest.mark.sampled("half-loaded", "upgrading", "memory-full", "nodes-lost")
+@pytest.mark.parametrize("trouble", TROUBLES)
+def test_each_step_in_each_trouble(stage, trouble):
+    begin = in_trouble(stage, trouble)
+    for step in STEPS:
+        model = begin.copy()
+        # A refusal changes nothing, so there is nothing new to check.
+        if model.take(step) != "refused":
+            model.check()
+
+
+def test_without_its_refusal_a_reset_would_record_the_old_server_for_upgraded_nodes(stage, monkeypatch):
+    monkeypatch.setitem(table.TABLE, "reset", (table.GO,) * len(table.Condition))
+    model = in_trouble(stage, "upgrading")
+    for step in ("reset", "stop", "start"):
+        assert model.take(step) == "done"
+    assert model.world.runtime.downgrades

@@ -1,0 +1,293 @@
+"""What a cluster in memory must have after any commands, and the check of four promises.
+
+1. No key is gone without the user's word.
+2. The state matches the servers.
+3. `status`, `wait` and `doctor` agree.
+4. The printed advice leads to a healthy cluster, with all keys and with the settings that `set` has confirmed.
+"""
+
+import json
+import re
+import shlex
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+
+import anyio
+
+import valkey_bootstrap
+from tests.support.commands.model_world import ELECTION_SECONDS, World
+from valkey_bootstrap import BootstrapError, ClusterSpec, Plan
+from valkey_bootstrap.api import access_with
+from valkey_bootstrap.events import Reporter
+from valkey_bootstrap.operations.forming.plans import plan_again
+from valkey_bootstrap.operations.lifecycle.create import CreateOptions
+from valkey_bootstrap.operations.lifecycle.reset import reset
+from valkey_bootstrap.operations.serve import served
+from valkey_bootstrap.planning.site import parse_version
+from valkey_bootstrap.testing.simulation import slot_of
+
+NAME = "shop"
+SOURCES = {"seed": {f"key{number}": str(number) for number in range(8)}, "other": {"other": "1"}}
+"""The keys in two text files. The cluster is created from the first."""
+
+SECONDS = 8
+"""The timeout of commands. It is longer than an election, and short because every poll costs processor time."""
+
+WITHOUT_TIMEOUT = ("stop", "fill-memory", "hold-slot")
+REFUSALS = ("(unfinished)", "(fault-lasts)", "(two-passwords)")
+ROUNDS_OF_ADVICE = 5
+
+
+@dataclass
+class Stage:
+    """Holds the world that commands run in, and the folder with the sources."""
+
+    folder: Path
+    world: World = None
+
+    def runtime_for(self, *_, **__):
+        return self.world.runtime
+
+    def connector(self, credentials):
+        return self.world.connector(credentials)
+
+    def write_source(self, name, more=""):
+        path = self.folder / f"{name}.txt"
+        path.write_text("".join(f"SET {key} {value}\n" for key, value in SOURCES[name].items()) + more)
+        return path
+
+
+@dataclass
+class ClusterModel:
+    stage: Stage
+    world: World
+    first_plan: Plan
+    keys: dict[str, str]
+    half_loaded: bool
+    confirmed: dict[str, str] = field(default_factory=dict)
+    history: list[str] = field(default_factory=list)
+
+    @classmethod
+    def create(cls, stage, *, half_loaded):
+        world = stage.world = World.new()
+        creation = ("create", NAME, "--nodes", 6, "--replicas", 1, "--from")
+        if half_loaded:
+            # This leaves what a kill before the last line leaves.
+            world.fails(5, *creation, stage.write_source("seed", "NO-SUCH-COMMAND\n"), "--retain")
+        else:
+            world.ok(*creation, stage.write_source("seed"))
+        return cls(stage, world, anyio.run(_plan), dict(SOURCES["seed"]), half_loaded)
+
+    def copy(self):
+        return replace(
+            self,
+            world=self.world.copy(),
+            keys=dict(self.keys),
+            confirmed=dict(self.confirmed),
+            history=list(self.history),
+        )
+
+    # Steps.
+
+    def take(self, step, killed=None):
+        """Take one step, and return how it ended: ``done``, ``refused`` by the table, ``failed`` or ``killed``."""
+        self.stage.world = self.world
+        verb, *words = step.split()
+        action = getattr(self, f"_{verb}", lambda *words: self._run(verb, *words))
+        self.history.append(f"$ {step}")
+        outcome = self.world.attempt(lambda: action(*words), killed) or "killed"
+        self.history.append(outcome)
+        if (verb, outcome) == ("reset", "killed"):
+            # No command line can finish a reset, so the program has to call it again.
+            assert self.take("reset") == "done", str(self)
+        return outcome
+
+    def _run(self, verb, *words):
+        timeout = () if verb in WITHOUT_TIMEOUT else ("--timeout", SECONDS)
+        done = self.world(verb, *words, *timeout, "--name", NAME)
+        self.history.append(done.stderr)
+        assert done.returncode in (0, 2, 4, 5, 6), str(self)
+        assert "(usage)" not in done.stderr, str(self)
+        if self.half_loaded:
+            assert not re.search('"shop" is (ready|healthy, nothing)', done.stderr), str(self)
+        if done.returncode == 0:
+            return "done"
+        return "refused" if any(code in done.stderr for code in REFUSALS) else "failed"
+
+    def _call(self, function):
+        try:
+            anyio.run(function)
+        except BootstrapError as error:
+            self.history.append(error.message)
+            return "failed"
+        return "done"
+
+    def _set(self, word):
+        key, _, value = word.partition("=")
+        earlier = self.confirmed.pop(key, None)
+        outcome = self._run("set", word)
+        if outcome == "done" and value:
+            self.confirmed[key] = value
+        if outcome == "refused" and earlier:
+            self.confirmed[key] = earlier
+        return outcome
+
+    def _load(self, source):
+        outcome = self._run("load", self.stage.write_source(source))
+        if outcome == "done":
+            self.keys |= SOURCES[source]
+            self.half_loaded &= source != "seed"
+        return outcome
+
+    def _reset(self):
+        async def reset_as_planned():
+            await reset(await _deployment(), self.first_plan, Reporter(NAME), timeout=SECONDS)
+
+        self.keys, kept = {}, self.keys
+        outcome = self._call(reset_as_planned)
+        if outcome == "done":
+            self.half_loaded = False
+        elif "is unfinished" in self.history[-1]:
+            self.keys = kept
+            return "refused"
+        return outcome
+
+    def _serve(self):
+        """Stop the servers, as the end of their container does, and run `serve` until the cluster is up."""
+
+        async def serve():
+            spec = ClusterSpec(name=NAME, runtime="process", settings=(await _record()).spec["settings"])
+            options = CreateOptions(timeout=SECONDS, given=frozenset())
+            async with served(spec, access_with(), observer=None, options=options):
+                pass
+
+        self._run("stop")
+        return self._call(serve)
+
+    def _crash(self, node):
+        if self.world.servers.running(node):
+            self.world.servers.simulation.set_up(node, up=False)
+        return "done"
+
+    def _election(self):
+        self.world.pass_time(ELECTION_SECONDS)
+        return "done"
+
+    # Promises.
+
+    def check(self):
+        """Check all promises. That lets time pass and changes the cluster, so it happens to a copy."""
+        world = self.stage.world = self.world.copy()
+        world.waited = 0.0
+        status = world.json("status", NAME)
+        self._check_no_key_is_gone(world)
+        self._check_the_state_matches_the_servers(world, status)
+        self._check_that_all_agree(world, status)
+        if self._follow_the_advice(world, status) == "healthy":
+            self._check_the_healthy_cluster(world)
+        else:
+            # The commands of a text file cannot be repeated. So the advice is to begin anew.
+            assert self.half_loaded, str(self)
+
+    def _check_no_key_is_gone(self, world):
+        anywhere = {key for node in world.servers.simulation.nodes.values() for key in node.data.get("db0", ())}
+        assert self.keys.keys() <= anywhere, str(self)
+        assert world.runtime.downgrades == [], str(self)
+
+    def _check_the_state_matches_the_servers(self, world, status):
+        record = anyio.run(_record)
+        running = [server for server in world.servers if server.name in record.running]
+        faults_of = {node.name: "" for node in record.nodes}
+        for fault in status["faults"]:
+            for name in re.findall(rf"{NAME}\d", fault):
+                faults_of[name] += fault
+        for server in running:
+            faults = faults_of[server.name]
+            assert "`kill`" not in faults, str(self)
+            assert ("`freeze`" in faults) == server.paused, str(self)
+            assert ("`fill-memory`" in faults) == server.over_memory_limit, str(self)
+        if not status["unfinished"]:
+            assert not self.half_loaded, str(self)
+            assert {server.version for server in running} <= {parse_version(record.server.split()[1])}, str(self)
+            assert {bool(server.passwords) for server in running} <= {record.spec["user"] is not None}, str(self)
+        assert world.json("set", NAME)["by_hand"] == {}, str(self)
+
+    def _check_that_all_agree(self, world, status):
+        healthy = status["health"] == "ok"
+        waited = world("wait", NAME, "--timeout", 0.1)
+        assert (waited.returncode == 0) == (healthy and not self.half_loaded), f"{self}\n{waited.stderr}"
+        diagnosis = json.loads(world("doctor", NAME, "--quick", "--output", "json").stdout)
+        assert (diagnosis["health"] == "ok") == (healthy and not status["faults"]), f"{self}\n{diagnosis['findings']}"
+        assert (diagnosis["faults"], diagnosis["unfinished"]) == (status["faults"], status["unfinished"]), str(self)
+
+    def _follow_the_advice(self, world, status):
+        """Paste the command that a refusal names, or else `status`, or else the doctor, until all is well."""
+        pasted = []
+        advice = _first_advice(world, status)
+        while advice is not None:
+            assert len(pasted) < ROUNDS_OF_ADVICE, "\n".join([str(self), "The advice:", *pasted])
+            if advice.startswith("delete "):
+                return "deleted"
+            done = world(*shlex.split(advice))
+            pasted.append(f"$ {advice}\n{done.stderr}")
+            advice = _next_advice(world, done)
+        return "healthy"
+
+    def _check_the_healthy_cluster(self, world):
+        assert world.runtime.downgrades == [], str(self)
+        primaries = [node for node in world.servers.simulation.nodes.values() if node.primary is None]
+        for key, value in self.keys.items():
+            (owner,) = [node for node in primaries if node.slots >> slot_of(key) & 1]
+            assert owner.data["db0"].get(key) == value, str(self)
+        recorded = anyio.run(_record).spec["settings"]
+        for server in world.servers:
+            assert {**recorded, **self.confirmed}.items() <= server.known_settings().items(), str(self)
+
+    def __repr__(self):
+        return "\n".join(self.history)
+
+
+def _first_advice(world, status):
+    """Return the first command that `status` prints, or else the doctor's. None if the cluster needs none."""
+    if status["faults"]:
+        return f"heal {NAME}"
+    if status["unfinished"]:
+        return _first_command(status["unfinished"])
+    if status["health"] == "ok":
+        return None
+    return _doctors_advice(world)
+
+
+def _next_advice(world, done):
+    """Return the command that follows on a pasted one."""
+    hinted = _first_command(done.stderr.partition("hint: ")[2])
+    if hinted is None:
+        return _first_advice(world, world.json("status", NAME))
+    if hinted.startswith("doctor "):
+        return _doctors_advice(world)
+    return hinted
+
+
+def _doctors_advice(world):
+    findings = json.loads(world("doctor", NAME, "--output", "json").stdout)["findings"]
+    command = _first_command(" ".join(finding["repair"] or "" for finding in findings))
+    assert command is not None, findings
+    return command
+
+
+def _first_command(text):
+    found = re.search("`valkey-bootstrap (.*?)`", text)
+    return found[1] if found else None
+
+
+async def _record():
+    (record,) = await valkey_bootstrap.clusters(runtime="process")
+    return record
+
+
+async def _deployment():
+    return (await valkey_bootstrap.attach(NAME, runtime="process"))._deployment
+
+
+async def _plan():
+    return await plan_again(await _deployment(), Reporter(NAME))

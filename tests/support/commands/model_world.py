@@ -1,0 +1,147 @@
+"""Servers in memory for the model test: with two versions, with elections, and with commands that die anywhere."""
+
+import copy
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+
+from tests.support.commands.in_memory import Killed, Memory, MortalClient, MortalRuntime
+from valkey_bootstrap.testing import FAKE_SERVER, FakeServers
+
+OLD = replace(FAKE_SERVER, version=(9, 0, 0), path="/old/valkey-server")
+NEW = replace(FAKE_SERVER, path="/new/valkey-server")
+SERVERS = {server.path: server for server in (OLD, NEW)}
+
+ELECTION_SECONDS = 5.0
+"""How long a primary has to be dead until a replica takes over: the default node timeout."""
+
+
+@dataclass
+class World(Memory):
+    """A command line whose every effect is a point at which it can be killed, also one on files and processes."""
+
+    waited: float = 0.0
+    doomed: Callable | None = None
+    """Gets the world, and says whether the command is killed before its next effect."""
+
+    @classmethod
+    def new(cls):
+        return cls(FakeServers(OLD))
+
+    def __post_init__(self):
+        self.runtime = VersionedRuntime(self)
+
+    def copy(self):
+        """Return an independent world in the same state."""
+        # Iterators cannot be copied. These only repeat a number.
+        shared = {id(job.remaining): job.remaining for job in self.servers.simulation.jobs}
+        self.servers.journal.clear()
+        return copy.deepcopy(self, shared)
+
+    def connector(self, credentials):
+        async def connect(address):
+            return DoomedClient(self, address, credentials)
+
+        return connect
+
+    def check_doom(self):
+        if self.doomed is not None and self.doomed(self):
+            self.left = 0
+
+    def spend_effect(self):
+        """Count an effect on files or processes. Raises `Killed` if the command does not live to have it."""
+        self.check_doom()
+        self.check_alive()
+        if self.left is not None:
+            self.left -= 1
+
+    def attempt(self, action, killed=None):
+        """Call a function, and return its result, or None if it was killed.
+
+        `killed` is a number of effects after which that happens, or a function for `doomed`.
+        """
+        if callable(killed):
+            self.doomed = killed
+        else:
+            self.left = killed
+        try:
+            return action()
+        except Killed:
+            return None
+        except BaseExceptionGroup as group:
+            if group.split(Killed)[1] is not None:
+                raise
+            return None
+        finally:
+            self.left = self.doomed = None
+
+    def pass_time(self, seconds):
+        self.servers.simulation.note_change()  # Nodes ping each other.
+        self.waited += seconds
+        if self.waited >= ELECTION_SECONDS:
+            self.waited = 0.0
+            self._elect()
+
+    def _elect(self):
+        simulation = self.servers.simulation
+        simulation.views()
+        dead = {node.id for node in simulation.nodes.values() if node.slots and not node.up}
+        for node in simulation.nodes.values():
+            if node.up and node.primary in dead and node.peers[node.primary].slots:
+                dead.remove(node.primary)
+                simulation.take_over(node.name, forced=True)
+
+
+class DoomedClient(MortalClient):
+    async def send(self, *commands):
+        self._memory.check_doom()
+        return await super().send(*commands)
+
+
+class VersionedRuntime(MortalRuntime):
+    """Starts the recorded server, or the one of `with_server`, as the runtime of local processes does."""
+
+    def __init__(self, world):
+        super().__init__(world)
+        self._world = world
+        self._chosen = None
+        self._surveyed = OLD
+        self.downgrades = []
+        """The nodes that were started with an older server than the one that wrote their files."""
+
+    def with_server(self, path, *, pull="missing"):
+        del pull
+        other = copy.copy(self)
+        other._chosen = path
+        return other
+
+    async def survey(self, record=None, *, names=()):
+        self._surveyed = SERVERS[self._chosen or (record.server_path if record else OLD.path)]
+        return replace(await super().survey(record, names=names), server=self._surveyed)
+
+    async def start(self, name, node, files, *, first=None):
+        if self.servers.running(node.name):
+            return
+        self._world.spend_effect()
+        known = node.name in self.servers.simulation.nodes
+        # With a chosen server, `upgrade` puts its first node back, which then copies the data again.
+        if known and self.servers[node.name].version > self._surveyed.version and self._chosen is None:
+            self.downgrades.append(node.name)
+        await super().start(name, node, files, first=first or {})
+        self.servers[node.name].version = self._surveyed.version
+
+    async def control(self, *args, **kwargs):
+        self._world.spend_effect()
+        await super().control(*args, **kwargs)
+
+    async def amend(self, plan):
+        self._world.spend_effect()
+        await super(MortalRuntime, self).amend(plan)
+
+    async def store_state(self, name, state):
+        self._world.spend_effect()
+        await super(MortalRuntime, self).store_state(name, state)
+
+    async def store_secrets(self, name, files):
+        if files:
+            self._world.spend_effect()
+        await super(MortalRuntime, self).store_secrets(name, files)
