@@ -650,9 +650,9 @@ class Cluster(Handle):
             Conflict: the new server cannot read the data; for other reasons see `restart`.
             NodeFailed, NotConverged: see `restart`.
         """
-        from valkey_bootstrap.operations.maintain.upgrade import Target, upgrade
+        from valkey_bootstrap.operations.maintain.upgrade import UpgradeTarget, upgrade
 
-        target, reporter = Target(image, server, pull), Reporter(self.name, observer)
+        target, reporter = UpgradeTarget(image, server, pull), Reporter(self.name, observer)
         return await upgrade(self._deployment, target, reporter, timeout=timeout, dry_run=dry_run)
 
     async def save(

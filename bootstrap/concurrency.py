@@ -119,7 +119,7 @@ def _own_limiter() -> anyio.CapacityLimiter:
         return limiter
 
 
-async def each(
+async def run_per_node(
     names: Iterable[str], call: Callable[[str], Awaitable[T]]
 ) -> tuple[dict[str, T], dict[str, BootstrapError]]:
     """Make one call for each name, all at the same time, and return the results and the errors, both by name.

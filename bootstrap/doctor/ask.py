@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from hashlib import sha256
 from typing import Any
 
-from valkey_bootstrap.concurrency import each
+from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.doctor.evidence import NodeDetails, WrongLogin
 from valkey_bootstrap.planning.spec import DEFAULT_USER
 from valkey_bootstrap.reconcile.clients import Clients
@@ -27,7 +27,7 @@ _QUESTIONS: tuple[Command, ...] = (("INFO",), ("CONFIG", "GET", *SETTINGS), ("CL
 
 async def read_node_details(clients: Clients, names: Iterable[str]) -> dict[str, NodeDetails]:
     """Ask these nodes for their details. Nodes that do not answer are left out."""
-    results, _ = await each(names, lambda name: clients.run(name, *_QUESTIONS))
+    results, _ = await run_per_node(names, lambda name: clients.run(name, *_QUESTIONS))
     return {name: make_node_details(replies) for name, replies in results.items()}
 
 
@@ -42,7 +42,7 @@ async def read_barred(
         (reply,) = await clients.run(replicas[replica], ("ACL", "DRYRUN", users[replica], "PSYNC", "?", "-1"))
         return isinstance(reply, str) and "no permissions" in reply
 
-    results, _ = await each(users, is_barred)
+    results, _ = await run_per_node(users, is_barred)
     return {name: users[name] for name, barred in results.items() if barred}
 
 
@@ -58,7 +58,7 @@ async def read_wrong_logins(clients: Clients, replicas: Mapping[str, str]) -> di
         (reply,) = await clients.run(replicas[replica], ("ACL", "GETUSER", user or DEFAULT_USER))
         return None if isinstance(reply, ServerError) else judge_login(user, settings["masterauth"], reply)
 
-    results, _ = await each(replicas, check_login)
+    results, _ = await run_per_node(replicas, check_login)
     return {name: wrong for name, wrong in results.items() if wrong is not None}
 
 

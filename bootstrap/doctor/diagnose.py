@@ -17,7 +17,7 @@ from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.rules.agreement import Agreement, Doubt, DoubtKind
 from valkey_bootstrap.reconcile.rules.placeholder import never_met
 from valkey_bootstrap.reconcile.rules.verdict import judge
-from valkey_bootstrap.reconcile.rules.views import Silent, seen
+from valkey_bootstrap.reconcile.rules.views import Silent, answering_nodes
 
 EVIDENCE_LINES = 3
 """How many lines of evidence a finding shows. The others are only counted."""
@@ -123,7 +123,7 @@ _SLOT_CAUSES = ("slots-uncovered", "slots-twice", "slots-down", "open-slots")
 
 def _unexplained(evidence: Evidence, agreement: Agreement, found: Collection[Finding]) -> list[Finding]:
     """Make findings of silent nodes, missing links and other doubts that no finding explains."""
-    nodes = seen(evidence.views)
+    nodes = answering_nodes(evidence.views)
     errors = [finding for finding in found if finding.level == "error"]
     # A node that does not know a primary cannot show the roles of its replicas correctly.
     unknown = {nodes[finding.node].id for finding in errors if finding.cause == "unknown"}

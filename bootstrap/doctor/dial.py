@@ -14,7 +14,7 @@ from valkey_bootstrap.concurrency import together
 from valkey_bootstrap.doctor.evidence import Dial, Port
 from valkey_bootstrap.planning.addressing import Address, NodeAddresses
 from valkey_bootstrap.planning.spec import BUS_OFFSET
-from valkey_bootstrap.reconcile.rules.views import NO_NAME, Views, seen
+from valkey_bootstrap.reconcile.rules.views import NO_NAME, Views, answering_nodes
 from valkey_bootstrap.runtimes.base import Ask, Vantage
 
 DIAL_SECONDS = 1.0
@@ -33,7 +33,7 @@ PLACES_EACH = 3
 
 
 @dataclass(frozen=True, slots=True)
-class Target:
+class DialTarget:
     """One address of a node that other nodes or clients are told to use."""
 
     node: str
@@ -42,11 +42,11 @@ class Target:
     for_nodes: bool  # otherwise it is for clients
 
 
-def targets(nodes: Mapping[str, NodeAddresses], views: Views) -> tuple[Target, ...]:
+def targets(nodes: Mapping[str, NodeAddresses], views: Views) -> tuple[DialTarget, ...]:
     """Return every address that other nodes or clients are told to use for a node, each once, in the nodes' order."""
-    answered = seen(views)
+    answered = answering_nodes(views)
     names = {view.id: name for name, view in answered.items()}
-    found: dict[Target, None] = {}
+    found: dict[DialTarget, None] = {}
     # Equal lines of CLUSTER NODES are one object in all views, so each is read only once.
     for peer in {id(peer): peer for view in answered.values() for peer in view.peers.values()}.values():
         # The id of a node is not known before the end of the handshake. Until then its address serves as its name.
@@ -68,14 +68,14 @@ def targets(nodes: Mapping[str, NodeAddresses], views: Views) -> tuple[Target, .
             # Addresses for clients on other machines need not work here.
             local = nodes.get(names.get(node_id, ""))
             if node_id in names and address.host not in ("", NO_NAME) and not (local and local.outward):
-                found[Target(names[node_id], "data", address, False)] = None
+                found[DialTarget(names[node_id], "data", address, False)] = None
     order = {name: index for index, name in enumerate(nodes)}
     return tuple(sorted(found, key=lambda target: order.get(target.node, len(order))))
 
 
-def _both(name: str, data: Address, bus: Address) -> dict[Target, None]:
+def _both(name: str, data: Address, bus: Address) -> dict[DialTarget, None]:
     """The data address and the bus address that other nodes are told to use for a node."""
-    return dict.fromkeys((Target(name, "data", data, True), Target(name, "bus", bus, True)))
+    return dict.fromkeys((DialTarget(name, "data", data, True), DialTarget(name, "bus", bus, True)))
 
 
 def _for_clients(address: Address, where: NodeAddresses) -> bool:
@@ -84,8 +84,8 @@ def _for_clients(address: Address, where: NodeAddresses) -> bool:
 
 
 def choose_dials(
-    found: Sequence[Target], vantages: Sequence[Vantage], unlinked: Iterable[tuple[str, str]]
-) -> Iterator[tuple[Vantage, Target]]:
+    found: Sequence[DialTarget], vantages: Sequence[Vantage], unlinked: Iterable[tuple[str, str]]
+) -> Iterator[tuple[Vantage, DialTarget]]:
     """Choose which targets are dialled from which places.
 
     In an `unlinked` pair, the first node has no link to the second, does not know it, or reports it as failing. These
@@ -117,7 +117,7 @@ def choose_dials(
 
 
 async def dial_all(
-    pairs: Iterable[tuple[Vantage, Target]], encryption: ssl.SSLContext | None = None
+    pairs: Iterable[tuple[Vantage, DialTarget]], encryption: ssl.SSLContext | None = None
 ) -> tuple[Dial, ...]:
     """Dial targets, many at the same time. The results are in the order of the pairs, without repeated ones."""
     # Clients and other nodes may be told the same address. It is dialled once.
@@ -126,7 +126,7 @@ async def dial_all(
     question: Ask = encryption or "plain"
     results: dict[int, Dial] = {}
 
-    async def dial(index: int, vantage: Vantage, target: Target) -> None:
+    async def dial(index: int, vantage: Vantage, target: DialTarget) -> None:
         where, ask = target.address, question if target.port == "data" else None
         async with limit:
             contact = await vantage.dial(where.host, where.port, timeout=DIAL_SECONDS, ask=ask)

@@ -14,7 +14,7 @@ from valkey_bootstrap.planning.placement import Place
 from valkey_bootstrap.planning.spec import DEFAULT_USER
 from valkey_bootstrap.reconcile.nodes import Credentials
 from valkey_bootstrap.reconcile.rules.topology import is_at
-from valkey_bootstrap.reconcile.rules.views import Peer, Views, seen
+from valkey_bootstrap.reconcile.rules.views import Peer, Views, answering_nodes
 from valkey_bootstrap.runtimes.servers import OUTCOME_WORDS, Contact, Outcome, Server
 
 Port = Literal["data", "bus"]
@@ -117,7 +117,7 @@ class Evidence:
         if self.cluster or self.finishing:
             words = shlex.split(self.finishing or f"valkey-bootstrap start {self.cluster}")
             return f"`{shlex.join([*words, *flags])}`"
-        where, nodes = [], seen(self.views)
+        where, nodes = [], answering_nodes(self.views)
         for name in self.views:
             # Containers cannot meet at the ports that are published on this machine.
             inside = self.addresses_now(name) if name in nodes else ()
@@ -137,7 +137,7 @@ class Evidence:
 
     def silent_at(self, peer: Peer) -> str:
         """Return the node that a line of CLUSTER NODES is about, if it does not answer, otherwise ""."""
-        silent = self.nodes.keys() - seen(self.views).keys()
+        silent = self.nodes.keys() - answering_nodes(self.views).keys()
         return next((name for name in sorted(silent) if is_at(peer, self.nodes[name])), "")
 
     def call(self, command: str, *arguments: str, node: str = "") -> str:
@@ -167,7 +167,7 @@ class Evidence:
         External clusters have no name. They are found through a node that answers: the node `at`, or else the one that
         knows the most nodes.
         """
-        nodes = seen(self.views)
+        nodes = answering_nodes(self.views)
         widest = max(nodes, key=lambda name: len(nodes[name].peers), default=next(iter(self.views), ""))
         cluster = self.cluster or ("" if at in nodes else widest)
         where = ("-c", cluster) if cluster else ()

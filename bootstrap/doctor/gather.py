@@ -16,7 +16,7 @@ from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.probe import read_holders, refused_writes
 from valkey_bootstrap.reconcile.rules.agreement import Agreement, DoubtKind, agree
 from valkey_bootstrap.reconcile.rules.verdict import judge
-from valkey_bootstrap.reconcile.rules.views import Views, seen
+from valkey_bootstrap.reconcile.rules.views import Views, answering_nodes
 from valkey_bootstrap.reconcile.rules.writes import only_reads
 from valkey_bootstrap.runtimes.base import Vantage
 
@@ -72,7 +72,7 @@ async def _ask_nodes(clients: Clients, known: Evidence) -> Evidence:
 
 def _without_link(views: Views, agreement: Agreement) -> dict[str, str]:
     """Return the replicas whose replication link is down, each with its primary. Both of them answer."""
-    nodes = seen(views)
+    nodes = answering_nodes(views)
     names = {view.id: name for name, view in nodes.items()}
     unlinked = {doubt.node: nodes[doubt.node].myself.primary for doubt in agreement.of("replication")}
     return {name: names[primary] for name, primary in unlinked.items() if primary in names}
@@ -88,7 +88,7 @@ async def gather(clients: Clients, known: Evidence, vantages: Sequence[Vantage],
         found = await _ask_nodes(clients, known)
         views = found.views
         agreement = agree(views)
-        details = await read_node_details(clients, seen(views))
+        details = await read_node_details(clients, answering_nodes(views))
         replicas = _without_link(views, agreement)
         barred = await read_barred(clients, replicas, details)
         wrong_logins = await read_wrong_logins(clients, replicas)

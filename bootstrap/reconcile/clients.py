@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING, cast
 
 import anyio
 
-from valkey_bootstrap.concurrency import each, together
+from valkey_bootstrap.concurrency import run_per_node, together
 from valkey_bootstrap.errors import BootstrapError, NodeFailed, see_log
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.text import harmless
 from valkey_bootstrap.reconcile.nodes import Connect, NodeClient, RawCommand, Reply, ServerError, Unreachable
 from valkey_bootstrap.reconcile.rules.commands import Command
-from valkey_bootstrap.reconcile.rules.views import LATE, Silent, View, Views, seen
+from valkey_bootstrap.reconcile.rules.views import LATE, Silent, View, Views, answering_nodes
 
 if TYPE_CHECKING:
     from valkey_bootstrap.reconcile.client import NodeConnection
@@ -84,7 +84,7 @@ class Clients:
                 taken.append(anyio.current_time() - began)
                 return view
 
-        views, _ = await each(names, poll)
+        views, _ = await run_per_node(names, poll)
         self.round_trip = median(taken) if taken else 0.0
         return views
 
@@ -95,7 +95,7 @@ class Clients:
             async with self._locks[name]:
                 await self._clients[name].acknowledge()
 
-        await each([name for name, view in seen(views).items() if view.link], one)
+        await run_per_node([name for name, view in answering_nodes(views).items() if view.link], one)
 
     async def run(self, name: str, *commands: Command) -> Sequence[Reply]:
         """Run commands on one node and return the replies; see `NodeClient.run`.
@@ -152,7 +152,7 @@ class Clients:
         Raises:
             NodeFailed: nodes refused a command or could not be asked. The error lists all of them with the reason.
         """
-        replies, errors = await each(commands, lambda name: self.run(name, *commands[name]))
+        replies, errors = await run_per_node(commands, lambda name: self.run(name, *commands[name]))
         errors = {name: error for name, error in errors.items() if not (patient and error.code in LATE)}
         failed = {name: error_text(name, error) for name, error in errors.items()}
         for name, answers in replies.items():

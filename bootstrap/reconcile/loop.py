@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import anyio
 
-from valkey_bootstrap.concurrency import each
+from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.reconcile.clients import Clients
@@ -159,7 +159,7 @@ class Loop:
                 [reply] = await self.clients.run(node, commands[node])
 
         with anyio.move_on_after(max(2.0, 0.05 * total)):
-            await each(commands, follow)
+            await run_per_node(commands, follow)
 
 
 EXPECTED_REFUSALS = (

@@ -12,7 +12,7 @@ from typing import Protocol
 
 import anyio
 
-from valkey_bootstrap.concurrency import each, to_the_end
+from valkey_bootstrap.concurrency import run_per_node, to_the_end
 from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.planning.moves import SlotMove
 from valkey_bootstrap.planning.slots import count, union
@@ -80,7 +80,7 @@ async def wait_for_jobs(clients: Clients, ids: Mapping[str, str], tell: Tell) ->
     """Wait until no job runs on these nodes (name -> id). Return whether one ran. The caller sets a deadline."""
     waited, pause, texts = False, POLL_SECONDS, JobTexts()
     while True:
-        found, errors = await each(ids, lambda node: _jobs_of(clients, node, tell))
+        found, errors = await run_per_node(ids, lambda node: _jobs_of(clients, node, tell))
         for error in errors.values():
             raise error
         running = [(node, job) for node, jobs in found.items() for job in jobs if not job.ended]
@@ -219,9 +219,9 @@ class JobMoves:
         move = self._under_way
         assert move is not None
         with anyio.move_on_after(CANCEL_SECONDS):
-            await each([move.source], self._cancel)
+            await run_per_node([move.source], self._cancel)
             # The source tells the target that the job was cancelled.
-            await each([move.source, move.target], self._await_end)
+            await run_per_node([move.source, move.target], self._await_end)
 
     async def _cancel(self, node: str) -> None:
         # At the end of a job the source pauses writes, and the target takes over (`failover-paused`,

@@ -24,7 +24,7 @@ from valkey_bootstrap.reconcile.nodes import Unreachable
 from valkey_bootstrap.reconcile.rules.batches import slots_in_job
 from valkey_bootstrap.reconcile.rules.migrations import Migration, lost_keys, modules_allow_jobs, moves_ranges
 from valkey_bootstrap.reconcile.rules.topology import without
-from valkey_bootstrap.reconcile.rules.views import NodeView, Views, parse_info, seen
+from valkey_bootstrap.reconcile.rules.views import NodeView, Views, answering_nodes, parse_info
 
 ROUNDS = 5
 """How many times open slots are searched for and repaired.
@@ -79,7 +79,7 @@ async def move_slots(  # noqa: PLR0913 - the last four are optional
                     from valkey_bootstrap.reconcile.move_by_key import move_keys
                     from valkey_bootstrap.reconcile.move_links import Links
 
-                    links, tell = Links(deployment, seen(views)), partial(progress.keys, source, move.target)
+                    links, tell = Links(deployment, answering_nodes(views)), partial(progress.keys, source, move.target)
                     await move_keys(links, source, move.target, sorted(expand(left)), tell, at_once=at_once)
 
         await together(partial(move_from, source) for source in dict.fromkeys(move.source for move in moves))
@@ -112,7 +112,7 @@ async def _slots_in_job(clients: Clients, move: SlotMove, source: NodeView) -> i
 
 async def refuse_moves(clients: Clients, views: Views, moves: Sequence[SlotMove]) -> None:
     """Raise `Conflict` if keys could not follow their slots. New servers may be missing in `views`."""
-    nodes = seen(views)
+    nodes = answering_nodes(views)
     for move in moves:
         if move.source in nodes and (error := lost_keys(move.source, move.target, nodes)):
             ends = {name: nodes[name] for name in (move.source, move.target) if name in nodes}
@@ -128,7 +128,7 @@ async def _able(clients: Clients, nodes: Mapping[str, NodeView]) -> set[str]:
 
 def _answers(views: Views, names: Collection[str]) -> dict[str, NodeView]:
     """Return what the named nodes reported. Raise `Unreachable` if one of them did not answer."""
-    found = seen(views)
+    found = answering_nodes(views)
     absent = [name for name in names if name not in found]
     if missing := {name: str(getattr(views.get(name), "reason", "is not a node of a cluster")) for name in absent}:
         node, reason = next(iter(missing.items()))
@@ -154,19 +154,21 @@ async def settle(
     Args:
         given_up: nodes that do not answer, and whose data the user gave up. Their moves end without them.
     """
-    able = {name: view.id for name, view in seen(views).items() if moves_ranges(view.flavor, view.version)}
+    able = {name: view.id for name, view in answering_nodes(views).items() if moves_ranges(view.flavor, view.version)}
     with _supervised(phase, timeout, again) as progress:
         done = waited = await wait_for_jobs(clients, able, partial(progress.tell, ()))
         progress.reports.clear()
         for number in range(ROUNDS):
             views = without(given_up, await clients.poll() if waited or number else views)
-            if not any(view.myself.open_slots for view in seen(views).values()):
+            if not any(view.myself.open_slots for view in answering_nodes(views).values()):
                 break
             from valkey_bootstrap.reconcile.repair_slots import repair_slots, stuck_error
 
             repaired, stuck = await repair_slots(deployment, clients, views, progress.keys)
             if stuck and number == ROUNDS - 1:
-                raise stuck_error(stuck, deployment.name, [name for name in views if name not in seen(views)], again)
+                raise stuck_error(
+                    stuck, deployment.name, [name for name in views if name not in answering_nodes(views)], again
+                )
             done = done or repaired
             await anyio.sleep(0 if number == 0 else ROUND_SECONDS)
     return done

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import anyio
 
-from valkey_bootstrap.concurrency import each
+from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.planning.slots import expand, gaps
 from valkey_bootstrap.reconcile.clients import Clients, error_text
 from valkey_bootstrap.reconcile.nodes import ServerError
-from valkey_bootstrap.reconcile.rules.views import LATE, Views, seen
+from valkey_bootstrap.reconcile.rules.views import LATE, Views, answering_nodes
 from valkey_bootstrap.reconcile.rules.writes import NO_ANSWER, only_reads, refusals, write_probes
 
 PROBE_SECONDS = 1.0
@@ -34,7 +34,7 @@ async def refused_writes(clients: Clients, views: Views, watcher: str = "") -> d
             return reply.text if isinstance(reply, ServerError) else ""
         return NO_ANSWER
 
-    replies, errors = await each(probes, probe)
+    replies, errors = await run_per_node(probes, probe)
     lost = {name: NO_ANSWER if error.code in LATE else error_text(name, error) for name, error in errors.items()}
     found = refusals({name: text for name, text in {**replies, **lost}.items() if text})
     return {} if only_reads(found, views, watcher) else found
@@ -42,7 +42,7 @@ async def refused_writes(clients: Clients, views: Views, watcher: str = "") -> d
 
 async def read_holders(clients: Clients, views: Views) -> dict[int, str]:
     """Return the primaries that have keys in slots that no node claims: slot -> node name."""
-    nodes = seen(views)
+    nodes = answering_nodes(views)
     free = sorted(expand(gaps(pair for view in nodes.values() for pair in view.myself.slots)))
     asked = [name for name, view in nodes.items() if free and view.keys and view.myself.role == "primary"]
 
@@ -50,5 +50,5 @@ async def read_holders(clients: Clients, views: Views) -> dict[int, str]:
         replies = await clients.run(name, *(("CLUSTER", "COUNTKEYSINSLOT", str(slot)) for slot in free))
         return [slot for slot, reply in zip(free, replies, strict=True) if isinstance(reply, int) and reply]
 
-    results, _ = await each(asked, filled_slots)
+    results, _ = await run_per_node(asked, filled_slots)
     return {slot: name for name, slots in results.items() for slot in slots}

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
-from valkey_bootstrap.concurrency import each
+from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.errors import NodeFailed, see_log
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.planning.addressing import Address
@@ -32,7 +32,7 @@ from valkey_bootstrap.reconcile.rules.agreement import (
 from valkey_bootstrap.reconcile.rules.commands import Command, Step
 from valkey_bootstrap.reconcile.rules.next_steps import Goal, Next
 from valkey_bootstrap.reconcile.rules.placeholder import show_state
-from valkey_bootstrap.reconcile.rules.views import HIDDEN, LATE, NodeView, Views, seen
+from valkey_bootstrap.reconcile.rules.views import HIDDEN, LATE, NodeView, Views, answering_nodes
 from valkey_bootstrap.reconcile.tuning import Tempo
 
 PROOF_KEY = "valkey-bootstrap:proof"
@@ -69,7 +69,7 @@ async def prove(
         # Replicas may be missing in CLUSTER SLOTS ("hidden") at first: they appear there after a first write.
         loop = Loop(clients, reporter, tell, plan.announced, tempo, ("hidden", "forbidden", *unfinished))
         views = await loop.run(goal)
-        if hidden := [node for node in plan.nodes if seen(views)[node.name].state == HIDDEN]:
+        if hidden := [node for node in plan.nodes if answering_nodes(views)[node.name].state == HIDDEN]:
             await run_steps(clients, reporter, [step for node in hidden for step in show_state(node, plan.spec.user)])
             loop.may_remain = ("hidden", *unfinished)
             views = await loop.run(goal)
@@ -79,7 +79,7 @@ async def prove(
             # If the announced addresses are only for clients on other machines, the control addresses are used.
             elsewhere = plan.announcement is not None and not plan.announcement.routed
             elsewhere = elsewhere or any(node.addresses.outward for node in plan.nodes)
-            await write_everywhere(layout, {} if elsewhere else seen(views), clients, connect, reporter)
+            await write_everywhere(layout, {} if elsewhere else answering_nodes(views), clients, connect, reporter)
             if plan.network is not None:
                 await dial_inside(plan, layout, clients)
 
@@ -175,7 +175,7 @@ async def write_everywhere(
             reporter.warn(f"{name} announces {announced} to clients, but from this machine that address {reason}")
             await _write(proofs[name], clients.addresses[name], connect)
 
-    _, errors = await each(proofs, one)
+    _, errors = await run_per_node(proofs, one)
     if errors:
         raise NodeFailed(
             f"a test write failed on {len(errors)} of {plural(len(proofs), 'primary', 'primaries')}",

@@ -13,7 +13,7 @@ from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.move_by_key import bring_home, move_keys
 from valkey_bootstrap.reconcile.move_links import Links, setslot, tell_dealt
 from valkey_bootstrap.reconcile.rules.open_slots import BringHome, Claim, Close, Finish, Stuck, repair, to_count
-from valkey_bootstrap.reconcile.rules.views import Views, seen
+from valkey_bootstrap.reconcile.rules.views import Views, answering_nodes
 
 
 async def repair_slots(
@@ -27,7 +27,7 @@ async def repair_slots(
         todo = repair(views, await _count_keys(clients, views))
     except ValueError as error:
         raise NodeFailed(f"the list of half moved slots cannot be read: {error}", code="garbage") from error
-    links = Links(deployment, seen(views))
+    links = Links(deployment, answering_nodes(views))
     closing = _grouped((step.node, step.owner, step.slot) for step in todo if isinstance(step, Close))
     claimed = _grouped((step.node, step.node, step.slot) for step in todo if isinstance(step, Claim))
     strays = _grouped((step.node, step.owner, step.slot) for step in todo if isinstance(step, BringHome))

@@ -14,7 +14,7 @@ from functools import partial
 
 import anyio
 
-from valkey_bootstrap.concurrency import each, in_thread, to_the_end
+from valkey_bootstrap.concurrency import in_thread, run_per_node, to_the_end
 from valkey_bootstrap.errors import BootstrapError, Conflict, NodeFailed, RuntimeUnavailable
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.planning.plan import Plan
@@ -37,7 +37,7 @@ from valkey_bootstrap.reconcile.rules.pace import (
     speakers,
     strained,
 )
-from valkey_bootstrap.reconcile.rules.views import LATE, Views, parse_info, seen
+from valkey_bootstrap.reconcile.rules.views import LATE, Views, answering_nodes, parse_info
 
 RESTORE_SECONDS = 10.0
 
@@ -159,7 +159,7 @@ def _warn_refused(names: Sequence[str], reporter: Reporter) -> None:
 
 async def run_ids(clients: Clients) -> dict[str, str]:
     """Return the `run_id` of each node that answers. A server has a new one after each start."""
-    results, _ = await each(clients.names, lambda name: clients.run(name, ("INFO", "server")))
+    results, _ = await run_per_node(clients.names, lambda name: clients.run(name, ("INFO", "server")))
     found = {name: parse_info(str(reply)).get("run_id", "") for name, (reply,) in results.items()}
     return {name: run for name, run in found.items() if run}
 
@@ -227,7 +227,7 @@ class Tempo:
         """
         from valkey_bootstrap.reconcile.rules.migrations import moves_ranges
 
-        if all(moves_ranges(view.flavor, view.version) for view in seen(views).values()):
+        if all(moves_ranges(view.flavor, view.version) for view in answering_nodes(views).values()):
             yield
             return
         originals = self._window.originals
@@ -276,7 +276,7 @@ class Tempo:
     async def _set(self, names: Iterable[str], key: str, value: int) -> None:
         if known := await _in_journal(list(names), self._window, self._clients):
             # Errors do not matter here: the node only keeps its present value.
-            await each(known, lambda name: self._clients.run(name, ("CONFIG", "SET", key, str(value))))
+            await run_per_node(known, lambda name: self._clients.run(name, ("CONFIG", "SET", key, str(value))))
 
 
 async def restore(window: Window, clients: Clients, reporter: Reporter) -> None:
@@ -310,7 +310,7 @@ async def _with_leftovers(window: Window, clients: Clients) -> Window:
     """
     if all(originals.keys() <= window.temporary.keys() for originals in window.originals.values()):
         return window
-    found, _ = await each(clients.names, lambda name: read_settings(name, clients, DEFAULTS))
+    found, _ = await run_per_node(clients.names, lambda name: read_settings(name, clients, DEFAULTS))
     originals = {}
     for name, original in window.originals.items():
         left = left_by_command(found.get(name) or {}, original)
@@ -353,7 +353,7 @@ async def _restore_once(window: Window, clients: Clients, report: Callable[..., 
     wrong, unasked = await _unrestored(window, clients)
     lost: Mapping[str, BootstrapError] = {}
     if commands := {name: _restoring_commands(values) for name, values in wrong.items()}:
-        _, lost = await each(commands, lambda name: clients.run(name, *commands[name]))
+        _, lost = await run_per_node(commands, lambda name: clients.run(name, *commands[name]))
         report("settings.restored", nodes=len(commands))
         wrong, unasked = await _unrestored(window, clients)
     faults = dict.fromkeys(unasked, "cannot be asked")
@@ -377,7 +377,9 @@ def _restoring_commands(values: Mapping[str, str]) -> list[tuple[str, ...]]:
 
 async def _unrestored(window: Window, clients: Clients) -> tuple[dict[str, Values], Mapping[str, BootstrapError]]:
     """Return the original settings that nodes do not have now, and the errors of nodes that cannot be asked."""
-    results, errors = await each(clients.names, lambda name: read_settings(name, clients, window.originals[name]))
+    results, errors = await run_per_node(
+        clients.names, lambda name: read_settings(name, clients, window.originals[name])
+    )
     wrong = {
         name: {key: value for key, value in window.originals[name].items() if now and now.get(key, value) != value}
         for name, now in results.items()
@@ -387,7 +389,7 @@ async def _unrestored(window: Window, clients: Clients) -> tuple[dict[str, Value
 
 async def _read(clients: Clients, keys: Iterable[str]) -> dict[str, dict[str, str] | None]:
     """Return `read_settings` of each node. A late node has no settings; an unreachable one raises `NodeFailed`."""
-    results, errors = await each(clients.names, lambda name: read_settings(name, clients, keys))
+    results, errors = await run_per_node(clients.names, lambda name: read_settings(name, clients, keys))
     if gone := {name: error for name, error in errors.items() if error.code not in LATE}:
         reasons = {name: error_text(name, error) for name, error in gone.items()}
         raise several_failed(reasons, next(iter(gone.values())).code)

@@ -30,7 +30,7 @@ from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.move_slots import move_slots, settle
 from valkey_bootstrap.reconcile.rules.agreement import agree
-from valkey_bootstrap.reconcile.rules.views import seen
+from valkey_bootstrap.reconcile.rules.views import answering_nodes
 
 pytestmark = pytest.mark.servers
 
@@ -83,7 +83,7 @@ class Made:
                 views = await clients.poll()
                 found = agree(views, deployment.announced)
                 if found.healthy:
-                    return [set(expand(view.myself.slots)) for view in seen(views).values()]
+                    return [set(expand(view.myself.slots)) for view in answering_nodes(views).values()]
                 await anyio.sleep(0.05)
 
     async def move_rest(self) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shutil
+import signal
 import subprocess
 from collections.abc import Iterator
 from dataclasses import replace
@@ -175,7 +176,7 @@ def test_serve_finishes_an_interrupted_upgrade(cluster: Command) -> None:
             assert cluster.ok("call", "INFO", "server").count("valkey_version:9.1") == 2
             assert keys_of(cluster) == KEYS
         finally:
-            process.terminate()
+            process.send_signal(signal.SIGTERM)
             process.communicate(timeout=60)
 
 

@@ -25,7 +25,7 @@ from valkey_bootstrap.reconcile.rules.agreement import agree
 from valkey_bootstrap.reconcile.rules.commands import AddSlots, Failover, Forget, Meet, Replicate, Reset, SetEpoch, Step
 from valkey_bootstrap.reconcile.rules.next_steps import Goal, Next, confirmed, may_move_slots, may_part, next_steps
 from valkey_bootstrap.reconcile.rules.topology import current_layout, lost_nodes, members_of, not_joined
-from valkey_bootstrap.reconcile.rules.views import Silent, Views, seen
+from valkey_bootstrap.reconcile.rules.views import Silent, Views, answering_nodes
 from valkey_bootstrap.testing.simulation import Refused, Simulation
 from valkey_bootstrap.testing.simulation import settle as form
 
@@ -145,7 +145,9 @@ class Way:
         nodes = [NODES[name] for name in views]
         outside = {node.name for node in not_joined(nodes, views)}
         absent = lost_nodes([NODES[name] for name in self.leaving], views)
-        now = current_layout({name: view for name, view in seen(views).items() if name not in outside}, absent)
+        now = current_layout(
+            {name: view for name, view in answering_nodes(views).items() if name not in outside}, absent
+        )
         return PlacedLayout(now, places())
 
 

@@ -28,7 +28,7 @@ from valkey_bootstrap.reconcile.rules.commands import (
 )
 from valkey_bootstrap.reconcile.rules.next_steps import HUBS, MESH_UP_TO, Goal, confirmed, next_steps, successors
 from valkey_bootstrap.reconcile.rules.topology import best_copy
-from valkey_bootstrap.reconcile.rules.views import NodeView, Silent, View, seen
+from valkey_bootstrap.reconcile.rules.views import NodeView, Silent, View, answering_nodes
 from valkey_bootstrap.testing.simulation import Simulation, settle
 
 OLD = Address("10.9.9.9", 6379)
@@ -193,7 +193,7 @@ def with_slots(view: View, shown: dict[str, tuple[SlotRange, ...]]) -> NodeView:
 
 def test_a_slot_that_only_its_owner_gave_up_returns_to_it() -> None:
     views = dict(formed().views())
-    owner = seen(views)["valkey0"]
+    owner = answering_nodes(views)["valkey0"]
     views["valkey0"] = with_slots(owner, {owner.id: ((1, 8191),)})
     back = AddSlots("valkey0", ((0, 0),), again=True)
     assert next_steps(Goal(PLAN.nodes), views).steps == (back,)
@@ -204,7 +204,7 @@ def test_a_slot_that_only_its_owner_gave_up_returns_to_it() -> None:
 def test_a_slot_that_only_its_owner_gave_away_goes_to_the_new_one() -> None:
     """Only the owner was told ``CLUSTER SETSLOT NODE``. The new one may have the keys."""
     views = dict(formed().views())
-    owner, taker = seen(views)["valkey0"], seen(views)["valkey1"]
+    owner, taker = answering_nodes(views)["valkey0"], answering_nodes(views)["valkey1"]
     views["valkey0"] = with_slots(owner, {owner.id: ((1, 8191),), taker.id: ((0, 0), (8192, 16383))})
     assert next_steps(Goal(PLAN.nodes), views).steps == (TakeSlot("valkey1", 0, taker.id),)
     # With two primaries the numbers of nodes that show one or the other say nothing, but the keys do.
@@ -228,10 +228,10 @@ def test_a_slot_without_an_owner_goes_to_the_primary_that_has_its_keys() -> None
 
 def test_a_replica_that_is_shown_as_a_primary_for_ever() -> None:
     views = dict(formed().views())
-    replica, holder = seen(views)["valkey3"], seen(views)["valkey2"]
+    replica, holder = answering_nodes(views)["valkey3"], answering_nodes(views)["valkey2"]
     line = replace(holder.peers[replica.id], flags=frozenset({"master"}), primary=None, epoch=99)
     views["valkey2"] = replace(holder, peers={**holder.peers, replica.id: line})
-    leader = next(name for name, view in seen(views).items() if view.id == replica.myself.primary)
+    leader = next(name for name, view in answering_nodes(views).items() if view.id == replica.myself.primary)
     assert next_steps(Goal(PLAN.nodes), views).steps == (BumpEpoch(leader),)
     # This node has not heard of the replica's new role yet.
     late = replace(line, epoch=1)
@@ -344,7 +344,7 @@ def test_a_node_that_was_asked_before_its_failover_is_not_reset() -> None:
 
 
 def test_the_best_copy_is_one_that_was_in_sync_and_has_received_most() -> None:
-    nodes = {name: replace(view, synced=True) for name, view in seen(formed().views()).items()}
+    nodes = {name: replace(view, synced=True) for name, view in answering_nodes(formed().views()).items()}
     one, other, *_ = nodes
     nodes[one], nodes[other] = replace(nodes[one], offset=900), replace(nodes[other], offset=1000)
     assert best_copy([one, other], nodes) == other

@@ -18,11 +18,11 @@ from valkey_bootstrap.reconcile.nodes import ServerError, read_poll
 from valkey_bootstrap.reconcile.rules.views import (
     NodeView,
     Silent,
+    answering_nodes,
     make_view,
     parse_functions,
     parse_listed,
     parse_nodes,
-    seen,
 )
 
 LOOKS: dict[str, Any] = json.loads(Path(__file__).with_name("looks.json").read_text())
@@ -56,7 +56,7 @@ def test_a_blank_node(name: str, flavor: str, version: Version, port: int) -> No
 def test_a_server_without_cluster_mode(name: str, flavor: str, version: Version, port: int) -> None:
     view = look(name, "plain")
     assert (view.flavor, view.version, view.cluster_mode) == (flavor, version, False)
-    assert seen({"it": view}) == {}
+    assert answering_nodes({"it": view}) == {}
 
 
 @servers

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from valkey_bootstrap.doctor.evidence import Evidence, Finding
 from valkey_bootstrap.planning.configuration import ANNOUNCE_HOSTNAME
 from valkey_bootstrap.reconcile.rules.agreement import agree
-from valkey_bootstrap.reconcile.rules.views import Silent, seen
+from valkey_bootstrap.reconcile.rules.views import Silent, answering_nodes
 
 LASTING = frozenset({
     "replica-login", "replica-forbidden", "password-differs", "login-refused", "acl-forbidden", "no-cluster-mode",
@@ -26,7 +26,7 @@ def lasting(evidence: Evidence, findings: Iterable[Finding]) -> list[Finding]:
     """
     if any(isinstance(view, Silent) and view.code == "busy" for view in evidence.views.values()):
         return []  # for example a server that loads its data
-    nodes = seen(evidence.views)
+    nodes = answering_nodes(evidence.views)
     primaries = {view.id: name for name, view in nodes.items()}
     apart = {""} if len(nodes) < len(evidence.views) else set()
     for doubt in agree(evidence.views).of("unknown", "link", "flag", "replication", "silent", "mode"):

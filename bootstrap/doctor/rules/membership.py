@@ -14,7 +14,7 @@ from valkey_bootstrap.reconcile.rules.agreement import Agreement, claimed_twice,
 from valkey_bootstrap.reconcile.rules.open_slots import read_opening
 from valkey_bootstrap.reconcile.rules.topology import best_copy, trapped_replicas, unowned_slots
 from valkey_bootstrap.reconcile.rules.verdict import lost_redundancy
-from valkey_bootstrap.reconcile.rules.views import NodeView, Peer, seen
+from valkey_bootstrap.reconcile.rules.views import NodeView, Peer, answering_nodes
 
 FORGOTTEN_SECONDS = 60
 """How long servers refuse a node after ``CLUSTER FORGET``, unless `cluster-blacklist-ttl` says otherwise."""
@@ -22,7 +22,7 @@ FORGOTTEN_SECONDS = 60
 
 def identities(evidence: Evidence) -> Iterator[Finding]:
     """Find different nodes with the same id, and nodes that the user gave twice, by two addresses."""
-    nodes = seen(evidence.views)
+    nodes = answering_nodes(evidence.views)
     first: dict[str, str] = {}
     for name, view in nodes.items():
         other = first.setdefault(view.id, name)
@@ -43,7 +43,7 @@ def identities(evidence: Evidence) -> Iterator[Finding]:
 
 def not_formed(evidence: Evidence) -> Finding | None:
     """Find out whether all external servers that answer are new, so that only `form` can help them."""
-    nodes = seen(evidence.views)
+    nodes = answering_nodes(evidence.views)
     if evidence.cluster or not nodes or not all(view.blank and not view.keys for view in nodes.values()):
         return None
     words = "there is no cluster yet: every server is empty, and knows no other one"
@@ -52,7 +52,7 @@ def not_formed(evidence: Evidence) -> Finding | None:
 
 def strangers(evidence: Evidence) -> Iterator[Finding]:
     """Find nodes that the members know, but that do not belong to the cluster."""
-    nodes = seen(evidence.views)
+    nodes = answering_nodes(evidence.views)
     if len(nodes) < len(evidence.views):
         # An unknown id may be that of a member that did not answer.
         return
@@ -103,7 +103,7 @@ def _merged(evidence: Evidence, strangers: Sequence[Peer]) -> Finding:
 
 def unknown(evidence: Evidence, agreement: Agreement, blamed: Collection[str]) -> Iterator[Finding]:
     """Find nodes that other nodes do not know."""
-    nodes = seen(evidence.views)
+    nodes = answering_nodes(evidence.views)
     alone = {name for name, view in nodes.items() if view.alone}
     for doubt in agreement.of("unknown"):
         if doubt.node in blamed or doubt.about in blamed:
@@ -130,7 +130,7 @@ def unknown(evidence: Evidence, agreement: Agreement, blamed: Collection[str]) -
 
 def other_cluster(evidence: Evidence, agreement: Agreement) -> Finding | None:
     """Find out whether the user gave nodes of two complete clusters. If they met, one would lose its keys."""
-    nodes = seen(evidence.views)
+    nodes = answering_nodes(evidence.views)
     for doubt in agreement.of("unknown"):
         one, other = nodes[doubt.node], nodes[doubt.about]
         if not (one.peers.keys() & other.peers.keys() or unowned_slots({"": one}) or unowned_slots({"": other})):
@@ -141,10 +141,10 @@ def other_cluster(evidence: Evidence, agreement: Agreement) -> Finding | None:
 
 def handshakes(evidence: Evidence, blamed: Collection[str]) -> Iterator[Finding]:
     """Find handshakes that do not end: the node reported them both times that it was asked."""
-    before = seen(evidence.before)
+    before = answering_nodes(evidence.before)
     # Earlier findings blame these nodes already. That is not repeated for every node that tries to reach them.
     blamed_addresses = {where.meet for name, where in evidence.nodes.items() if name in blamed}
-    for name, view in seen(evidence.views).items():
+    for name, view in answering_nodes(evidence.views).items():
         if name not in before or name in blamed:
             continue
         earlier = {peer.address for peer in before[name].peers.values() if peer.handshake}
@@ -158,7 +158,7 @@ def handshakes(evidence: Evidence, blamed: Collection[str]) -> Iterator[Finding]
 
 def slots(evidence: Evidence, agreement: Agreement, explained: Collection[str]) -> Iterator[Finding]:
     """Find what is wrong with slots. Other findings say why the `explained` nodes do not answer."""
-    nodes = seen(evidence.views)
+    nodes = answering_nodes(evidence.views)
     owners = [peer for peer in _lines_of_silent(nodes) if peer.slots]
     # Slots of nodes that did not answer this tool. If the other nodes reach the owner, nothing is wrong with its slots.
     absent = expand({pair for peer in owners for pair in peer.slots}) & unowned(nodes)
@@ -175,8 +175,8 @@ def _lines_of_silent(nodes: Mapping[str, NodeView]) -> list[Peer]:
 
 
 def _uncovered(evidence: Evidence, absent: frozenset[int]) -> Iterator[Finding]:
-    nodes = seen(evidence.views)
-    if (missing := unowned(nodes, seen(evidence.before)) - absent) and not _may_return(evidence):
+    nodes = answering_nodes(evidence.views)
+    if (missing := unowned(nodes, answering_nodes(evidence.before)) - absent) and not _may_return(evidence):
         repair = f"give them to a primary: {evidence.repair_command()}"
         if not evidence.cluster and missing & expand(unowned_slots(nodes)) - evidence.holders.keys():
             # Their owner may be a server that all nodes have forgotten.
@@ -185,8 +185,8 @@ def _uncovered(evidence: Evidence, absent: frozenset[int]) -> Iterator[Finding]:
 
 
 def _claimed_twice(evidence: Evidence) -> Iterator[Finding]:
-    nodes = seen(evidence.views)
-    for (one, other), both in claimed_twice(nodes, seen(evidence.before)).items():
+    nodes = answering_nodes(evidence.views)
+    for (one, other), both in claimed_twice(nodes, answering_nodes(evidence.before)).items():
         if nodes[one].id in nodes[other].peers or nodes[other].id in nodes[one].peers:
             # They are one server, or one is a copy, or they belong to one cluster and are not connected. When they are,
             # the one that was replaced gives the slots up: it has the lower config epoch.
@@ -201,7 +201,7 @@ def _claimed_twice(evidence: Evidence) -> Iterator[Finding]:
 
 def removal(evidence: Evidence) -> str:
     """Return how to remove the external nodes that do not answer. It is "" if `remove-node` would refuse that."""
-    nodes = seen(evidence.views)
+    nodes = answering_nodes(evidence.views)
     lines = _lines_of_silent(nodes)
     lost = {peer.id: peer for peer in lines}
     names = sorted({evidence.silent_at(peer) for peer in lost.values()})
@@ -230,7 +230,7 @@ def _may_return(evidence: Evidence) -> bool:
 
     This is so even if all other nodes have forgotten it. Only a node that they show as a replica owns none.
     """
-    nodes = seen(evidence.views)
+    nodes = answering_nodes(evidence.views)
     if len(nodes) == len(evidence.views):
         return False
     lines = [peer for view in nodes.values() for peer in view.peers.values()]
@@ -260,7 +260,7 @@ def _slots_down(
 
 def _replace_owner(evidence: Evidence, owner: Peer, name: str) -> Iterator[tuple[str, Turn]]:
     """Yield what can be done about a dead primary. Its `name` is "" if it is none of the nodes that were asked."""
-    nodes = seen(evidence.views)
+    nodes = answering_nodes(evidence.views)
     silent = evidence.views.keys() - nodes.keys()
     if owner.address.host:
         # Otherwise its server has lost all data, and has another node id now.
@@ -289,7 +289,7 @@ def _half_moved(evidence: Evidence, holders: Collection[str]) -> Iterator[Findin
 
     Both primaries may report the same slot as open. The finding is then for the one that gives the slot away.
     """
-    nodes = seen(evidence.views)
+    nodes = answering_nodes(evidence.views)
     names = {view.id: name for name, view in nodes.items()}
     # A replica repeats the open slots of its primary.
     sources = [name for name in holders if names.get(nodes[name].myself.primary or "") not in holders]
@@ -311,7 +311,7 @@ def _half_moved(evidence: Evidence, holders: Collection[str]) -> Iterator[Findin
 
 
 def epochs(evidence: Evidence) -> Iterator[Finding]:
-    nodes = seen(evidence.views)
+    nodes = answering_nodes(evidence.views)
     words = "is a replica, but other nodes show it as a primary without slots: they know it with a higher config epoch"
     for holder, replica, leader in trapped_replicas(nodes):
         known, own = nodes[holder].peers[nodes[replica].id].epoch, nodes[leader].epoch
@@ -327,7 +327,7 @@ def topology(evidence: Evidence, agreement: Agreement) -> Iterator[Finding]:
         return
     serving = [shard for shard in layout.shards if shard.slots]
     # A primary that does not answer is missing here, but it still counts.
-    if 0 < len(serving) < 3 and len(seen(evidence.views)) == len(evidence.views):
+    if 0 < len(serving) < 3 and len(answering_nodes(evidence.views)) == len(evidence.views):
         _, flags = failover_needs([len(shard.replicas) for shard in serving])
         scale = f": `valkey-bootstrap scale {evidence.cluster} {flags}`" if evidence.cluster else ""
         words = "there is no automatic failover: that needs 3 primaries"
@@ -348,7 +348,7 @@ def _move_apart(evidence: Evidence, layout: Layout, shard: Shard, replica: str, 
     """Return how to move a replica away from its primary's machine. Replicas stay as evenly spread as before."""
 
     def follow(name: str, primary: str) -> str:
-        return evidence.call(f"CLUSTER REPLICATE {seen(evidence.views)[primary].id}", node=name)
+        return evidence.call(f"CLUSTER REPLICATE {answering_nodes(evidence.views)[primary].id}", node=name)
 
     away = [each for each in layout.shards if each.slots and hosts.get(each.primary) != hosts[replica]]
     for other in sorted(away, key=lambda each: len(each.replicas)):
@@ -363,7 +363,7 @@ def _move_apart(evidence: Evidence, layout: Layout, shard: Shard, replica: str, 
 
 def redundancy(evidence: Evidence, agreement: Agreement) -> Iterator[Finding]:
     """Find primaries that have lost their replicas, and nodes that could replace the lost replicas."""
-    nodes = seen(evidence.views)
+    nodes = answering_nodes(evidence.views)
     for gap in lost_redundancy(evidence.views, agreement):
         if gap.node in evidence.barred:
             # The replica connects again and again, which looks like copying. `replication` reports the cause.

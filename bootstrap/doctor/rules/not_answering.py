@@ -19,7 +19,7 @@ from valkey_bootstrap.planning.spec import DEFAULT_USER
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.rules.agreement import FORBIDDEN_STATE
 from valkey_bootstrap.reconcile.rules.topology import best_copy, unclaimed_slots
-from valkey_bootstrap.reconcile.rules.views import ANSWERS, HIDDEN, LATE, NodeView, Silent, seen
+from valkey_bootstrap.reconcile.rules.views import ANSWERS, HIDDEN, LATE, NodeView, Silent, answering_nodes
 from valkey_bootstrap.runtimes.servers import Server
 
 NEEDED_COMMANDS = "+info +ping +config|get +cluster +function|list +setrange"
@@ -27,7 +27,7 @@ NEEDED_COMMANDS = "+info +ping +config|get +cluster +function|list +setrange"
 
 def ended(evidence: Evidence) -> Iterator[Finding]:
     """Find servers that are gone, stopped or frozen."""
-    nodes = seen(evidence.views)
+    nodes = answering_nodes(evidence.views)
     servers = evidence.servers.items()
     folderless = [name for name, each in servers if each.state == "missing" and name in nodes and not each.container]
     yield from _folders_deleted(evidence, folderless)
@@ -53,7 +53,7 @@ def _stopped(evidence: Evidence, name: str, server: Server) -> Finding:
     if isinstance(view, NodeView) or (view is not None and view.code not in ("unreachable", "no-connection")):
         cause, words = "port-taken", "another program answers at its port"
     if cause == "died":
-        served = "" if unclaimed_slots(seen(evidence.views)) else ", and the other nodes serve all slots"
+        served = "" if unclaimed_slots(answering_nodes(evidence.views)) else ", and the other nodes serve all slots"
         words, detail = f"the server is stopped{served}", (server.detail,) if server.detail else ()
         return Finding(name, "server-stopped", words, evidence.start_again, evidence=detail, turn=turn)
     last = tuple(line.strip() for line in server.log.splitlines()[-2:] if line.strip())
@@ -69,7 +69,7 @@ def _folders_deleted(evidence: Evidence, folderless: Collection[str]) -> Iterato
     """
     if not folderless:
         return
-    nodes = seen(evidence.views)
+    nodes = answering_nodes(evidence.views)
     replicas = [each for each, view in nodes.items() if view.link == "up" and each not in folderless]
     copied = {nodes[each].myself.primary for each in replicas}
     # A replica has no keys that its primary lacks, if that one answers or has its files.
@@ -83,7 +83,7 @@ def _folders_deleted(evidence: Evidence, folderless: Collection[str]) -> Iterato
 
 def _folder_deleted(evidence: Evidence, name: str, replicas: Collection[str], unsaved: Sequence[str]) -> Finding:
     """Say how to give a server a new folder without losing data. `unsaved` servers have the only copy of some keys."""
-    nodes = seen(evidence.views)
+    nodes = answering_nodes(evidence.views)
     node = nodes[name]
     words = "runs, but its folder was deleted: it can save nothing, and ends when the cluster changes"
     finding = partial(Finding, name, "folder-deleted", words, setting="dir", level="warning")
@@ -201,14 +201,14 @@ def _unreachable(evidence: Evidence, name: str, view: Silent) -> Finding | None:
 def _linked(evidence: Evidence, name: str) -> bool:
     """Whether another node has a working link to this node, and does not flag it."""
     where = evidence.nodes[name].meet if name in evidence.nodes else None
-    peers = (peer for view in seen(evidence.views).values() for peer in view.peers.values())
+    peers = (peer for view in answering_nodes(evidence.views).values() for peer in view.peers.values())
     return any(peer.address == where and peer.connected and not peer.faults for peer in peers)
 
 
 def _login(evidence: Evidence, name: str, view: Silent) -> Finding:
     """Explain a refused login: either the login is wrong, or this node has another password than the others."""
     refusing = [each for each, other in evidence.views.items() if isinstance(other, Silent) and other.code == "login"]
-    answering = seen(evidence.views)
+    answering = answering_nodes(evidence.views)
     if evidence.cluster:
         # Its password is stored. So it is right if a single node accepts it.
         wrong = not answering and (len(refusing) > 1 or len(evidence.views) == 1)

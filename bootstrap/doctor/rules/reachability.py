@@ -14,7 +14,7 @@ from valkey_bootstrap.planning.spec import BUS_OFFSET
 from valkey_bootstrap.planning.text import listing, mid_sentence
 from valkey_bootstrap.reconcile.rules.agreement import Agreement, Doubt, met_at_loopback
 from valkey_bootstrap.reconcile.rules.commands import Meet
-from valkey_bootstrap.reconcile.rules.views import NodeView, seen
+from valkey_bootstrap.reconcile.rules.views import NodeView, answering_nodes
 from valkey_bootstrap.runtimes.servers import OUTCOME_WORDS, Server
 
 _ID_LENGTH = 40
@@ -26,7 +26,7 @@ _MAP_ADDRESSES = "let clients map addresses: add `--client LIBRARY` to this comm
 
 def connections(evidence: Evidence, agreement: Agreement) -> tuple[Finding, ...]:
     """Find addresses that other nodes or clients are told to use, and that do not lead to their node."""
-    nodes = seen(evidence.views)
+    nodes = answering_nodes(evidence.views)
     missing = {node for _, node in lacking_more(agreement.of("link", "unknown"))}
     # A node that reports another one as failing works itself. Whether a node answers this tool does not matter here.
     missing |= {each.about for each in agreement.of("flag")}
@@ -73,7 +73,7 @@ def certificate(evidence: Evidence, node: str, seen_as: str) -> Finding:
 
 def met_themselves(evidence: Evidence) -> Iterator[Finding]:
     """Find nodes that use 127.0.0.1 as their own address, because they were told to meet themselves there."""
-    nodes = seen(evidence.views)
+    nodes = answering_nodes(evidence.views)
     for name, known in met_at_loopback(nodes).items():
         node = nodes[name]
         others = [each for each, view in nodes.items() if each != name and node.id in view.peers]
@@ -87,7 +87,7 @@ def met_themselves(evidence: Evidence) -> Iterator[Finding]:
 
 def one_way(evidence: Evidence, node: str) -> Iterator[str]:
     """Describe each node that this node has a bus connection to, but that has none to this node (CLUSTER LINKS)."""
-    views = seen(evidence.views)
+    views = answering_nodes(evidence.views)
     for name, details in evidence.details.items() if node in views else ():
         if details.links and details.links.get(views[node].id) == frozenset({"from"}):
             yield f"{node} is connected to the bus port of {name}, but {name} is not connected to that of {node}"
@@ -286,7 +286,7 @@ class _Connections:
 
     def _stale(self, dial: Dial) -> Finding | None:
         """The finding for an address that the node had before it was restarted."""
-        node = seen(self.evidence.views).get(dial.node)
+        node = answering_nodes(self.evidence.views).get(dial.node)
         now = self.evidence.addresses_now(dial.node)
         if node is None or not now or dial.address.host in now or self._is_hostname(dial):
             return None
@@ -303,7 +303,9 @@ class _Connections:
         if self.evidence.cluster or where is None or dial.node not in self.ids or _ip(dial.address.host) is None:
             return None
         node_id, known = self.ids[dial.node], dial.address.host
-        others = [view.peers.get(node_id) for name, view in seen(self.evidence.views).items() if name != dial.node]
+        others = [
+            view.peers.get(node_id) for name, view in answering_nodes(self.evidence.views).items() if name != dial.node
+        ]
         reached = any(peer and peer.address.host == known and peer.connected and not peer.faults for peer in others)
         # At a loopback address, a server only answers programs on its own machine.
         local = where.meet.loopback and not all(each.meet.loopback for each in self.evidence.nodes.values())

@@ -9,7 +9,7 @@ from valkey_bootstrap.errors import see_log
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.rules.agreement import agree
 from valkey_bootstrap.reconcile.rules.verdict import lost_redundancy
-from valkey_bootstrap.reconcile.rules.views import seen
+from valkey_bootstrap.reconcile.rules.views import answering_nodes
 from valkey_bootstrap.reconcile.rules.writes import NO_ANSWER, PROBE_KEY
 
 MEGABYTE = 1 << 20
@@ -80,7 +80,7 @@ def _lagging(evidence: Evidence, name: str) -> list[str]:
 
     Other findings say why.
     """
-    nodes = seen(evidence.views)
+    nodes = answering_nodes(evidence.views)
     ids = {view.id: each for each, view in nodes.items()}
     lines = [peer for view in nodes.values() for peer in view.peers.values() if ids.get(peer.primary or "") == name]
     lacking = {
@@ -97,7 +97,7 @@ def _replicas_in_sync(evidence: Evidence, name: str) -> int:
     details = evidence.details.get(name)
     if details is not None and (count := details.info.get("min_slaves_good_slaves", "")).isdecimal():
         return int(count)
-    nodes = seen(evidence.views)
+    nodes = answering_nodes(evidence.views)
     ids = [view.id for each, view in nodes.items() if each == name]
     return sum(view.myself.primary in ids and view.link == "up" for view in nodes.values())
 

@@ -14,7 +14,7 @@ from valkey_bootstrap.planning.spec import DEFAULT_USER
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.rules.agreement import Agreement
 from valkey_bootstrap.reconcile.rules.pace import left_by_command
-from valkey_bootstrap.reconcile.rules.views import NodeView, nameless, seen
+from valkey_bootstrap.reconcile.rules.views import NodeView, answering_nodes, nameless
 
 _FORBIDDEN = re.compile(r"NOPERM (?:User (\S+) has no permissions|.*)")
 """What a primary replies to a replica whose user may not replicate."""
@@ -25,7 +25,7 @@ NEEDLESS_LOGIN = "without any password configured"
 
 def replication(evidence: Evidence, agreement: Agreement) -> Iterator[Finding]:
     """Find replicas whose replication link is down. If they cannot reach their primary, `connections` reports it."""
-    nodes = seen(evidence.views)
+    nodes = answering_nodes(evidence.views)
     names = {view.id: name for name, view in nodes.items()}
     for name in dict.fromkeys([*(doubt.node for doubt in agreement.of("replication")), *evidence.barred]):
         primary = names.get(nodes[name].myself.primary or "", "")
@@ -76,7 +76,7 @@ def _refused_login(evidence: Evidence, replica: str, primary: str, lines: tuple[
 
 def _explained_elsewhere(evidence: Evidence, replica: str, primary: str) -> bool:
     """Return whether the primary does not answer, or cannot be reached from its replica. Other rules report both."""
-    nodes = seen(evidence.views)
+    nodes = answering_nodes(evidence.views)
     if not primary:
         gone = nodes[replica].peers.get(nodes[replica].myself.primary or "")
         return len(nodes) < len(evidence.views) or (gone is not None and bool(gone.slots))
@@ -114,7 +114,7 @@ def saving(evidence: Evidence) -> Iterator[Finding]:
 
 def host_names(evidence: Evidence) -> Iterator[Finding]:
     """Find nodes whose clients are sent to a host name that is not known."""
-    nodes = seen(evidence.views)
+    nodes = answering_nodes(evidence.views)
     for name in nameless(nodes):
         if nodes[name].myself.hostname:
             words = "not all nodes have heard its host name yet: clients get `?`"
@@ -172,7 +172,7 @@ def no_failover(evidence: Evidence) -> Iterator[Finding]:
     setting = "cluster-replica-no-failover"
     barred = {name for name, details in evidence.details.items() if details.settings.get(setting) == "yes"}
     replicas: dict[str, set[str]] = {}
-    nodes = seen(evidence.views)
+    nodes = answering_nodes(evidence.views)
     for name, view in nodes.items():
         if view.myself.primary:
             replicas.setdefault(view.myself.primary, set()).add(name)
@@ -186,7 +186,7 @@ def no_failover(evidence: Evidence) -> Iterator[Finding]:
 
 def versions(evidence: Evidence) -> Iterator[Finding]:
     """Find nodes with different versions, and replicas that are older than their primary."""
-    nodes = seen(evidence.views)
+    nodes = answering_nodes(evidence.views)
     names = {view.id: name for name, view in nodes.items()}
     kinds: dict[str, list[str]] = {}
     for name, view in nodes.items():

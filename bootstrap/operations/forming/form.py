@@ -8,14 +8,14 @@ from dataclasses import replace
 
 import anyio
 
-from valkey_bootstrap.concurrency import each, running_loop
+from valkey_bootstrap.concurrency import run_per_node, running_loop
 from valkey_bootstrap.errors import NodeFailed, SpecError
 from valkey_bootstrap.events import FLOOR, Observer, Reporter
 from valkey_bootstrap.operations.forming.created import Created, announce_plan
 from valkey_bootstrap.operations.forming.formation import Deadline, Formation, form_and_prove, refusal, until_loaded
 from valkey_bootstrap.operations.forming.forwarded_ports import without_forwarded
 from valkey_bootstrap.operations.forming.newcomers import copy_users
-from valkey_bootstrap.operations.lookup.server_addresses import Target
+from valkey_bootstrap.operations.lookup.server_addresses import ServerAddress
 from valkey_bootstrap.planning.addressing import NodeAddresses, external_addresses
 from valkey_bootstrap.planning.build import plan_members
 from valkey_bootstrap.planning.placement import Place
@@ -27,11 +27,11 @@ from valkey_bootstrap.reconcile.clients import Clients, open_clients
 from valkey_bootstrap.reconcile.deployment import Access, deployment_of_others
 from valkey_bootstrap.reconcile.rules.admission import Fault, admit
 from valkey_bootstrap.reconcile.rules.shards import with_present_slots
-from valkey_bootstrap.reconcile.rules.views import LATE, NodeView, Silent, Views, seen
+from valkey_bootstrap.reconcile.rules.views import LATE, NodeView, Silent, Views, answering_nodes
 from valkey_bootstrap.runtimes.dialling import LocalVantage, resolve
 
 
-def plan_form(targets: Sequence[Target], replicas: int | None) -> Plan:
+def plan_form(targets: Sequence[ServerAddress], replicas: int | None) -> Plan:
     """Plan the cluster by the addresses alone, without asking any server. `form --dry-run` prints this plan."""
     members = [(external_addresses(t.address, t.address.host), t.place) for t in targets]
     assumed = ServerInfo("valkey", ASSUMED_SERVER, "")
@@ -40,7 +40,7 @@ def plan_form(targets: Sequence[Target], replicas: int | None) -> Plan:
 
 
 async def form(
-    targets: Sequence[Target],
+    targets: Sequence[ServerAddress],
     replicas: int | None,
     access: Access,
     *,
@@ -85,11 +85,11 @@ async def form(
     return Created(deployment, plan, views, formed, formed, seconds, reporter.timeline)
 
 
-def _shard_of(targets: Sequence[Target]) -> list[int]:
+def _shard_of(targets: Sequence[ServerAddress]) -> list[int]:
     return [target.shard for target in targets if target.shard is not None]
 
 
-def _command(targets: Sequence[Target], plan: Plan) -> str:
+def _command(targets: Sequence[ServerAddress], plan: Plan) -> str:
     """Return the command line that forms the same cluster."""
     shards = [",".join(str(each) for each in targets if each.shard == n) for n in dict.fromkeys(_shard_of(targets))]
     words = [f"--shard={shard}" for shard in shards] or [*map(str, targets), "--replicas", str(plan.spec.replicas)]
@@ -118,7 +118,7 @@ async def _await_servers(clients: Clients, reporter: Reporter, deadline: Deadlin
 
 
 async def _survey(
-    targets: Sequence[Target], clients: Clients, replicas: int | None, deadline: Deadline, access: Access
+    targets: Sequence[ServerAddress], clients: Clients, replicas: int | None, deadline: Deadline, access: Access
 ) -> tuple[Plan, bool]:
     """Plan the cluster from the replies of the servers. Also return whether any already belongs to a cluster."""
     names = {str(target.address): target for target in targets}
@@ -140,10 +140,10 @@ async def _survey(
             inquiry = Inquiry(plan, clients, access.credentials, (), managed=False)
             error.hint = await inquiry.containers_hint(views) or error.hint
         raise error
-    return plan, not all(view.blank for view in seen(views).values())
+    return plan, not all(view.blank for view in answering_nodes(views).values())
 
 
-def _machines(targets: Sequence[Target]) -> tuple[str, ...]:
+def _machines(targets: Sequence[ServerAddress]) -> tuple[str, ...]:
     """Return the assumption about the servers' machines as a sentence, or nothing if none had to be assumed."""
     undeclared = sorted({target.address.host for target in targets if not target.machine})
     if len(undeclared) < 2:
@@ -163,7 +163,7 @@ def _only_here(plan: Plan) -> str:
     return ""
 
 
-async def _resolve(names: Mapping[str, Target]) -> tuple[dict[str, str], tuple[Fault, ...]]:
+async def _resolve(names: Mapping[str, ServerAddress]) -> tuple[dict[str, str], tuple[Fault, ...]]:
     """Return the servers' IP addresses, since CLUSTER MEET takes no host names, and a fault for each unknown name."""
 
     async def resolve_host(name: str) -> str:
@@ -172,11 +172,13 @@ async def _resolve(names: Mapping[str, Target]) -> tuple[dict[str, str], tuple[F
         except OSError as error:
             raise NodeFailed(f"cannot be resolved: {(error.strerror or str(error)).lower()}") from error
 
-    ips, errors = await each(names, resolve_host)
+    ips, errors = await run_per_node(names, resolve_host)
     return ips, tuple(Fault(name, "unreachable", error.message) for name, error in errors.items())
 
 
-def _members(targets: Sequence[Target], ips: Mapping[str, str], views: Views) -> list[tuple[NodeAddresses, Place]]:
+def _members(
+    targets: Sequence[ServerAddress], ips: Mapping[str, str], views: Views
+) -> list[tuple[NodeAddresses, Place]]:
     members = []
     for target in targets:
         name = str(target.address)
@@ -193,6 +195,6 @@ def _oldest(views: Views) -> ServerInfo:
     return min(servers, key=lambda server: server.version, default=ServerInfo("valkey", ASSUMED_SERVER, ""))
 
 
-def _given_twice(targets: Sequence[Target]) -> tuple[Fault, ...]:
+def _given_twice(targets: Sequence[ServerAddress]) -> tuple[Fault, ...]:
     names = [str(target.address) for target in targets]
     return tuple(Fault(name, "twice", "is given twice") for name in dict.fromkeys(names) if names.count(name) > 1)

@@ -25,7 +25,7 @@ from valkey_bootstrap.reconcile.rules.admission import Fault, FaultKind, admit
 from valkey_bootstrap.reconcile.rules.agreement import agree
 from valkey_bootstrap.reconcile.rules.placeholder import hide_state
 from valkey_bootstrap.reconcile.rules.topology import unowned_slots
-from valkey_bootstrap.reconcile.rules.views import Views, only_loading, seen
+from valkey_bootstrap.reconcile.rules.views import Views, answering_nodes, only_loading
 from valkey_bootstrap.reconcile.tuning import (
     Opening,
     Window,
@@ -123,7 +123,7 @@ async def _form(formation: Formation, command: str) -> tuple[Views, bool]:
         views = await prove(plan, clients, connect, reporter, Proof(exact=False, write=False))
         await _check_writes(formation, views)
         return views, False
-    nodes, holders = seen(views), await read_holders(clients, views)
+    nodes, holders = answering_nodes(views), await read_holders(clients, views)
     if any(view.keys for view in nodes.values()) and (lost := expand(unowned_slots(nodes)) - holders.keys()):
         reporter.warn(f"no server has keys of {slots_text(lost)}, which had no owner: they are empty now")
     # A new cluster must have exactly the planned shards. In an existing one, nodes and slots may have moved.
@@ -212,7 +212,9 @@ async def _check_writes(formation: Formation, views: Views) -> None:
 
 def _serves(views: Views) -> bool:
     """Return whether clients may be using the cluster: a primary that holds keys accepts commands for them."""
-    return any(view.keys and view.state == "ok" and view.myself.role == "primary" for view in seen(views).values())
+    return any(
+        view.keys and view.state == "ok" and view.myself.role == "primary" for view in answering_nodes(views).values()
+    )
 
 
 def _complete(plan: Plan, views: Views) -> bool:

@@ -8,7 +8,7 @@ from valkey_bootstrap.planning.plan import PlannedNode
 from valkey_bootstrap.reconcile.clients import open_clients
 from valkey_bootstrap.reconcile.nodes import Connect
 from valkey_bootstrap.reconcile.rules.admission import Fault, announced_places, leads_elsewhere
-from valkey_bootstrap.reconcile.rules.views import Views, seen
+from valkey_bootstrap.reconcile.rules.views import Views, answering_nodes
 
 
 async def without_forwarded(
@@ -18,7 +18,7 @@ async def without_forwarded(
     suspects = {fault.node for fault in faults if fault.kind == "port"}
     if not suspects:
         return tuple(faults)
-    nodes = seen(views)
+    nodes = answering_nodes(views)
     places = {node: announced_places(node, nodes[node.name]) for node in servers if node.name in suspects}
     async with open_clients(connect, {str(place): place for own in places.values() for place in own}) as clients:
         answers = await clients.poll_patiently()

@@ -4,19 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 
-from valkey_bootstrap.concurrency import each
+from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.nodes import Reply, ServerError
 from valkey_bootstrap.reconcile.rules.commands import Command
-from valkey_bootstrap.reconcile.rules.views import Views, seen
+from valkey_bootstrap.reconcile.rules.views import Views, answering_nodes
 
 
 async def copy_users(clients: Clients, reporter: Reporter) -> None:
     """Copy the users of the cluster to new nodes. Passwords are copied as hashes. A refusal is only a warning."""
-    nodes = seen(await clients.poll_patiently())
+    nodes = answering_nodes(await clients.poll_patiently())
     newcomers = [name for name, view in nodes.items() if view.blank]
     source = next((name for name, view in nodes.items() if view.myself.slots), None)
     if not newcomers or source is None:
@@ -36,7 +36,7 @@ async def copy_functions(clients: Clients, views: Views, targets: Collection[str
     These are new, or were replicas: ``CLUSTER RESET`` deletes all data of a replica. By now their own replicas are in
     sync. Without these, a primary with `min-replicas-to-write` would refuse the libraries.
     """
-    nodes = seen(views)
+    nodes = answering_nodes(views)
     owners = [name for name, view in nodes.items() if view.myself.slots]
     bare = [name for name in targets if name in nodes and not (nodes[name].myself.slots or nodes[name].functions)]
     if not owners or not bare:
@@ -68,7 +68,7 @@ async def _set_users(clients: Clients, newcomers: Sequence[str], users: Sequence
             if isinstance(reply, ServerError):
                 refused[name] = str(reply)
 
-    _, errors = await each(newcomers, set_missing)
+    _, errors = await run_per_node(newcomers, set_missing)
     if errors:
         raise next(iter(errors.values()))
     return refused

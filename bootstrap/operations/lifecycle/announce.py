@@ -30,7 +30,7 @@ from valkey_bootstrap.reconcile.deployment import (
 from valkey_bootstrap.reconcile.loop import poll_seconds
 from valkey_bootstrap.reconcile.rules.agreement import Agreement, agree
 from valkey_bootstrap.reconcile.rules.commands import config_set
-from valkey_bootstrap.reconcile.rules.views import Views, seen
+from valkey_bootstrap.reconcile.rules.views import Views, answering_nodes
 from valkey_bootstrap.reconcile.tuning import fast_window, in_use, own_window
 from valkey_bootstrap.runtimes.base import Record, Runtime
 
@@ -98,7 +98,7 @@ async def _renew_certificates(formation: Formation, record: Record, runtime: Run
     running = formation.clients.only(record.running)
     stored = await load_secrets(plan, runtime, formation.access, running, starting=())
     # `start` renews the certificates of all others.
-    answering = seen(await formation.clients.poll_patiently())
+    answering = answering_nodes(await formation.clients.poll_patiently())
     secrets = await certify(stored, [node for node in plan.nodes if node.name in answering])
     await renew(formation, record, runtime, secrets, stored)
     await runtime.store_secrets(plan.name, secrets.files)
@@ -107,7 +107,7 @@ async def _renew_certificates(formation: Formation, record: Record, runtime: Run
 async def _announce(plan: Plan, clients: Clients, reporter: Reporter, timeout: float) -> Views:
     """Set the addresses on the running servers, and wait until each server sends clients to the new ones."""
     views = await clients.poll_patiently()
-    running = clients.only(seen(views))
+    running = clients.only(answering_nodes(views))
     commands = {}
     for node in plan.nodes:
         assert node.addresses.announced is not None, "it was just decided for all nodes"

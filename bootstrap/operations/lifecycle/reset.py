@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 import anyio
 
-from valkey_bootstrap.concurrency import each
+from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.forming.formation import Deadline, Formation, form_and_prove, hide
@@ -39,7 +39,7 @@ from valkey_bootstrap.reconcile.rules.commands import Command
 from valkey_bootstrap.reconcile.rules.next_steps import Goal
 from valkey_bootstrap.reconcile.rules.placeholder import start_over
 from valkey_bootstrap.reconcile.rules.topology import current_layout
-from valkey_bootstrap.reconcile.rules.views import LATE, LOADING, NodeView, Silent, View, Views, seen
+from valkey_bootstrap.reconcile.rules.views import LATE, LOADING, NodeView, Silent, View, Views, answering_nodes
 from valkey_bootstrap.runtimes.base import Record, Runtime
 
 if TYPE_CHECKING:
@@ -166,16 +166,16 @@ class _Repair:
         busy = [name for name, view in views.items() if isinstance(view, Silent) and view.code == "busy"]
         if busy:
             # The client of the script gets an error. If the server were killed, the client would send the script again.
-            await each(busy, lambda name: clients.run(name, ("SCRIPT", "KILL"), ("FUNCTION", "KILL")))
+            await run_per_node(busy, lambda name: clients.run(name, ("SCRIPT", "KILL"), ("FUNCTION", "KILL")))
             views = await clients.poll_patiently()
         if hanging := _hanging(views):
             # Clients may be paused, or the script has written: then no command ends it.
-            await each(hanging, lambda name: self.runtime.control(plan.name, name, "kill"))
+            await run_per_node(hanging, lambda name: self.runtime.control(plan.name, name, "kill"))
             started += await start_existing(self.formation, self.runtime, disposable=True)
         if not started and (restored := await self._restore_roles(views)) is not None:
             return restored
         # Form the cluster again. This always works, and is no slower than repairing lost nodes, slots or epochs.
-        await each(clients.names, lambda name: hide(self.formation, name))
+        await run_per_node(clients.names, lambda name: hide(self.formation, name))
         while True:
             last = anyio.current_time() > self.formation.deadline.at
             try:
@@ -196,11 +196,11 @@ class _Repair:
         """
         plan, clients, reporter = self.formation.plan, self.formation.clients, self.formation.reporter
         # Primaries are emptied first, because a primary with keys refuses CLUSTER RESET. A replica drops its keys.
-        await each(clients.names, self._clear)
+        await run_per_node(clients.names, self._clear)
         await run_steps(clients, reporter, start_over(plan.nodes))
         # A server may accept a connection while it answers the first poll, and read its MEET only afterwards.
         await clients.poll()
-        return all(view.alone for view in seen(await clients.poll_patiently()).values())
+        return all(view.alone for view in answering_nodes(await clients.poll_patiently()).values())
 
     async def _clear(self, name: str) -> None:
         """Delete all data of a primary. A replica refuses that."""
@@ -217,7 +217,7 @@ class _Repair:
         cluster again.
         """
         plan, clients, reporter = self.formation.plan, self.formation.clients, self.formation.reporter
-        current = current_layout(seen(views))
+        current = current_layout(answering_nodes(views))
         if current.slots < plan.layout.slots or moves_between(current, plan.layout):
             return None
         if agree(views).of("unknown"):

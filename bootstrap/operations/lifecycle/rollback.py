@@ -11,7 +11,7 @@ from pathlib import Path
 
 import anyio
 
-from valkey_bootstrap.concurrency import each, in_thread, to_the_end
+from valkey_bootstrap.concurrency import in_thread, run_per_node, to_the_end
 from valkey_bootstrap.errors import BootstrapError, Conflict, Taken
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.runtimes.base import Runtime
@@ -88,7 +88,7 @@ async def save_logs(runtime: Runtime, name: str, folder: str = "", *, told: Mapp
     result is "".
     """
     names = [node.name for record in await runtime.inventory(name) for node in record.nodes]
-    logs, _ = await each(names, lambda node: runtime.logs(name, node))
+    logs, _ = await run_per_node(names, lambda node: runtime.logs(name, node))
     if all(text.strip() in (told or {}).get(node, "") for node, text in logs.items()):
         return ""
     return await in_thread(_write_logs, logs, folder or None, name)

@@ -25,7 +25,7 @@ from valkey_bootstrap.reconcile.loop import Loop
 from valkey_bootstrap.reconcile.rules.agreement import Agreement, DoubtKind
 from valkey_bootstrap.reconcile.rules.commands import Step
 from valkey_bootstrap.reconcile.rules.next_steps import Goal, Next
-from valkey_bootstrap.reconcile.rules.views import Views, seen
+from valkey_bootstrap.reconcile.rules.views import Views, answering_nodes
 from valkey_bootstrap.reconcile.tuning import fast_window, in_use, own_window
 
 NOTHING_GIVEN = frozenset[str]()
@@ -94,7 +94,7 @@ def _lacking(agreement: Agreement, names: Collection[str], views: Views) -> bool
     also serve it: a primary refuses to for two seconds after its start (`CLUSTER_WRITABLE_DELAY`), and the other nodes
     may report it as failing for longer.
     """
-    nodes = seen(views)
+    nodes = answering_nodes(views)
     ids = {view.id for view in nodes.values()}
     kinds: tuple[DoubtKind, ...] = ("silent", "unknown", "belief", "replication", "hidden", "address")
     if not agreement.of("silent", "coverage"):

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from valkey_bootstrap.concurrency import each
+from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.operations.lookup.host_names import by_host_names
 from valkey_bootstrap.operations.observe.status import NodeStatus, describe_nodes
@@ -16,7 +16,7 @@ from valkey_bootstrap.reconcile.clients import Clients, error_text
 from valkey_bootstrap.reconcile.deployment import Deployment, resolve_node
 from valkey_bootstrap.reconcile.nodes import Reply, ServerError, harmless_reply
 from valkey_bootstrap.reconcile.rules.commands import Command
-from valkey_bootstrap.reconcile.rules.views import Silent, Views, seen
+from valkey_bootstrap.reconcile.rules.views import Silent, Views, answering_nodes
 
 Which = Literal["all", "primaries", "replicas", "owner"]
 
@@ -66,7 +66,7 @@ async def call(
             which = await _owner(command, nodes, clients, views) or "all"
         chosen = [node.name for node in await _chosen(deployment, which, roles, views)]
         limits = {name: None if isinstance(view, Silent) else timeout for name, view in views.items()}
-        replies, errors = await each(chosen, lambda name: clients.read(name, command, within=limits[name]))
+        replies, errors = await run_per_node(chosen, lambda name: clients.read(name, command, within=limits[name]))
     return [
         Answer(name, roles[name], None, error_text(name, errors[name]))
         if name in errors
@@ -81,7 +81,9 @@ async def _owner(command: Command, nodes: Sequence[NodeStatus], clients: Clients
     A server finds the keys, since it also knows the commands of its modules. If the keys are in several slots, the
     primary refuses the command, and says so.
     """
-    found, _ = await each(seen(views), lambda name: clients.read(name, ("COMMAND", "GETKEYS", *command)))
+    found, _ = await run_per_node(
+        answering_nodes(views), lambda name: clients.read(name, ("COMMAND", "GETKEYS", *command))
+    )
     keys = next((keys for [keys] in found.values() if isinstance(keys, list)), [])
     slots = {key_slot(key.encode(errors="surrogateescape")) for key in keys[:1]}
     return [node.name for node in nodes if not slots.isdisjoint(expand(node.slots))]

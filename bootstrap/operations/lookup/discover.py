@@ -15,7 +15,7 @@ from valkey_bootstrap.planning.spec import BUS_OFFSET, looks_like_an_address
 from valkey_bootstrap.reconcile.clients import open_clients
 from valkey_bootstrap.reconcile.deployment import Access, Deployment, deployment_of_others
 from valkey_bootstrap.reconcile.nodes import Unreachable
-from valkey_bootstrap.reconcile.rules.views import NodeView, Silent, SilentCode, Views, seen
+from valkey_bootstrap.reconcile.rules.views import NodeView, Silent, SilentCode, Views, answering_nodes
 
 _ADVICE: Mapping[str, tuple[str, str]] = {
     # `Silent.code` of a node that could not be asked -> the code and the hint of the error.
@@ -55,7 +55,7 @@ async def discover(seeds: Sequence[Address], access: Access, *, every_seed: bool
     """
     async with open_clients(access.connect, {str(seed): seed for seed in seeds}) as clients:
         views = await clients.poll()
-    nodes = seen(views)
+    nodes = answering_nodes(views)
     if not nodes and not (every_seed and _have_faults(views)):
         raise _unreachable(views, seeds, access)
     found: dict[str, _Found] = {}
@@ -66,12 +66,12 @@ async def discover(seeds: Sequence[Address], access: Access, *, every_seed: bool
     unasked = {str(each.address): each.address for each in found.values() if each.alive}
     async with open_clients(access.connect, {name: unasked[name] for name in unasked if name not in views}) as clients:
         answers = await clients.poll()
-    _add_members(found, seen(answers), tls=tls, only_alive=True)
-    if nodes and len(seen(answers)) < len(answers):
+    _add_members(found, answering_nodes(answers), tls=tls, only_alive=True)
+    if nodes and len(answering_nodes(answers)) < len(answers):
         await _look_beside(Address.parse(next(iter(nodes))).host, found, answers, access)
     taken = {each.address for each in found.values()}
     if any(not (seed.loopback or ":" in seed.host or looks_like_an_address(seed.host)) for seed in seeds):
-        await _use_host_names(found, seen({**views, **answers}), access)
+        await _use_host_names(found, answering_nodes({**views, **answers}), access)
     ordered = sorted(found.values(), key=lambda each: (*each.rank, str(each.address)))
     where = [(each.address, each.reported_host, each.bus_port) for each in ordered]
     if every_seed:
@@ -96,11 +96,11 @@ async def _use_host_names(found: dict[str, _Found], nodes: Mapping[str, NodeView
         named = Address(names[node_id], before.port)
         if named != before and before.host not in await addresses_of(named.host):
             async with open_clients(access.connect, {node_id: named}) as clients:
-                if [view.id for view in seen(await clients.poll()).values()] != [node_id]:
+                if [view.id for view in answering_nodes(await clients.poll()).values()] != [node_id]:
                     return
         found[node_id] = found[node_id]._replace(address=named)
 
-    await concurrency.each(names.keys() & found.keys(), rename)
+    await concurrency.run_per_node(names.keys() & found.keys(), rename)
 
 
 async def _look_beside(host: str, found: dict[str, _Found], answers: Views, access: Access) -> None:
@@ -112,7 +112,7 @@ async def _look_beside(host: str, found: dict[str, _Found], answers: Views, acce
     lost = {str(Address(host, each.address.port)): node_id for node_id, each in found.items()
             if isinstance(answers.get(str(each.address)), Silent)}  # fmt: skip
     async with open_clients(access.connect, {name: Address.parse(name) for name in lost}) as clients:
-        for name, view in seen(await clients.poll()).items():
+        for name, view in answering_nodes(await clients.poll()).items():
             if view.id == lost[name]:
                 found[view.id] = found[view.id]._replace(address=Address.parse(name))
 

@@ -11,7 +11,7 @@ from valkey_bootstrap.planning.placement import Place
 
 
 @dataclass(frozen=True, slots=True)
-class Target:
+class ServerAddress:
     """A server as the user names it: ``HOST:PORT``, or ``HOST:PORT@MACHINE[/ZONE]`` to declare its failure domain."""
 
     address: Address
@@ -20,7 +20,7 @@ class Target:
     shard: int | None = None  # its number, if the user named the shards
 
     @classmethod
-    def parse(cls, text: str) -> Target:
+    def parse(cls, text: str) -> ServerAddress:
         """Parse the text that names a server. Raises `ValueError` if it does not have that form."""
         where, _, domain = text.partition("@")
         machine, _, zone = domain.partition("/")
@@ -36,12 +36,12 @@ class Target:
         return f"{self.address}@{domain}" if domain else str(self.address)
 
 
-def parse_targets(texts: Sequence[str]) -> tuple[Target, ...]:
+def parse_targets(texts: Sequence[str]) -> tuple[ServerAddress, ...]:
     """Parse the texts that name servers. Raises one `UsageError` that lists all wrong ones."""
     found, wrong = [], []
     for text in texts:
         try:
-            found.append(Target.parse(text))
+            found.append(ServerAddress.parse(text))
         except ValueError as error:
             wrong.append(str(error))
     if wrong:
@@ -49,7 +49,9 @@ def parse_targets(texts: Sequence[str]) -> tuple[Target, ...]:
     return tuple(found)
 
 
-def parse_servers(servers: Sequence[str], shards: Sequence[Sequence[str]], replicas: int | None) -> tuple[Target, ...]:
+def parse_servers(
+    servers: Sequence[str], shards: Sequence[Sequence[str]], replicas: int | None
+) -> tuple[ServerAddress, ...]:
     """Parse the servers of `form`, which are given one by one or in shards."""
     if not shards:
         return parse_targets(servers)

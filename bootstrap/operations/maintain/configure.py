@@ -36,7 +36,7 @@ from valkey_bootstrap.reconcile.deployment import Deployment, Managed, managed
 from valkey_bootstrap.reconcile.nodes import ServerError
 from valkey_bootstrap.reconcile.rules.agreement import agree
 from valkey_bootstrap.reconcile.rules.commands import config_set
-from valkey_bootstrap.reconcile.rules.views import Views, seen
+from valkey_bootstrap.reconcile.rules.views import Views, answering_nodes
 from valkey_bootstrap.reconcile.tuning import read_settings
 from valkey_bootstrap.runtimes.stored_state import UnfinishedSet
 
@@ -159,11 +159,11 @@ async def _change_running(
 ) -> None:
     cluster, running = after.cluster, after.clients.only(after.cluster.record.running)
     views = await running.poll_patiently()
-    if views.keys() != seen(views).keys():
+    if views.keys() != answering_nodes(views).keys():
         raise not_healthy(cluster, agree(views, cluster.announced), len(views))
     _refuse_fewer_databases(given, unset, views)
-    request = replace(request, runs={name: view.run for name, view in seen(views).items()})
-    first = min(seen(views), key=lambda name: seen(views)[name].myself.role == "primary")
+    request = replace(request, runs={name: view.run for name, view in answering_nodes(views).items()})
+    first = min(answering_nodes(views), key=lambda name: answering_nodes(views)[name].myself.role == "primary")
     fixed = await _fixed_keys(first, running, [*given, *unset])
     live = {key: value for key, value in given.items() if key not in fixed}
     if "appendonly" in given and (fixed or unset):
@@ -211,7 +211,7 @@ async def _change_running(
 
 def _refuse_fewer_databases(given: Mapping[str, str], unset: Collection[str], views: Views) -> None:
     wanted = given.get("cluster-databases", "1" if "cluster-databases" in unset else "")
-    for name, view in seen(views).items() if wanted.isdecimal() else ():
+    for name, view in answering_nodes(views).items() if wanted.isdecimal() else ():
         if lost := [database for database in view.keys if int(database.removeprefix("db")) >= int(wanted)]:
             hint = "move them to another database, or delete them"
             raise Conflict(f"{name} has keys in {listing(lost)}, which would be gone", code="data-loss", hint=hint)

@@ -27,7 +27,7 @@ from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment, Managed, managed
 from valkey_bootstrap.reconcile.loop import poll_seconds
 from valkey_bootstrap.reconcile.rules.topology import current_layout
-from valkey_bootstrap.reconcile.rules.views import NodeView, Views, seen
+from valkey_bootstrap.reconcile.rules.views import NodeView, Views, answering_nodes
 from valkey_bootstrap.runtimes.stored_state import BeforeFaults, FaultName, InjectedFault, StoredState
 
 COPY_SECONDS = 1.0
@@ -125,7 +125,7 @@ def _refuse_unclear_nodes(cluster: Managed, request: FaultRequest) -> None:
 
 
 async def _find_victims(cluster: Managed, request: FaultRequest, clients: Clients) -> Victims:
-    answering = seen(await clients.poll_patiently())
+    answering = answering_nodes(await clients.poll_patiently())
     if request.key is not None:
         slot = key_slot(request.key)
         return Victims([_owner_of(slot, answering)], slot, answering)
@@ -178,7 +178,7 @@ async def _secure_last_writes(name: str, victims: Victims, clients: Clients, pha
     replicas = {other: view for other, view in victims.answering.items() if view.myself.primary == primary.id}
 
     def behind(views: Views) -> list[str]:
-        latest = replicas | seen(views)
+        latest = replicas | answering_nodes(views)
         return [other for other, view in latest.items() if view.offset < primary.offset]
 
     def missing(views: Views) -> str:
@@ -234,7 +234,7 @@ async def _await_loss(kind: FaultKind, victims: Victims, phase: PhaseReporter, t
     if last.missing:
         hint = f"undo it: {kind.cluster.command('heal')}; or allow more time with --timeout"
         raise NotConverged(f"after {timeout:g} s, {last.missing}", hint=hint)
-    return {name: view for name, view in seen(last.views).items() if name not in victims.names}
+    return {name: view for name, view in answering_nodes(last.views).items() if name not in victims.names}
 
 
 def missing_effect(lost_ids: Mapping[str, str], views: Views) -> str:

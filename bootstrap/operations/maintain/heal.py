@@ -19,7 +19,7 @@ from valkey_bootstrap.reconcile.deployment import Deployment, Managed, managed
 from valkey_bootstrap.reconcile.probe import refused_writes
 from valkey_bootstrap.reconcile.rules.next_steps import Goal
 from valkey_bootstrap.reconcile.rules.topology import current_layout
-from valkey_bootstrap.reconcile.rules.views import seen
+from valkey_bootstrap.reconcile.rules.views import answering_nodes
 from valkey_bootstrap.reconcile.tuning import fast_window, in_use, own_window
 from valkey_bootstrap.runtimes.stored_state import BeforeFaults
 
@@ -41,7 +41,7 @@ async def heal(deployment: Deployment, observer: Observer | None, *, timeout: fl
                 await rolling.start(None)
                 # First the nodes that come back must learn who leads: their own data is older.
                 views = await rolling.settle(tell)
-            present = current_layout(seen(views))
+            present = current_layout(answering_nodes(views))
             earlier = layout_before(change.stored.before_faults.shards, present)
             if earlier != present:
                 views = await rolling.reach(Goal(rolling.plan.nodes, earlier), tell)
@@ -64,7 +64,7 @@ async def _return_held_slots(cluster: Managed, observer: Observer | None, timeou
     from valkey_bootstrap.operations.reshape.requests import Reshard
 
     started = await start(cluster, observer, timeout=timeout)
-    layout = current_layout(seen(started.views))
+    layout = current_layout(answering_nodes(started.views))
     for slot, owner in owners.items():
         shard = layout.shard_of(owner)
         if shard is not None:

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from secrets import token_urlsafe
 
-from valkey_bootstrap.concurrency import each
+from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.forming.plans import plan_again, plan_with, prepared
@@ -38,7 +38,7 @@ from valkey_bootstrap.reconcile.deployment import Deployment, Managed, managed
 from valkey_bootstrap.reconcile.nodes import ServerError
 from valkey_bootstrap.reconcile.rules.agreement import agree
 from valkey_bootstrap.reconcile.rules.commands import Command
-from valkey_bootstrap.reconcile.rules.views import seen
+from valkey_bootstrap.reconcile.rules.views import answering_nodes
 
 
 async def change_password(deployment: Deployment, password: str | None, reporter: Reporter) -> Managed:
@@ -110,7 +110,7 @@ async def _set_first_password(change: Change[Managed], password: str | None) -> 
     new = password or begun or token_urlsafe(PASSWORD_BYTES)
     async with cluster.clients() as clients:
         # After a kill, some servers ask for the stored password. Those that do not, accept any for a named user.
-        await each(clients.names, lambda name: clients.run(name, ("AUTH", DEFAULT_USER, begun or new)))
+        await run_per_node(clients.names, lambda name: clients.run(name, ("AUTH", DEFAULT_USER, begun or new)))
         await _require_all(cluster, clients)
         total = plural(len(clients.names), "node")
         with change.reporter.phase("password", "Setting the password", f"Set the password on {total}"):
@@ -129,7 +129,7 @@ async def _set_first_password(change: Change[Managed], password: str | None) -> 
 async def _require_all(cluster: Managed, clients: Clients) -> None:
     """Raise `Conflict` if a node does not answer. With an ACL file, it would come back with the old passwords."""
     views = await clients.poll_patiently()
-    if views.keys() != seen(views).keys():
+    if views.keys() != answering_nodes(views).keys():
         raise not_healthy(cluster, agree(views, cluster.announced), len(views))
 
 

@@ -33,7 +33,7 @@ from valkey_bootstrap.reconcile.loop import Loop
 from valkey_bootstrap.reconcile.rules.agreement import Agreement, DoubtKind, agree, summarize
 from valkey_bootstrap.reconcile.rules.next_steps import Goal
 from valkey_bootstrap.reconcile.rules.topology import current_layout, lost_nodes
-from valkey_bootstrap.reconcile.rules.views import Silent, Views, seen
+from valkey_bootstrap.reconcile.rules.views import Silent, Views, answering_nodes
 from valkey_bootstrap.reconcile.tuning import fast_window, in_use, own_window
 
 Tell = Callable[[str], None]
@@ -52,11 +52,11 @@ async def restart(deployment: Deployment, refs: Sequence[str | int], reporter: R
         cluster = change.cluster
         views = await clients.poll_patiently()
         named = [(await find_node(cluster, ref)).name for ref in refs]
-        names = list(dict.fromkeys(named or seen(views)))
+        names = list(dict.fromkeys(named or answering_nodes(views)))
         refuse_unhealthy(cluster, views, names)
         rolling = RollingRestart(change, cluster, await plan_again(cluster, reporter), clients, timeout)
         await rolling.check(names, views)
-        await warn_of_lost_settings(change, clients.only(seen(views).keys() & names))
+        await warn_of_lost_settings(change, clients.only(answering_nodes(views).keys() & names))
         views = await rolling.run(names)
         return make_status(cluster, await change.final_state(), views)
 
@@ -66,7 +66,7 @@ def refuse_unhealthy(cluster: Managed, views: Views, names: Collection[str], *, 
 
     With `patient`, doubts that pass by themselves are no obstacle: `RollingRestart.run` waits for their end.
     """
-    agreement, silent = agree(views, cluster.announced), views.keys() - seen(views).keys()
+    agreement, silent = agree(views, cluster.announced), views.keys() - answering_nodes(views).keys()
     # A server that runs a script does not stop before the script ends.
     busy = any(isinstance(view := views[name], Silent) and view.code == "busy" for name in names)
     if silent and silent <= set(names) and (patient or not busy):
@@ -81,7 +81,7 @@ def restart_order(names: Collection[str], views: Views) -> tuple[list[str], list
     A primary can hand over only while all nodes agree. So nodes that do not answer come first, and so do replicas
     that cannot follow a primary that answers. Those of a silent one may have the last copy of its keys.
     """
-    nodes = seen(views)
+    nodes = answering_nodes(views)
     ids = {view.id for view in nodes.values()}
     stuck = {name for name, view in nodes.items() if view.link == "down" and view.myself.primary in ids}
     working = {name: view.myself.role for name, view in nodes.items() if name not in stuck}
@@ -95,7 +95,7 @@ def lone_primaries(plan: Plan, names: Collection[str], views: Views) -> list[str
     Raises:
         Conflict: they save nothing, so that a restart would delete the only copy of their keys.
     """
-    nodes = seen(views)
+    nodes = answering_nodes(views)
     silent = [node for node in plan.nodes if node.name not in nodes]
     shards = current_layout(nodes, lost_nodes(silent, views)).shards
     alone = [shard.primary for shard in shards if shard.slots and not shard.replicas and shard.primary in names]
@@ -182,7 +182,7 @@ class RollingRestart:
 
     async def _in_turn(self, name: str, tell: Tell) -> Views:
         views = await self.clients.poll_patiently()
-        nodes = seen(views)
+        nodes = answering_nodes(views)
         if name in nodes and nodes[name].myself.slots and (replica := best_replica(name, views)) is not None:
             # The old primary need not be in sync again: it stops now, and may be too old to read a full copy.
             handed_over = Goal(self.plan.nodes, promoted(current_layout(nodes), replica))

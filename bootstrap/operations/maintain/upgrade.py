@@ -25,7 +25,7 @@ from valkey_bootstrap.planning.spec import Pull
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.deployment import Deployment, Managed, managed
 from valkey_bootstrap.reconcile.rules.migrations import reads_keys_of
-from valkey_bootstrap.reconcile.rules.views import Views, seen
+from valkey_bootstrap.reconcile.rules.views import Views, answering_nodes
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,7 +51,7 @@ class Upgrade:
 
 
 @dataclass(frozen=True, slots=True)
-class Target:
+class UpgradeTarget:
     """The new server: an image for containers, or a binary for local processes."""
 
     image: str | None = None
@@ -60,7 +60,7 @@ class Target:
 
 
 async def upgrade(
-    deployment: Deployment, target: Target, reporter: Reporter, *, timeout: float, dry_run: bool = False
+    deployment: Deployment, target: UpgradeTarget, reporter: Reporter, *, timeout: float, dry_run: bool = False
 ) -> Upgrade:
     """Restart all nodes that run another server. The record names the old one until all have the new one."""
     own = managed(deployment, "upgrade them")
@@ -73,7 +73,7 @@ async def upgrade(
         plan, views = await plan_with(new), await clients.poll_patiently()
         path, flag = plan.server.path, "image" if target.image else "server"
         plan = replace(plan, spec=replace(plan.spec, image=target.image, server=target.server and path))
-        running = {name: ServerInfo(view.flavor, view.version, "") for name, view in seen(views).items()}
+        running = {name: ServerInfo(view.flavor, view.version, "") for name, view in answering_nodes(views).items()}
         # Another build of the same version cannot be told from the old one, so that all nodes restart again.
         rebuilt = str(plan.server) == record.server and path != record.server_path
         names = [name for name in views if rebuilt or str(running.get(name)) != str(plan.server)]
@@ -115,11 +115,11 @@ async def finish_upgrade(cluster: Managed, reporter: Reporter, *, timeout: float
     """Finish an interrupted upgrade, with the server that its recorded command names."""
     assert cluster.record.underway is not None
     _, flag, path = shlex.split(cluster.record.underway.command)
-    target = Target(image=path) if flag == "--image" else Target(server=path)
+    target = UpgradeTarget(image=path) if flag == "--image" else UpgradeTarget(server=path)
     await upgrade(cluster, target, reporter, timeout=timeout)
 
 
-def _path(cluster: Managed, target: Target) -> str:
+def _path(cluster: Managed, target: UpgradeTarget) -> str:
     in_containers = cluster.record.network is not None
     wanted, other = (target.image, target.server) if in_containers else (target.server, target.image)
     if not wanted or other:
@@ -164,7 +164,7 @@ def _steps(plan: Plan, names: Collection[str], views: Views) -> tuple[tuple[str,
     def step(name: str) -> str:
         if name in alone:
             return "restarts in place: it has no replica, so its slots are away for 2 s and the time to load its data"
-        if name in at_once or not seen(views)[name].myself.slots:
+        if name in at_once or not answering_nodes(views)[name].myself.slots:
             return "restarts"
         return f"hands over to {best_replica(name, views) or 'its replica'}, and restarts"
 

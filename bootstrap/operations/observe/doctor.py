@@ -18,7 +18,7 @@ from valkey_bootstrap.planning.placement import Place
 from valkey_bootstrap.planning.plan import FORMAT_VERSION, Node
 from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.reconcile.deployment import Deployment, interrupted
-from valkey_bootstrap.reconcile.rules.views import seen
+from valkey_bootstrap.reconcile.rules.views import answering_nodes
 from valkey_bootstrap.runtimes.base import Vantage
 from valkey_bootstrap.runtimes.dialling import LocalVantage
 from valkey_bootstrap.runtimes.stored_state import InjectedFault
@@ -152,7 +152,9 @@ def remap(nodes: Sequence[Node], evidence: Evidence) -> dict[Address, Address]:
     for dial in evidence.dials:
         if dial.source or dial.port != "data" or dial.outcome == "open":
             continue
-        node = next((each for each in nodes if each.name == dial.node and each.name in seen(evidence.views)), None)
+        node = next(
+            (each for each in nodes if each.name == dial.node and each.name in answering_nodes(evidence.views)), None
+        )
         server = evidence.servers.get(dial.node)
         ways = [place for places in server.published.values() for place in places] if server is not None else []
         ways += [node.addresses.control] if node is not None else []

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import anyio
 
-from valkey_bootstrap.concurrency import each
+from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.errors import Conflict, NotConverged, RuntimeUnavailable
 from valkey_bootstrap.operations.state.cluster_state import ClusterState, loading_advice, read_state
 from valkey_bootstrap.operations.state.fault_kinds import describe_fault
@@ -28,7 +28,7 @@ from valkey_bootstrap.reconcile.rules.placeholder import never_met
 from valkey_bootstrap.reconcile.rules.serving import unserved
 from valkey_bootstrap.reconcile.rules.topology import is_at
 from valkey_bootstrap.reconcile.rules.verdict import SLOTS_MOVE, Gap, judge, lost_redundancy
-from valkey_bootstrap.reconcile.rules.views import LOADING, NodeView, Peer, Silent, Views, seen
+from valkey_bootstrap.reconcile.rules.views import LOADING, NodeView, Peer, Silent, Views, answering_nodes
 from valkey_bootstrap.reconcile.tuning import DEFAULTS, read_settings
 
 if TYPE_CHECKING:
@@ -191,8 +191,8 @@ async def interrupted_formation(deployment: Deployment, clients: Clients, views:
     found = await interrupted(deployment, clients)
     if found.recorded or (deployment.runtime is not None and never_met(views)):
         return found.command
-    asked = found.settings.keys() & seen(views).keys()
-    present, _ = await each(asked, lambda name: read_settings(name, clients, DEFAULTS))
+    asked = found.settings.keys() & answering_nodes(views).keys()
+    present, _ = await run_per_node(asked, lambda name: read_settings(name, clients, DEFAULTS))
     if any(left_by_command(values or {}, found.settings[name]) for name, values in present.items()):
         return found.command
     return ""
@@ -248,7 +248,7 @@ def make_status(
 
     `judge` explains the last three arguments.
     """
-    nodes = seen(views)
+    nodes = answering_nodes(views)
     judged = judge(views, {**met_at_loopback(nodes), **deployment.announced}, refusals, before)
     # Without the servers' own lines, a status consists of values that `dataclasses.asdict` turns into JSON.
     agreement = Agreement(judged.layout, tuple(replace(doubt, peer=None) for doubt in judged.told))
@@ -270,7 +270,7 @@ def describe_nodes(
     deployment: Deployment, views: Views, health: Mapping[str, str] | None = None
 ) -> tuple[NodeStatus, ...]:
     """Return the id, the role and the slots of each node, as it or the others report them. `health` is by node."""
-    nodes = seen(views)
+    nodes = answering_nodes(views)
     names = {view.id: name for name, view in nodes.items()}
     for node in deployment.nodes:
         if node.name in nodes:

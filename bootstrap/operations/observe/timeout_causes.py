@@ -98,7 +98,7 @@ async def lasting_findings(deployment: Deployment, clients: Clients) -> Sequence
     return found
 
 
-async def hopeless(deployment: Deployment, clients: Clients, what: str) -> NotConverged:
+async def wait_for_permanent_failure(deployment: Deployment, clients: Clients, what: str) -> NotConverged:
     """Return the error for an existing cluster, which begins with `what`, as soon as waiting cannot cure a cause."""
     found = await lasting_findings(deployment, clients)
     causes = {finding.node or "cluster": finding.text for finding in found}

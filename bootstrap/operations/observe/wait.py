@@ -19,7 +19,7 @@ from valkey_bootstrap.reconcile.loop import look_seconds, poll_seconds
 from valkey_bootstrap.reconcile.nodes import Unreachable
 from valkey_bootstrap.reconcile.probe import refused_writes
 from valkey_bootstrap.reconcile.rules.agreement import agree, summarize
-from valkey_bootstrap.reconcile.rules.views import seen
+from valkey_bootstrap.reconcile.rules.views import answering_nodes
 
 if TYPE_CHECKING:
     from valkey_bootstrap.doctor.evidence import Finding
@@ -135,7 +135,7 @@ async def _poll(find: Callable[[], Awaitable[Deployment]], nodes: int | None, *,
     state = await read_state(deployment)
     async with deployment.clients() as clients:
         views = await clients.poll()
-        if not seen(views):
+        if not answering_nodes(views):
             views = await with_stopped(deployment, views)
         # The status tolerates replicas that still copy data or that clients are not told of yet.
         status = make_status(deployment, state, views)

@@ -13,7 +13,7 @@ from typing import NoReturn
 
 import anyio
 
-from valkey_bootstrap.concurrency import beside, each
+from valkey_bootstrap.concurrency import beside, run_per_node
 from valkey_bootstrap.errors import NodeFailed, RuntimeUnavailable
 from valkey_bootstrap.operations.observe.status import Status, make_status, with_stopped
 from valkey_bootstrap.operations.state.cluster_state import ClusterState, read_state
@@ -26,7 +26,7 @@ from valkey_bootstrap.reconcile.probe import refused_writes
 from valkey_bootstrap.reconcile.rules.history import History, Incident
 from valkey_bootstrap.reconcile.rules.migrations import moves_ranges, read_migrations
 from valkey_bootstrap.reconcile.rules.open_slots import openings
-from valkey_bootstrap.reconcile.rules.views import NodeView, View, parse_info, seen
+from valkey_bootstrap.reconcile.rules.views import NodeView, View, answering_nodes, parse_info
 
 PAUSE_SECONDS = 0.2
 LOOKUP_SECONDS = 2.0
@@ -95,7 +95,7 @@ class _Watcher:
 
     async def poll_silent(self) -> NoReturn:
         while True:
-            silent = self.clients.only(self.views.keys() - seen(self.views).keys())
+            silent = self.clients.only(self.views.keys() - answering_nodes(self.views).keys())
             self.views |= await with_stopped(self.cluster, await silent.poll())
             await anyio.sleep(2 * PAUSE_SECONDS)
 
@@ -104,9 +104,9 @@ class _Watcher:
         rates: dict[str, float] = {}
         refusals: dict[str, str] = {}
         while True:
-            began, answering = time.time(), self.clients.only(seen(self.views))
+            began, answering = time.time(), self.clients.only(answering_nodes(self.views))
             self.views |= await answering.poll()
-            views, nodes = {**self.views}, seen(self.views)
+            views, nodes = {**self.views}, answering_nodes(self.views)
             infos, moving = await _read_work(answering.only(nodes), nodes)
             status = make_status(self.cluster, self.state, views, refusals, before)
             if (now := anyio.current_time()) - counted_at >= RATE_SECONDS:
@@ -132,7 +132,7 @@ async def _read_work(
     def ask(name: str) -> Awaitable[Sequence[Reply]]:
         return clients.run(name, *commands[: 1 + moves_ranges(nodes[name].flavor, nodes[name].version)])
 
-    replies, _ = await each(clients.names, ask)
+    replies, _ = await run_per_node(clients.names, ask)
     names = {view.id: name for name, view in nodes.items()}
     moving = Counter((one.node, names.get(one.other, "?")) for one in openings(nodes) if one.direction == "migrating")
     for name, (_, *jobs) in replies.items():

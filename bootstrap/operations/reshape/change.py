@@ -41,7 +41,7 @@ from valkey_bootstrap.reconcile.loop import poll_seconds
 from valkey_bootstrap.reconcile.move_slots import AGAIN, MoveFailed, refuse_moves, settle
 from valkey_bootstrap.reconcile.rules.next_steps import Goal
 from valkey_bootstrap.reconcile.rules.topology import lost_nodes
-from valkey_bootstrap.reconcile.rules.views import Views, seen
+from valkey_bootstrap.reconcile.rules.views import Views, answering_nodes
 from valkey_bootstrap.reconcile.tuning import fast_window, patient_window
 
 CALM_SECONDS = 10.0
@@ -182,18 +182,18 @@ async def _settle(
     """
     situation, reporter = servers.situation, options.reporter
     views = await _await_calm(situation, clients, phase, views)
-    names = set(given_up(situation, views)) - seen(views).keys()
+    names = set(given_up(situation, views)) - answering_nodes(views).keys()
     lost = [node for node in situation.nodes if node.name in names]
     if situation.unfinished and lost:
         from valkey_bootstrap.operations.servers.starting import promote_last_copies
 
         # By now, the servers would have arranged this themselves if they could.
-        await promote_last_copies(clients.only(seen(views)), lost, reporter)
+        await promote_last_copies(clients.only(answering_nodes(views)), lost, reporter)
         views = await _await_calm(situation, clients, phase, coverage=False)
     # `settle` may give slots of a lost node to another one. So a replica that has their keys must take over before.
     refuse_early_removal(situation, lost_nodes(lost, views), views)
-    living, finished_moves = clients.only(seen(views)), False
-    half_moved = any(view.myself.open_slots for view in seen(views).values())
+    living, finished_moves = clients.only(answering_nodes(views)), False
+    half_moved = any(view.myself.open_slots for view in answering_nodes(views).values())
     async with patient_window(await servers.window(living), living, reporter, views) if half_moved else nullcontext():
         while await settle(
             situation.cluster, clients, views, phase, given_up=lost, timeout=options.timeout, again=options.again
@@ -224,9 +224,9 @@ async def _outrank(goal: Goal, clients: Clients, views: Views, reporter: Reporte
     from valkey_bootstrap.reconcile.rules.returning import Claim
 
     # While it was alone, the old owner may have raised its own epoch to the next one after the highest.
-    highest = max(peer.epoch for view in seen(views).values() for peer in view.peers.values())
+    highest = max(peer.epoch for view in answering_nodes(views).values() for peer in view.peers.values())
     claims = [Claim(lost.slots, highest + 1) for lost in lost_nodes(goal.leaving, views).values()]
-    await outrank(claims, clients.only(seen(views)), reporter, goal.layout)
+    await outrank(claims, clients.only(answering_nodes(views)), reporter, goal.layout)
 
 
 async def _carry_out(

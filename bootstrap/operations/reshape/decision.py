@@ -27,7 +27,7 @@ from valkey_bootstrap.reconcile.rules.topology import (
     not_joined,
     without,
 )
-from valkey_bootstrap.reconcile.rules.views import Views, seen
+from valkey_bootstrap.reconcile.rules.views import Views, answering_nodes
 
 _REPAIRED_ON_THE_WAY: frozenset[DoubtKind] = frozenset(
     {"unknown", "stranger", "link", "flag", "state", "belief", "open", "replication", "hidden", "address"}
@@ -97,7 +97,7 @@ class Decision:
 def decide_change(situation: Situation, views: Views) -> Decision:
     """Return what the request changes. Raise `Conflict` if the nodes disagree, or if data or replicas would be lost."""
     nodes = {node.name: node for node in (*situation.nodes, *situation.recruits)}
-    answers = seen(views)
+    answers = answering_nodes(views)
     leaving = {name: nodes[name] for name in (*_asked_to_leave(situation, views), *_dropped(situation, views))}
     # If no node answers, it is unknown which nodes have not joined.
     unjoined = not_joined(list(nodes.values()), views) if answers else ()
@@ -179,7 +179,7 @@ def _dropped(situation: Situation, views: Views) -> list[str]:
 
 
 def _name(situation: Situation, ref: str | int, views: Views) -> str:
-    ids = {name: view.id for name, view in seen(views).items()}
+    ids = {name: view.id for name, view in answering_nodes(views).items()}
     return resolve_node(situation.host_names.get(ref, ref), situation.cluster.nodes, ids).name
 
 
@@ -196,9 +196,9 @@ def missed_nodes(situation: Situation, views: Views) -> list[str]:
     """
     if situation.unfinished is None:
         return []
-    silent = [node for node in situation.nodes if node.name not in seen(views)]
+    silent = [node for node in situation.nodes if node.name not in answering_nodes(views)]
     spared = set(given_up(situation, views))
-    if seen(views) and not situation.loses_data:
+    if answering_nodes(views) and not situation.loses_data:
         owners = {name for name, lost in lost_nodes(silent, views).items() if lost.slots}
         spared = set(situation.unfinished.leaving) - owners
     return [node.name for node in silent if node.name not in spared]
@@ -253,7 +253,7 @@ def _refuse_gaps(situation: Situation, now: Layout) -> None:
 
 def refuse_early_removal(situation: Situation, dead: Mapping[str, Lost], views: Views) -> None:
     """Raise `Conflict` if a replica has the keys of a dead primary that leaves, but has not taken over yet."""
-    nodes = seen(views)
+    nodes = answering_nodes(views)
     for name, lost in dead.items():
         replicas = [replica for replica, view in nodes.items() if view.myself.primary == lost.id]
         if not (lost.slots and replicas):

@@ -21,7 +21,7 @@ from valkey_bootstrap.reconcile.rules.agreement import Agreement, agree, summari
 from valkey_bootstrap.reconcile.rules.commands import Step
 from valkey_bootstrap.reconcile.rules.next_steps import Goal, Next
 from valkey_bootstrap.reconcile.rules.topology import Lost, best_copy, current_layout, lost_nodes, without
-from valkey_bootstrap.reconcile.rules.views import LATE, Silent, Views, seen
+from valkey_bootstrap.reconcile.rules.views import LATE, Silent, Views, answering_nodes
 
 
 async def failover(cluster: Deployment, ref: str | int, reporter: Reporter, *, timeout: float) -> Status:
@@ -82,7 +82,7 @@ def _goal(deployment: Deployment, views: Views, replica: str, dead: Mapping[str,
     members = [as_member(node) for node in deployment.nodes]
     return Goal(
         [member for member in members if member.name not in dead],
-        promoted(current_layout(seen(views), dead), replica, absent=dead),
+        promoted(current_layout(answering_nodes(views), dead), replica, absent=dead),
         absent=[member for member in members if member.name in dead],
     )
 
@@ -93,7 +93,7 @@ def dead_primary(node: str, deployment: Deployment, views: Views) -> dict[str, L
     The node may be this primary itself. The dead primary has no slots if a replica has taken over already.
     """
     members = {each.name: as_member(each) for each in deployment.nodes}
-    nodes = seen(views)
+    nodes = answering_nodes(views)
     silent = {name: view.code for name, view in views.items() if isinstance(view, Silent)}
     lost = lost_nodes([members[name] for name, code in silent.items() if code in ("unreachable", *LATE)], views)
     primary = nodes[node].myself.primary if node in nodes else lost[node].id if node in lost else None
@@ -118,7 +118,7 @@ def best_replica(node: str, views: Views, dead: Mapping[str, Lost] | None = None
     This is the node itself if it is a replica. For a primary, it is the connected replica that has received most of the
     primary's writes, or None if no replica is connected. Replicas of a dead primary need not be connected.
     """
-    nodes, lost = seen(views), (dead or {}).get(node)
+    nodes, lost = answering_nodes(views), (dead or {}).get(node)
     if lost is None and nodes[node].myself.role == "replica":
         return node
     primary = nodes[node].id if lost is None else lost.id

@@ -54,10 +54,12 @@ async def reach_goal(
     async def watch() -> None:
         await anyio.sleep(look_seconds(len(clients.names)))
         # Imported here, because most changes do not need it.
-        from valkey_bootstrap.operations.observe.timeout_causes import hopeless
+        from valkey_bootstrap.operations.observe.timeout_causes import wait_for_permanent_failure
 
         with suppress(RuntimeUnavailable):
-            raise await hopeless(cluster, clients, f'the change of "{cluster.name}" cannot be finished')
+            raise await wait_for_permanent_failure(
+                cluster, clients, f'the change of "{cluster.name}" cannot be finished'
+            )
 
     tell = change_phases(goal, phases)
     loop = Loop(

@@ -17,7 +17,7 @@ from valkey_bootstrap.planning.spec import ClusterSpec, replica_counts
 from valkey_bootstrap.planning.text import listing, plural
 
 if TYPE_CHECKING:
-    from valkey_bootstrap.operations.lookup.server_addresses import Target
+    from valkey_bootstrap.operations.lookup.server_addresses import ServerAddress
 
 Ref = str | int
 """A node as the user names it: by name, index, id prefix or address. See `resolve_node`."""
@@ -41,7 +41,7 @@ class AddNodes:
     number: int = 1
     primaries: bool = False
     replica_of: tuple[Ref, ...] = ()
-    servers: tuple[Target, ...] = ()
+    servers: tuple[ServerAddress, ...] = ()
 
     @property
     def command(self) -> str:

@@ -27,11 +27,11 @@ from valkey_bootstrap.reconcile.clients import Clients, open_clients
 from valkey_bootstrap.reconcile.deployment import Deployment, as_member
 from valkey_bootstrap.reconcile.nodes import ServerError
 from valkey_bootstrap.reconcile.rules.next_steps import Goal
-from valkey_bootstrap.reconcile.rules.views import NodeView, Views, seen
+from valkey_bootstrap.reconcile.rules.views import NodeView, Views, answering_nodes
 from valkey_bootstrap.reconcile.tuning import Window, foreign_window, in_use, read_journals
 
 if TYPE_CHECKING:
-    from valkey_bootstrap.operations.lookup.server_addresses import Target
+    from valkey_bootstrap.operations.lookup.server_addresses import ServerAddress
 
 REMOVE_SECONDS = 20.0
 
@@ -83,7 +83,7 @@ class ExternalServers:
         views = await clients.poll_patiently()
         if not self._options.dry_run:
             # This refuses to go on while another command works on these servers.
-            await read_journals(clients.only(seen(views)))
+            await read_journals(clients.only(answering_nodes(views)))
         if self._new:
             await self._refuse_unfit(views)
         return views
@@ -95,7 +95,7 @@ class ExternalServers:
         from valkey_bootstrap.reconcile.rules.admission import at_loopback, behind_other_ports, unfit
 
         new, names = self._new, {node.name for node in self._new}
-        members = [view for name, view in seen(views).items() if name not in names]
+        members = [view for name, view in answering_nodes(views).items() if name not in names]
         functions = {name for view in members if view.myself.slots for name in view.functions}
         suspected = (*at_loopback(new, self.situation.nodes), *behind_other_ports(new, views))
         misplaced = await without_forwarded(suspected, new, views, self.situation.cluster.access.connect)
@@ -169,7 +169,7 @@ async def external_servers(deployment: Deployment, request: Request, options: Ch
     ips = await _resolved(hosts | {name: target.address.host for name, target in targets.items()})
     asked = {**members, **{name: target.address for name, target in targets.items()}} if targets else {}
     async with open_clients(deployment.access.connect, asked) as clients:
-        nodes = seen(await clients.poll_patiently())
+        nodes = answering_nodes(await clients.poll_patiently())
     # A requested server may be a member already: a command that was killed may have introduced it and done no more. The
     # members may know it by another address than the user, so it is recognised by its id.
     ids = {nodes[name].id: name for name in members if name in nodes}
@@ -186,7 +186,7 @@ async def external_servers(deployment: Deployment, request: Request, options: Ch
     return ExternalServers(situation, planned[len(members) :], options)
 
 
-def _new_server(index: int, target: Target, ip: str, view: NodeView | None) -> Node:
+def _new_server(index: int, target: ServerAddress, ip: str, view: NodeView | None) -> Node:
     # The host of a discovered node is its IP address, too, so nodes of the same machine are recognised.
     addresses = external_addresses(target.address, ip, view.myself.bus_port if view else None)
     return Node(str(target.address), index, target.machine or ip, target.zone, addresses)

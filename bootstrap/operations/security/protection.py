@@ -30,7 +30,7 @@ from valkey_bootstrap.planning.spec import DEFAULT_USER, PASSWORD_VARIABLE, Clus
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Access, Managed
 from valkey_bootstrap.reconcile.nodes import Credentials, ServerError
-from valkey_bootstrap.reconcile.rules.views import Silent, seen
+from valkey_bootstrap.reconcile.rules.views import Silent, answering_nodes
 from valkey_bootstrap.runtimes.base import Record, Runtime, Secrets
 
 PASSWORD_FILE = "password"  # noqa: S105 -- a file's name
@@ -238,7 +238,7 @@ async def use_new_password(spec: ClusterSpec, secrets: Secrets, stored: Secrets,
         return
     views = await running.poll_patiently()
     refused = {name: view.reason for name, view in views.items() if isinstance(view, Silent) and view.code == "login"}
-    if refused or (PASSWORD_FILE in stored.files and not seen(views)):
+    if refused or (PASSWORD_FILE in stored.files and not answering_nodes(views)):
         right = f"give the right one with --password-file or {PASSWORD_VARIABLE}"
         raise Conflict(
             f'the cluster "{spec.name}" exists and has another password',
@@ -246,7 +246,7 @@ async def use_new_password(spec: ClusterSpec, secrets: Secrets, stored: Secrets,
             hint=right if refused else "leave out the password: the cluster's own is stored",
             nodes=refused,
         )
-    for name in [] if ACL_FILE in secrets.files else list(seen(views))[:1]:
+    for name in [] if ACL_FILE in secrets.files else list(answering_nodes(views))[:1]:
         (found,) = await running.read(name, ("CONFIG", "GET", "aclfile"))
         if not isinstance(found, ServerError) and any(found[1:]):
             # Servers that restart without it would lose all their other users.
@@ -257,7 +257,7 @@ async def use_new_password(spec: ClusterSpec, secrets: Secrets, stored: Secrets,
             )
     login = ("CONFIG", "SET", "masterauth", _text(secrets.files, PASSWORD_FILE))
     # A refusal is no failure: the error would show the password.
-    await running.run_checked({name: [login] for name in seen(views)}, optional=[login])
+    await running.run_checked({name: [login] for name in answering_nodes(views)}, optional=[login])
 
 
 async def load_secrets(

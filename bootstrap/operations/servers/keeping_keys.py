@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 
 import anyio
 
-from valkey_bootstrap.concurrency import each
+from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.errors import Conflict, NotConverged
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.planning.configuration import NODES_FILE, append_only_index, saves_every_write
@@ -17,7 +17,7 @@ from valkey_bootstrap.reconcile.loop import poll_seconds, run_steps
 from valkey_bootstrap.reconcile.rules.commands import BumpEpoch
 from valkey_bootstrap.reconcile.rules.returning import Claim, outranking, read_claim
 from valkey_bootstrap.reconcile.rules.topology import current_layout
-from valkey_bootstrap.reconcile.rules.views import seen
+from valkey_bootstrap.reconcile.rules.views import answering_nodes
 from valkey_bootstrap.runtimes.base import Record, Runtime
 from valkey_bootstrap.runtimes.records import spec_of
 
@@ -42,7 +42,7 @@ async def outrank(
     """
     steps: Sequence[BumpEpoch] = ()
     with anyio.move_on_after(OUTRANK_SECONDS):
-        while claims and (nodes := seen(await clients.poll_patiently())):
+        while claims and (nodes := answering_nodes(await clients.poll_patiently())):
             if not (steps := outranking(claims, layout or current_layout(nodes), nodes)):
                 return
             await run_steps(clients, reporter, steps)
@@ -70,7 +70,7 @@ async def refuse_deleted_files(record: Record, clients: Clients) -> None:
     its log, which no other server has. In containers, this cannot happen.
     """
     gone = [node.name for node in record.nodes if record.folder and node.name in record.empty - record.running]
-    answers, _ = await each(gone, lambda name: clients.run(name, ("CONFIG", "GET", "logfile")))
+    answers, _ = await run_per_node(gone, lambda name: clients.run(name, ("CONFIG", "GET", "logfile")))
     if lost := [name for name, [answer] in answers.items() if f"/{record.name}/{name}/" in str(answer)]:
         raise Conflict(
             f"the files of {listing(lost)} were deleted, so any change could lose the data",
@@ -86,7 +86,7 @@ async def save_again(runtime: Runtime, record: Record, clients: Clients) -> None
     with anyio.move_on_after(SAVE_SECONDS):
         while left:
             # A server refuses this while it saves its data already.
-            await each(left, lambda name: clients.run(name, ("BGREWRITEAOF",)))
+            await run_per_node(left, lambda name: clients.run(name, ("BGREWRITEAOF",)))
             await anyio.sleep(0.2)
             left = await without_data(runtime, record, left)
     if left:
@@ -98,7 +98,7 @@ async def save_again(runtime: Runtime, record: Record, clients: Clients) -> None
 
 
 async def _read(runtime: Runtime, cluster: str, names: Iterable[str], file: str) -> Mapping[str, bytes]:
-    found, errors = await each(names, lambda node: runtime.read(cluster, node, file))
+    found, errors = await run_per_node(names, lambda node: runtime.read(cluster, node, file))
     for error in errors.values():
         raise error
     return found

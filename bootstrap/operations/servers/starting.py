@@ -11,7 +11,7 @@ from pathlib import PurePath
 
 import anyio
 
-from valkey_bootstrap.concurrency import each, together
+from valkey_bootstrap.concurrency import run_per_node, together
 from valkey_bootstrap.errors import Conflict, NodeFailed, NotConverged, PortTaken
 from valkey_bootstrap.events import PhaseReporter, Reporter
 from valkey_bootstrap.operations.forming.formation import Formation, hide
@@ -29,7 +29,7 @@ from valkey_bootstrap.reconcile.nodes import ServerError, Unreachable
 from valkey_bootstrap.reconcile.rules.next_steps import Goal, next_steps, silent_copies, successors
 from valkey_bootstrap.reconcile.rules.placeholder import first_nodes_file
 from valkey_bootstrap.reconcile.rules.returning import kept_elsewhere
-from valkey_bootstrap.reconcile.rules.views import Views, seen
+from valkey_bootstrap.reconcile.rules.views import Views, answering_nodes
 from valkey_bootstrap.runtimes.base import Record, Runtime
 
 Files = Callable[[PlannedNode], Mapping[str, bytes]]
@@ -86,7 +86,7 @@ async def start_nodes(
         if keep and not saves_every_write(plan.spec.settings):
             # These servers may come back without their last writes, or without any keys. Replicas that went on running
             # have them, unless they were never in sync.
-            views = seen(await clients.only(record.running).poll_patiently())
+            views = answering_nodes(await clients.only(record.running).poll_patiently())
             replicas = {name: view for name, view in views.items() if view.myself.role == "replica"}
             behind = {name for name, view in replicas.items() if not view.synced or view.offset <= 1}
             await _keep_last_copies(formation, record, others, record.running - behind)
@@ -111,7 +111,7 @@ async def _await_listening(formation: Formation, running: Collection[str]) -> No
 
 
 async def _refusing_connections(clients: Clients, names: Collection[str]) -> list[str]:
-    _, errors = await each(names, lambda name: clients.run(name, ("PING",)))
+    _, errors = await run_per_node(names, lambda name: clients.run(name, ("PING",)))
     return sorted(name for name, error in errors.items() if error.code == "unreachable")
 
 
@@ -136,7 +136,9 @@ async def _start_without_data(start: _Start, record: Record, damaged: Mapping[st
     """Start servers whose data files are gone or damaged, once other nodes have their keys. They become replicas."""
     formation, runtime = start.formation, start.runtime
     plan, names = formation.plan, {node.name for node in start.nodes}
-    nodes = seen(await _keep_last_copies(formation, record, start.nodes, {node.name for node in plan.nodes} - names))
+    nodes = answering_nodes(
+        await _keep_last_copies(formation, record, start.nodes, {node.name for node in plan.nodes} - names)
+    )
     claims = await read_claims(runtime, plan.name, names)
     await outrank(claims.values(), formation.clients.only(nodes), formation.reporter)
     for name in sorted(names & claims.keys()):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from valkey_bootstrap.concurrency import each
+from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.runtimes.base import Runtime
@@ -12,7 +12,7 @@ from valkey_bootstrap.runtimes.base import Runtime
 
 async def stop_servers(runtime: Runtime, cluster: str, running: Sequence[str]) -> tuple[str, ...]:
     """Stop running servers side by side, and return their names."""
-    _, errors = await each(running, lambda node: runtime.control(cluster, node, "stop"))
+    _, errors = await run_per_node(running, lambda node: runtime.control(cluster, node, "stop"))
     if errors:
         raise NodeFailed(
             f"{listing(list(errors))} did not stop",

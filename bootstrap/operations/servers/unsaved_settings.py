@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterable
 
 import anyio
 
-from valkey_bootstrap.concurrency import each
+from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.errors import Conflict
 from valkey_bootstrap.operations.state.cluster_state import ClusterState
 from valkey_bootstrap.operations.state.frame import Change
@@ -17,7 +17,7 @@ from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Managed
 from valkey_bootstrap.reconcile.rules.commands import COVERAGE
 from valkey_bootstrap.reconcile.rules.pace import left_by_command
-from valkey_bootstrap.reconcile.rules.views import HIDDEN, parse_info, seen
+from valkey_bootstrap.reconcile.rules.views import HIDDEN, answering_nodes, parse_info
 from valkey_bootstrap.reconcile.tuning import read_settings
 
 WRITE_SECONDS = 300.0
@@ -40,7 +40,7 @@ async def present_settings(cluster: Managed, clients: Clients, also: Iterable[st
         await runtime.put(cluster.name, name, {CONFIG_FILE: original})
         return values
 
-    found, _ = await each(clients.names, read)
+    found, _ = await run_per_node(clients.names, read)
     return found
 
 
@@ -63,7 +63,7 @@ async def set_by_hand(cluster: Managed, state: ClusterState, clients: Clients) -
 
 async def _hides_its_state(name: str, clients: Clients) -> bool:
     """Return whether a killed creation or reset has left a server as `hide_state` makes it."""
-    views = seen(await clients.only([name]).poll())
+    views = answering_nodes(await clients.only([name]).poll())
     return any(view.state == HIDDEN for view in views.values())
 
 

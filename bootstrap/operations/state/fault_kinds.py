@@ -8,14 +8,14 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 
-from valkey_bootstrap.concurrency import each, together
+from valkey_bootstrap.concurrency import run_per_node, together
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.operations.state.table import Condition
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Managed
 from valkey_bootstrap.reconcile.rules.commands import Command, config_set
-from valkey_bootstrap.reconcile.rules.views import NodeView, seen
+from valkey_bootstrap.reconcile.rules.views import NodeView, answering_nodes
 from valkey_bootstrap.reconcile.tuning import read_settings
 from valkey_bootstrap.runtimes.stored_state import FaultName, InjectedFault
 
@@ -106,7 +106,7 @@ class Freeze(FaultKind):
     async def undo(self, fault: InjectedFault) -> None:
         cluster = self.cluster
         paused = cluster.record.running.intersection(fault.nodes)
-        await each(paused, lambda name: cluster.runtime.control(cluster.name, name, "resume"))
+        await run_per_node(paused, lambda name: cluster.runtime.control(cluster.name, name, "resume"))
 
 
 class Cut(FaultKind):
@@ -164,7 +164,7 @@ class FillMemory(FaultKind):
         await self.clients.run_checked({name: [fill] for name in victims.names})
 
     async def recovered(self, running: Collection[str]) -> Collection[str]:
-        limits, _ = await each(running, lambda name: read_settings(name, self.clients, ["maxmemory"]))
+        limits, _ = await run_per_node(running, lambda name: read_settings(name, self.clients, ["maxmemory"]))
         return [name for name, limit in limits.items() if limit and limit["maxmemory"] != _ONE_BYTE]
 
     async def undo(self, fault: InjectedFault) -> None:
@@ -195,7 +195,7 @@ class HoldSlot(FaultKind):
 
     async def recovered(self, running: Collection[str]) -> Collection[str]:
         views = await self.clients.only(running).poll()
-        return [name for name, view in seen(views).items() if not view.myself.open_slots]
+        return [name for name, view in answering_nodes(views).items() if not view.myself.open_slots]
 
     async def undo(self, fault: InjectedFault) -> None:
         """Forming the cluster finishes the move."""

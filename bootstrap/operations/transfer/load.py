@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 import anyio
 
-from valkey_bootstrap.concurrency import each, in_thread, together
+from valkey_bootstrap.concurrency import in_thread, run_per_node, together
 from valkey_bootstrap.data.files import PIECE
 from valkey_bootstrap.data.snapshot import EXPIRING_FIELDS, Key, Snapshot, type_name
 from valkey_bootstrap.errors import NodeFailed
@@ -33,7 +33,7 @@ from valkey_bootstrap.planning.text import harmless, plural
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.nodes import ServerError
-from valkey_bootstrap.reconcile.rules.views import NodeView, parse_info, seen
+from valkey_bootstrap.reconcile.rules.views import NodeView, answering_nodes, parse_info
 from valkey_bootstrap.reconcile.tuning import read_settings
 
 BATCH_KEYS = 10_000
@@ -237,7 +237,7 @@ class _Restoring:
             async with clients.streaming(name) as connection:
                 return await connection.run_packed(pieces, len(batch.keys[name]) + 1, within=self.primaries.timeout)
 
-        replies, errors = await each(batch.keys, send)
+        replies, errors = await run_per_node(batch.keys, send)
         for name, (selected, *answers) in replies.items():
             written = [
                 key for key, answer in zip(batch.keys[name], answers, strict=True) if answer == selected == b"OK"
@@ -274,7 +274,7 @@ class _Restoring:
         wrong = []
         if evicted := await self._evicted() - evicted_before:
             wrong.append(f"{plural(evicted, 'key')} had to give way to `maxmemory`")
-        views = seen(await self.primaries.clients.poll_patiently()).values()
+        views = answering_nodes(await self.primaries.clients.poll_patiently()).values()
         # The clocks of the servers may be ahead.
         soon = (time.time() + 60) * 1000
         for database in sorted({database for database, _ in self.lasting}):

@@ -9,7 +9,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 
-from valkey_bootstrap.concurrency import each, in_thread
+from valkey_bootstrap.concurrency import in_thread, run_per_node
 from valkey_bootstrap.data.files import PIECE
 from valkey_bootstrap.data.script import Line, Script, sure_type
 from valkey_bootstrap.errors import NodeFailed
@@ -35,7 +35,7 @@ class Primaries:
         """Send commands to several primaries side by side, and return their replies, with bytes for text."""
         if len(commands) == 1:  # a task would take longer than the command
             return {name: await self.clients.run_raw(name, *own, within=self.timeout) for name, own in commands.items()}
-        replies, errors = await each(
+        replies, errors = await run_per_node(
             commands, lambda name: self.clients.run_raw(name, *commands[name], within=self.timeout)
         )
         for error in errors.values():

@@ -14,7 +14,7 @@ from typing import IO, Any
 
 import anyio
 
-from valkey_bootstrap.concurrency import each, in_thread, to_the_end, together
+from valkey_bootstrap.concurrency import in_thread, run_per_node, to_the_end, together
 from valkey_bootstrap.data.snapshot import Snapshot
 from valkey_bootstrap.errors import Conflict, NodeFailed, NotConverged, UsageError
 from valkey_bootstrap.events import PhaseReporter, Reporter
@@ -27,7 +27,7 @@ from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.rules.agreement import agree
-from valkey_bootstrap.reconcile.rules.views import NodeView, parse_info, seen
+from valkey_bootstrap.reconcile.rules.views import NodeView, answering_nodes, parse_info
 from valkey_bootstrap.reconcile.tuning import fast_window, foreign_window
 
 DESCRIPTION = "saved.json"
@@ -64,7 +64,7 @@ class Saved:
 async def slot_owners(cluster: Deployment, clients: Clients) -> dict[str, NodeView]:
     """Return the primaries with slots. Raises `Conflict` unless each slot has exactly one. Replicas may be down."""
     views = await clients.poll_patiently()
-    owners = {name: view for name, view in seen(views).items() if view.myself.slots}
+    owners = {name: view for name, view in answering_nodes(views).items() if view.myself.slots}
     whole = is_partition(sorted(pair for view in owners.values() for pair in view.myself.slots))
     if not whole or any(view.myself.open_slots for view in owners.values()):
         raise not_healthy(cluster, agree(views), len(views))
@@ -113,7 +113,7 @@ async def take_snapshots(
         await together([*(partial(take, name) for name in files), *([end_pause] if pausing else [])])
     finally:
         if pausing and paused is None:
-            await to_the_end(partial(each, files, lambda name: clients.run(name, ("CLIENT", "UNPAUSE"))))
+            await to_the_end(partial(run_per_node, files, lambda name: clients.run(name, ("CLIENT", "UNPAUSE"))))
     return paused
 
 

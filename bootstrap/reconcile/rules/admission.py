@@ -14,7 +14,7 @@ from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.rules.agreement import FORBIDDEN_STATE, agree, same_numbers
 from valkey_bootstrap.reconcile.rules.placeholder import PLACEHOLDER
 from valkey_bootstrap.reconcile.rules.shards import regrouped
-from valkey_bootstrap.reconcile.rules.views import HIDDEN, NodeView, Peer, Silent, SilentCode, Views, seen
+from valkey_bootstrap.reconcile.rules.views import HIDDEN, NodeView, Peer, Silent, SilentCode, Views, answering_nodes
 
 FaultKind = Literal[
     "unreachable", "login", "protected", "mode", "version", "copy", "twice", "loopback", "port", "keys", "functions",
@@ -46,7 +46,7 @@ def admit(plan: Plan, views: Views, *, managed: bool, by_shards: bool = False) -
     if by_shards:
         faults += (Fault(name, "shard", text) for name, text in regrouped(plan, views))
     if not managed:
-        hidden = [name for name, view in seen(views).items() if view.state == HIDDEN]
+        hidden = [name for name, view in answering_nodes(views).items() if view.state == HIDDEN]
         faults += (Fault(name, "login", FORBIDDEN_STATE) for name in hidden)
     found = agree(views)
     settled = found.layout and not faults and not found.of("unknown", "stranger", "coverage")
@@ -56,7 +56,7 @@ def admit(plan: Plan, views: Views, *, managed: bool, by_shards: bool = False) -
     if not managed and not found.of("identity"):
         faults += behind_other_ports(plan.nodes, views)
     whole = found.only("hidden") and found.layout and all(shard.slots for shard in found.layout.shards)
-    usable, theirs = seen(views), (by_shards or not whole) and one_cluster(views, growing=by_shards)
+    usable, theirs = answering_nodes(views), (by_shards or not whole) and one_cluster(views, growing=by_shards)
     for node in plan.nodes:
         if node.name in usable:
             faults += _not_empty(node, views, managed=managed or (theirs and not usable[node.name].blank))
@@ -66,8 +66,8 @@ def admit(plan: Plan, views: Views, *, managed: bool, by_shards: bool = False) -
 
 def one_cluster(views: Views, *, growing: bool = False) -> bool:
     """Return whether these servers were in one cluster. Unless that is `growing`, an empty one replaces a lost node."""
-    ids = {view.id for view in seen(views).values()}
-    used = {view.id: view for view in seen(views).values() if not view.blank or view.keys}
+    ids = {view.id for view in answering_nodes(views).values()}
+    used = {view.id: view for view in answering_nodes(views).values() if not view.blank or view.keys}
     known = {peer.id for view in used.values() for peer in view.peers.values() if not peer.handshake}
     joined = any(used.keys() <= view.peers.keys() for view in used.values())
     if growing:
@@ -93,7 +93,7 @@ def behind_other_ports(servers: Sequence[PlannedNode], views: Views) -> Iterator
     Other nodes and clients look for them at that port. It may be forwarded to them, which `leads_elsewhere` decides. A
     single node has no others.
     """
-    nodes = seen(views)
+    nodes = answering_nodes(views)
     for server in servers if len(views) > 1 else ():
         if server.name in nodes and (port := nodes[server.name].myself.address.port) != server.addresses.meet.port:
             yield Fault(server.name, "port", f"sends other nodes and clients to port {port}, which does not lead to it")
@@ -109,7 +109,7 @@ def announced_places(server: PlannedNode, view: NodeView) -> set[Address]:
 def leads_elsewhere(server: PlannedNode, view: NodeView, answers: Views) -> bool:
     """Return whether a server's announced port does not lead to it. `answers` are from its `announced_places`."""
     places = announced_places(server, view)
-    ids = {answer.id for answer in seen({str(place): answers[str(place)] for place in places}).values()}
+    ids = {answer.id for answer in answering_nodes({str(place): answers[str(place)] for place in places}).values()}
 
     # Case 1: a server answers. It has to be this one.
     if ids:
@@ -131,7 +131,7 @@ def unfit(
     names = {node.name for node in newcomers}
     there = {name: view for name, view in views.items() if name in names}
     faults = [*_unusable(there), *_twice(views)]
-    for name, view in seen(there).items():
+    for name, view in answering_nodes(there).items():
         if view.id in members:
             # This server is a member that was given by another address: `_twice` reports it.
             continue
@@ -142,7 +142,7 @@ def unfit(
         if foreign := [library for library in view.functions if library not in functions]:
             faults.append(Fault(name, "functions", f"has function libraries: {listing(foreign)}"))
         known = [peer for peer in view.peers.values() if peer.id not in {view.id, *members} and not peer.handshake]
-        if known and not {peer.id for peer in known} <= {each.id for each in seen(there).values()}:
+        if known and not {peer.id for peer in known} <= {each.id for each in answering_nodes(there).values()}:
             faults.append(_in_other_cluster(name, known))
     return tuple(faults)
 
@@ -164,17 +164,17 @@ def _unusable(views: Views) -> Iterator[Fault]:
 
 def _twice(views: Views) -> Iterator[Fault]:
     first: dict[str, str] = {}
-    for name, view in seen(views).items():
+    for name, view in answering_nodes(views).items():
         if (other := first.setdefault(view.id, name)) == name:
             continue
-        if view.run == seen(views)[other].run:
+        if view.run == answering_nodes(views)[other].run:
             yield Fault(name, "twice", f"is the same server as {other} (node id {view.id[:8]})")
         else:
             yield Fault(name, "copy", f"has the same node id as {other}, since its `nodes.conf` is a copy")
 
 
 def _not_empty(node: PlannedNode, views: Views, *, managed: bool) -> Iterator[Fault]:
-    view = seen(views)[node.name]
+    view = answering_nodes(views)[node.name]
     if view.keys and (not managed or view.blank or PLACEHOLDER in view.peers):
         yield _holds_keys(node.name, view)
     if view.functions and not managed:
@@ -184,17 +184,19 @@ def _not_empty(node: PlannedNode, views: Views, *, managed: bool) -> Iterator[Fa
 
 
 def _foreign_peers(node: PlannedNode, target: Sequence[PlannedNode], views: Views, *, managed: bool) -> Iterator[Fault]:
-    members = {each.id for each in seen(views).values()}
+    members = {each.id for each in answering_nodes(views).values()}
     ports = {each.addresses.meet.port for each in target}
     # A peer at one of these ports is most likely a planned node that did not answer. That is a fault of its own.
-    unseen = {each.addresses.meet.port for each in target if each.name not in seen(views)}
+    unseen = {each.addresses.meet.port for each in target if each.name not in answering_nodes(views)}
 
     def lost(peer: Peer) -> bool:
         # Whether the peer is a planned node under the id that it had before it lost its data. Among external servers
         # the peer must also be dead: a live one at a planned port may belong to another cluster.
         return (managed and peer.address.port in ports) or bool(peer.faults and peer.address.port in {*ports, 0})
 
-    peers = [peer for peer in seen(views)[node.name].peers.values() if peer.id not in {*members, PLACEHOLDER}]
+    peers = [
+        peer for peer in answering_nodes(views)[node.name].peers.values() if peer.id not in {*members, PLACEHOLDER}
+    ]
     if strangers := [peer for peer in peers if not (peer.handshake or lost(peer) or peer.address.port in unseen)]:
         yield _in_other_cluster(node.name, strangers)
 

@@ -18,7 +18,7 @@ from valkey_bootstrap.planning.layout import Layout, Shard
 from valkey_bootstrap.planning.slots import SLOTS, expand, format_ranges, is_partition, slots_text
 from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.rules.topology import current_layout
-from valkey_bootstrap.reconcile.rules.views import HIDDEN, NO_NAME, NodeView, Peer, Silent, Views, seen
+from valkey_bootstrap.reconcile.rules.views import HIDDEN, NO_NAME, NodeView, Peer, Silent, Views, answering_nodes
 
 DoubtKind = Literal[
     "silent", "mode", "identity", "unknown", "stranger", "flag", "link", "state",
@@ -77,7 +77,7 @@ def agree(views: Views, announced: Mapping[str, Address] | None = None) -> Agree
 
     `announced` has the address to which nodes should send clients for each node, where that is known.
     """
-    nodes = seen(views)
+    nodes = answering_nodes(views)
     doubts = [*_absent(views), *_identity(nodes)]
     names = {view.id: name for name, view in nodes.items()}
     # CLUSTER SLOTS lists the primaries that own slots, and their replicas.

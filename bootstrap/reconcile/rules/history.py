@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 
 from valkey_bootstrap.planning.slots import expand
 from valkey_bootstrap.planning.text import plural
-from valkey_bootstrap.reconcile.rules.views import NodeView, Views, seen
+from valkey_bootstrap.reconcile.rules.views import NodeView, Views, answering_nodes
 
 KEPT = 100
 """How many incidents a history keeps."""
@@ -39,7 +39,7 @@ class History:
 
     def add(self, at: float, views: Views, *, serving: bool) -> None:
         """Note what has changed since the last poll, which began at `at`."""
-        nodes = seen(views)
+        nodes = answering_nodes(views)
         if self._members is not None:
             self._note_members(at, views, self._members)
             self._note_serving(at, serving=serving)
@@ -55,7 +55,7 @@ class History:
         return self.incidents[-1]
 
     def _note_members(self, at: float, views: Views, members: frozenset[str]) -> None:
-        nodes = seen(views)
+        nodes = answering_nodes(views)
         for name in sorted(members - views.keys()):
             self._tell(at, f"{name} left the cluster")
             self._silent.pop(name, None)

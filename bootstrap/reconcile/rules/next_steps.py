@@ -52,7 +52,7 @@ from valkey_bootstrap.reconcile.rules.topology import (
     unclaimed_slots,
     unowned_slots,
 )
-from valkey_bootstrap.reconcile.rules.views import NodeView, Views, seen
+from valkey_bootstrap.reconcile.rules.views import NodeView, Views, answering_nodes
 
 MESH_UP_TO = 48
 """Up to this many nodes, every node meets every other one, so that none has to learn of another node from gossip.
@@ -95,7 +95,7 @@ class Next:
 
 def next_steps(goal: Goal, views: Views) -> Next:  # noqa: PLR0911 - one for each case
     """Return what to do next, from what members and leaving nodes reported. The first case that applies decides."""
-    answers = seen(views)
+    answers = answering_nodes(views)
     nodes = without_placeholder(answers)
     members = {node.name: nodes[node.name] for node in goal.members if node.name in nodes}
 
@@ -174,7 +174,7 @@ def successors(empty: Sequence[PlannedNode], views: Views) -> dict[str, TakeOver
     Otherwise such a node would start empty at its old address. Its replicas would become empty, too, and the last copy
     of the keys would be lost.
     """
-    nodes, found = seen(views), {}
+    nodes, found = answering_nodes(views), {}
     for name, lost in _unreplaced(empty, views).items():
         if replicas := [each for each, view in nodes.items() if view.myself.primary == lost.id]:
             found[name] = TakeOver(best_copy(replicas, nodes))
@@ -186,7 +186,7 @@ def silent_copies(empty: Sequence[PlannedNode], others: Sequence[PlannedNode], v
 
     `views` are from after all `successors` have taken over.
     """
-    nodes = seen(views)
+    nodes = answering_nodes(views)
     silent = [node for node in others if node.name not in nodes]
     ids = {lost.id for lost in _unreplaced(empty, views).values()}
     known = lost_nodes(silent, views)
@@ -197,7 +197,7 @@ def silent_copies(empty: Sequence[PlannedNode], others: Sequence[PlannedNode], v
 def _unreplaced(empty: Sequence[PlannedNode], views: Views) -> dict[str, Lost]:
     """Return the lost primaries from which no replica has taken over yet."""
     # After one replica has taken over, the others may still follow the lost primary for a moment.
-    unowned = unclaimed_slots(seen(views))
+    unowned = unclaimed_slots(answering_nodes(views))
     return {name: lost for name, lost in lost_nodes(empty, views).items() if common(lost.slots, unowned)}
 
 
@@ -206,7 +206,7 @@ def soon(goal: Goal, views: Views) -> tuple[Replicate, ...]:
 
     A replica can follow its primary as soon as it knows that primary, while the other nodes are still meeting.
     """
-    nodes = seen(views)
+    nodes = answering_nodes(views)
     lines = {view.id: replace(view.myself, flags=view.myself.flags - {"myself"}) for view in nodes.values()}
     met = {name: replace(view, peers={**lines, **view.peers}) for name, view in nodes.items()}
     return tuple(step for step in next_steps(goal, {**views, **met}).steps if isinstance(step, Replicate))

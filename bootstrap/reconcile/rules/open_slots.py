@@ -27,7 +27,7 @@ from valkey_bootstrap.planning.slots import SLOTS, expand
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.rules.migrations import reads_keys_of
 from valkey_bootstrap.reconcile.rules.topology import unowned_slots
-from valkey_bootstrap.reconcile.rules.views import NodeView, Silent, Views, seen
+from valkey_bootstrap.reconcile.rules.views import NodeView, Silent, Views, answering_nodes
 
 _OPEN = re.compile(r"\[([0-9]{1,5})-([<>])-([0-9a-f]{40})\]")
 
@@ -118,7 +118,7 @@ def openings(views: Views) -> tuple[Opening, ...]:
     A replica repeats the open slots of its primary, but may miss that they were closed (valkey-io/valkey issue 998). As
     it learns SETSLOTs only from its primary, such a slot counts as open there.
     """
-    nodes = seen(views)
+    nodes = answering_nodes(views)
     names = {view.id: name for name, view in nodes.items()}
     found = [(name, text) for name, view in nodes.items() if view.link != "down" for text in view.myself.open_slots]
     leaders = [names.get(nodes[name].myself.primary or nodes[name].id) for name, _ in found]
@@ -218,7 +218,7 @@ class _Situation:
     """Finds the owner of a slot and the primary that has a node's data, from what the nodes report about themselves."""
 
     def __init__(self, views: Views) -> None:
-        self.nodes = seen(views)
+        self.nodes = answering_nodes(views)
         self._names = {view.id: name for name, view in self.nodes.items()}
         self.silent = tuple(name for name, view in views.items() if isinstance(view, Silent))
         self.unowned = expand(unowned_slots(self.nodes))

@@ -19,7 +19,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from valkey_bootstrap.reconcile.rules.agreement import Agreement
-from valkey_bootstrap.reconcile.rules.views import Views, seen
+from valkey_bootstrap.reconcile.rules.views import Views, answering_nodes
 
 BRISK_UP_TO = 48
 """Measured on two cores: 48 nodes still form within a second, and 100 flag each other as failing."""
@@ -115,7 +115,7 @@ def speakers(views: Views, agreement: Agreement) -> tuple[str, ...]:
     The result is empty while a node does not answer, or while many are still connecting to each other. Without a
     connection no ping can be sent, and connecting keeps the machine busy enough.
     """
-    nodes = seen(views)
+    nodes = answering_nodes(views)
     linking = {doubt.node for doubt in agreement.of("link")}
     if agreement.of("silent", "mode", "identity") or len(linking) > len(nodes) * STRAGGLERS:
         return ()
@@ -137,8 +137,10 @@ def ready_to_settle(views: Views, agreement: Agreement) -> tuple[str, ...]:
         return ()
     flagging = {doubt.node for doubt in agreement.of("flag")}
     if flagging:
-        return tuple(name for name in seen(views) if name in flagging)
+        return tuple(name for name in answering_nodes(views) if name in flagging)
     if agreement.of("belief"):
         return ()
     lacking = {doubt.node for doubt in agreement.of("state")}
-    return tuple(name for name, view in seen(views).items() if name in lacking and view.myself.role == "primary")
+    return tuple(
+        name for name, view in answering_nodes(views).items() if name in lacking and view.myself.role == "primary"
+    )

@@ -33,7 +33,7 @@ from valkey_bootstrap.reconcile.rules.commands import (
     Step,
     Transaction,
 )
-from valkey_bootstrap.reconcile.rules.views import HIDDEN, NodeView, Views, seen
+from valkey_bootstrap.reconcile.rules.views import HIDDEN, NodeView, Views, answering_nodes
 
 PLACEHOLDER = "0" * 40
 """The placeholder's node id."""
@@ -83,7 +83,7 @@ def follows_placeholder(view: NodeView) -> bool:
 
 def never_met(views: Views) -> bool:
     """Return whether the creation of a cluster with these nodes was interrupted before they agreed."""
-    nodes = seen(views)
+    nodes = answering_nodes(views)
     started = [view for view in nodes.values() if follows_placeholder(view) or view.state == HIDDEN]
     alone = [view for view in nodes.values() if follows_placeholder(view) or view.alone]
     return bool(started) or (len(views) > 1 and 0 < len(nodes) == len(alone))

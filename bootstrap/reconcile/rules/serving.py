@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from valkey_bootstrap.planning.slots import expand, gaps, slots_text
-from valkey_bootstrap.reconcile.rules.views import NO_NAME, Views, nameless, seen
+from valkey_bootstrap.reconcile.rules.views import NO_NAME, Views, answering_nodes, nameless
 
 
 def unserved(views: Views, refused: Mapping[str, str]) -> str:
@@ -13,7 +13,7 @@ def unserved(views: Views, refused: Mapping[str, str]) -> str:
     if refused:
         name, reason = next(iter(refused.items()))
         return f"{name} refuses writes: {reason}"
-    answers = seen(views)
+    answers = answering_nodes(views)
     nodes = [view for view in answers.values() if view.myself.role == "primary" and view.state == "ok"]
     # One that has moved reports ok for a while, and sends clients to the old addresses of the others.
     serving = [view.myself for view in nodes if view.links or view.alone]

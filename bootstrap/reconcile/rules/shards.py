@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.slots import expand, gaps, union
-from valkey_bootstrap.reconcile.rules.views import Views, seen
+from valkey_bootstrap.reconcile.rules.views import Views, answering_nodes
 
 
 def with_present_slots(plan: Plan, views: Views) -> Plan:
@@ -15,7 +15,7 @@ def with_present_slots(plan: Plan, views: Views) -> Plan:
 
     Slots without an owner go to the first shard that has none: most likely it has lost them with its data.
     """
-    shown = {name: view.peers.get(view.myself.primary or view.id) for name, view in seen(views).items()}
+    shown = {name: view.peers.get(view.myself.primary or view.id) for name, view in answering_nodes(views).items()}
     present = {
         shard.primary: union(pair for name in shard.nodes if (leader := shown.get(name)) for pair in leader.slots)
         for shard in plan.layout.shards
@@ -29,7 +29,7 @@ def with_present_slots(plan: Plan, views: Views) -> Plan:
 
 def regrouped(plan: Plan, views: Views) -> Iterator[tuple[str, str]]:
     """Find servers that are in other shards than planned, each with a description. Any node of a shard may lead it."""
-    nodes = seen(views)
+    nodes = answering_nodes(views)
     names = {view.id: name for name, view in nodes.items()}
     for shard in plan.layout.shards:
         present = [name for name in shard.nodes if name in nodes]

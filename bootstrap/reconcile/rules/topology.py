@@ -11,7 +11,7 @@ from valkey_bootstrap.planning.addressing import NodeAddresses
 from valkey_bootstrap.planning.layout import Layout, Shard, make_layout
 from valkey_bootstrap.planning.plan import PlannedNode
 from valkey_bootstrap.planning.slots import SlotRange, common, expand, gaps, union
-from valkey_bootstrap.reconcile.rules.views import NodeView, Peer, View, Views, seen
+from valkey_bootstrap.reconcile.rules.views import NodeView, Peer, View, Views, answering_nodes
 
 
 class Lost(NamedTuple):
@@ -152,7 +152,7 @@ def best_copy(replicas: Collection[str], nodes: Mapping[str, NodeView]) -> str:
 
 def members_of(leaving: Sequence[PlannedNode], views: Views) -> Views:
     """Return the views that must agree with each other: without leaving and absent nodes that are already out."""
-    known, nodes = still_known(leaving, views), seen(views)
+    known, nodes = still_known(leaving, views), answering_nodes(views)
     answering, leaving_names = {view.id for view in nodes.values()}, {node.name for node in leaving}
     staying = [view for name, view in nodes.items() if name not in leaving_names]
 
@@ -186,7 +186,7 @@ def still_known(leaving: Sequence[PlannedNode], views: Views) -> dict[str, str]:
     """Return name -> node id for the leaving nodes that other nodes still know, even if they do not answer."""
     if not leaving:
         return {}
-    nodes = seen(views)
+    nodes = answering_nodes(views)
     leaving_names = {node.name for node in leaving}
     known = {peer.id: peer for name, view in nodes.items() if name not in leaving_names for peer in view.peers.values()}
     # A leaving node with slots must forget a dead one, too. Before that, no other node can get the dead node's slots.
@@ -206,7 +206,7 @@ def still_known(leaving: Sequence[PlannedNode], views: Views) -> dict[str, str]:
 
 def lost_nodes(leaving: Sequence[PlannedNode], views: Views) -> dict[str, Lost]:
     """Return name -> what the others report about it, for the leaving nodes that do not answer."""
-    nodes = seen(views)
+    nodes = answering_nodes(views)
     found: dict[str, Lost] = {}
     for name, node_id in still_known(leaving, views).items():
         if name in nodes:
@@ -222,7 +222,7 @@ def not_joined(nodes: Sequence[PlannedNode], views: Views) -> list[PlannedNode]:
 
     Such nodes may know each other: a command may have been killed while it introduced them.
     """
-    there = seen(views)
+    there = answering_nodes(views)
     names = {view.id: name for name, view in there.items()}
     if any(view.myself.slots for view in there.values()):
         empty = {name for name, view in there.items() if view.myself.role == "primary" and not view.myself.slots}

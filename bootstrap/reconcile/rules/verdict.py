@@ -13,7 +13,7 @@ from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.layout import Layout
 from valkey_bootstrap.planning.slots import expand
 from valkey_bootstrap.reconcile.rules.agreement import Agreement, Doubt, DoubtKind, agree, coverage
-from valkey_bootstrap.reconcile.rules.views import NodeView, Views, seen
+from valkey_bootstrap.reconcile.rules.views import NodeView, Views, answering_nodes
 
 SLOTS_MOVE: tuple[DoubtKind, ...] = ("belief", "coverage", "open")
 """What nodes show while slots move from one primary to another. It is only wrong if it lasts."""
@@ -34,7 +34,7 @@ def judge(
     shows them, too: otherwise the slots are moving.
     """
     agreement = agree(views, announced)
-    nodes, earlier, new = seen(views), seen(before or {}), copying(views)
+    nodes, earlier, new = answering_nodes(views), answering_nodes(before or {}), copying(views)
     doubts = [
         doubt
         for doubt in agreement.doubts
@@ -70,7 +70,7 @@ def _denied(doubt: Doubt, nodes: Mapping[str, NodeView]) -> frozenset[int | str]
 
 def copying(views: Views) -> dict[str, str]:
     """Return the replicas that are connected to their primary and still copy its data: replica -> primary."""
-    nodes = seen(views)
+    nodes = answering_nodes(views)
     names = {view.id: name for name, view in nodes.items()}
     # A primary reports its replicas by their addresses, which NAT may change. Their ports are not unique. So the ports
     # of the replicas that are in sync are left out.

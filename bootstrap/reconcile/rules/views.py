@@ -134,7 +134,7 @@ View = NodeView | Silent
 Views = Mapping[str, View]
 
 
-def seen(views: Views) -> dict[str, NodeView]:
+def answering_nodes(views: Views) -> dict[str, NodeView]:
     """Return the nodes that answered and are in cluster mode."""
     return {name: view for name, view in views.items() if isinstance(view, NodeView) and view.cluster_mode}
 
