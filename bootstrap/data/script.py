@@ -5,76 +5,125 @@ from __future__ import annotations
 import re
 from codecs import BOM_UTF8
 from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 
 from valkey_bootstrap.data.files import MappedFile
 
-Line = tuple[int, Sequence[bytes]]
-"""The number of a line, and its words."""
+ANY_TYPE = b""
+"""The `sure_type` of a command that works on keys of every type."""
 
-_WORD = re.compile(rb"""([^\s"']*)(?:"((?:[^"\\]|\\.)*)"|'((?:\\'|[^'])*)')?(?:\s+|$)""")
-_ESCAPE = re.compile(rb"\\(?:x([0-9a-fA-F]{2})|(.))")
+_WORD = re.compile(rb"""(?P<bare>[^\s"']*)(?:"(?P<double>(?:[^"\\]|\\.)*)"|'(?P<single>(?:\\'|[^'])*)')?(?:\s+|$)""")
+"""A word: text without quotation marks, and then perhaps text in double or in single ones."""
+_ESCAPE = re.compile(rb"\\(?:x(?P<hex>[0-9a-fA-F]{2})|(?P<character>.))")
 _ESCAPED = {b"n": b"\n", b"r": b"\r", b"t": b"\t", b"b": b"\b", b"a": b"\a"}
+# For speed: `in` finds a number in bytes much faster than it finds bytes.
+_DOUBLE_QUOTE = ord('"')
+_SINGLE_QUOTE = ord("'")
 _COMMAND = re.compile(rb"[A-Za-z][\w.-]*")
 _FOR_ONE_CONNECTION = re.compile(rb"MULTI|EXEC|WATCH|[PS]?SUBSCRIBE|MONITOR|AUTH|HELLO|RESET|QUIT", re.IGNORECASE)
 _SECONDS = re.compile(rb"[1-9]\d{0,8}")
 _SCORE = re.compile(rb"-?\d{1,18}(\.\d+)?")
+_TYPE_ADDED_TO = {b"LPUSH": b"list", b"RPUSH": b"list", b"SADD": b"set"}
+
+
+# A script has one for each line: a frozen class or a `NamedTuple` takes longer to create.
+@dataclass(slots=True)
+class Line:
+    """A command, and the number of its line in the file."""
+
+    number: int
+    words: Sequence[bytes]
 
 
 class Script(MappedFile):
     """A file of commands. Empty lines, and those that begin with `#`, are left out."""
 
     def lines(self) -> Iterator[Line]:
-        at, number = len(BOM_UTF8) * (self.content[:3] == BOM_UTF8), 0
-        while at < len(self.content):
+        content = self.content
+        at = len(BOM_UTF8) if content[: len(BOM_UTF8)] == BOM_UTF8 else 0
+        number = 0
+        while at < len(content):
             self.passed(at)
-            end = self.content.find(b"\n", at) + 1 or len(self.content)
-            text, at, number = self.content[at:end].strip(), end, number + 1
-            if text and not text.startswith(b"#"):
-                yield number, self._words(number, text) if b'"' in text or b"'" in text else text.split()
+            end = content.find(b"\n", at)
+            if end < 0:
+                end = len(content)
+            text = content[at:end].strip()
+            at = end + 1
+            number += 1
+            if not text or text.startswith(b"#"):
+                continue
+            if _DOUBLE_QUOTE in text or _SINGLE_QUOTE in text:
+                yield Line(number, self._split_quoted(number, text))
+            else:
+                yield Line(number, text.split())
 
-    def _words(self, number: int, text: bytes) -> list[bytes]:
-        words, at = [], 0
+    def _split_quoted(self, number: int, text: bytes) -> list[bytes]:
+        words = []
+        at = 0
         while at < len(text):
-            if not (word := _WORD.match(text, at)):
+            word = _WORD.match(text, at)
+            if not word:
                 hint = """write a value with quotation marks in the other kind: '{"a": 1}'"""
                 raise self.unusable(f"has a misplaced quotation mark in line {number}", hint)
-            double = _ESCAPE.sub(_unescaped, word[2] or b"")
-            words.append(word[1] + double + (word[3] or b"").replace(b"\\'", b"'"))
+            words.append(_unquoted(word))
             at = word.end()
         return words
 
     def survey(self) -> int:
         """Check the form of all lines, and return the number of commands."""
         total = 0
-        for number, words in self.lines():
-            if not _COMMAND.fullmatch(words[0]):
+        for line in self.lines():
+            command = line.words[0]
+            if not _COMMAND.fullmatch(command):
                 hint = "give a snapshot (dump.rdb), a folder of `save`, HOST:PORT, or one command on each line"
-                raise self.unusable(f"is no snapshot, and its line {number} is no command", hint)
-            if _FOR_ONE_CONNECTION.fullmatch(words[0]):
-                reason = f"has {words[0].decode()} in line {number}, but its commands go to several nodes"
+                raise self.unusable(f"is no snapshot, and its line {line.number} is no command", hint)
+            if _FOR_ONE_CONNECTION.fullmatch(command):
+                reason = f"has {command.decode()} in line {line.number}, but its commands go to several nodes"
                 raise self.unusable(reason, "remove this line")
             total += 1
         return total
 
 
+def _unquoted(word: re.Match[bytes]) -> bytes:
+    bare, double_quoted, single_quoted = word.groups()
+    if double_quoted:
+        return bare + _ESCAPE.sub(_unescaped, double_quoted)
+    if single_quoted:
+        return bare + single_quoted.replace(b"\\'", b"'")
+    return bare
+
+
 def _unescaped(escape: re.Match[bytes]) -> bytes:
-    return bytes([int(escape[1], 16)]) if escape[1] else _ESCAPED.get(escape[2], escape[2])
+    if escape["hex"]:
+        return bytes([int(escape["hex"], 16)])
+    character = escape["character"]
+    return _ESCAPED.get(character, character)
 
 
 def sure_type(words: Sequence[bytes]) -> bytes | None:
-    """Return the type of key on which a command cannot fail, nor on a missing key. b"" stands for every type.
+    """Return the type of key on which a command cannot fail, nor on a missing key. That may be `ANY_TYPE`.
 
     Later commands need not wait for its answer. For all but the usual commands that fill a server, the result is None.
     """
-    name, values = words[0].upper(), words[2:]
-    pairs = bool(values) and len(values) % 2 == 0
-    if name == b"SET":
-        expiring = len(values) == 3 and values[1].upper() in (b"EX", b"PX") and _SECONDS.fullmatch(values[2])
-        return b"string" if len(values) == 1 or expiring else None
-    if name == b"ZADD":
-        return b"zset" if pairs and all(map(_SCORE.fullmatch, values[::2])) else None
-    if name in (b"HSET", b"HMSET"):
-        return b"hash" if pairs else None
-    if name == b"EXPIRE":
-        return b"" if len(values) == 1 and _SECONDS.fullmatch(values[0]) else None
-    return {b"LPUSH": b"list", b"RPUSH": b"list", b"SADD": b"set"}.get(name) if values else None
+    command = words[0].upper()
+    values = words[2:]
+    if not values:
+        return None
+    if command == b"SET" and (len(values) == 1 or _is_value_with_expiry(values)):
+        return b"string"
+    in_pairs = len(values) % 2 == 0
+    if command == b"ZADD" and in_pairs and all(map(_SCORE.fullmatch, values[::2])):
+        return b"zset"
+    if command in (b"HSET", b"HMSET") and in_pairs:
+        return b"hash"
+    if command == b"EXPIRE" and len(values) == 1 and _SECONDS.fullmatch(values[0]):
+        return ANY_TYPE
+    return _TYPE_ADDED_TO.get(command)
+
+
+def _is_value_with_expiry(values: Sequence[bytes]) -> bool:
+    match values:
+        case [_, unit, duration]:
+            return unit.upper() in (b"EX", b"PX") and _SECONDS.fullmatch(duration) is not None
+        case _:
+            return False

@@ -7,59 +7,80 @@ decode it. That needs neither a server to start on the file, nor memory for a se
 from __future__ import annotations
 
 import re
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
-from typing import IO, TypeAlias
+from typing import IO
 
 import anycrc  # type: ignore[import-untyped]
 
 from valkey_bootstrap.data.files import MappedFile
+from valkey_bootstrap.data.rdb_format import (
+    MODULE_END,
+    MODULE_PARTS,
+    NUMBER,
+    SCORE_AS_TEXT,
+    SKIPPED_RECORDS,
+    TEXT,
+    VALUE_FORMATS,
+    Opcode,
+    Shape,
+    ValueType,
+)
 from valkey_bootstrap.planning.slots import key_slot
 
 MAGIC = re.compile(rb"(?:REDIS0|VALKEY)(\d{3})")
 _crc64: Callable[..., int] = anycrc.Model("CRC64-REDIS").calc
 """Returns the checksum of bytes. A second argument is that of the bytes before them."""
 
-Shape: TypeAlias = "tuple[str | int | Shape, ...]"
-"""The parts of a value: a `_TEXT`, a `_NUMBER`, so many bytes, or a tuple that is repeated after a count."""
+HEADER_BYTES = 9
+_VERSION_BYTES = 2
+_CHECKSUM_BYTES = 8
+_TRAILER_BYTES = 1 + _CHECKSUM_BYTES
+"""A snapshot ends with `Opcode.END` and the checksum."""
+_NO_CHECKSUM = bytes(_CHECKSUM_BYTES)
+"""What servers write with `rdbchecksum no`."""
 
-_TEXT, _NUMBER, _SCORE, _MODULE = "text", "number", "score", "module"
+DUMP_OVERHEAD = 1 + _VERSION_BYTES + _CHECKSUM_BYTES
+"""The bytes that `RESTORE` needs around a value: its type before it, the format's version and a checksum after it."""
 
+# The first byte of a number or a text says how it is stored (`rdbLoadLen`). Below `_14_BITS`, it is the number itself,
+# or the length of the text.
+_14_BITS = 0x40
+_32_BITS = 0x80
+_64_BITS = 0x81
+_INTEGER_8 = 0xC0
+_INTEGER_16 = 0xC1
+_INTEGER_32 = 0xC2
+_COMPRESSED = 0xC3
+_NUMBER_BYTES = {_32_BITS: 4, _64_BITS: 8}
+_INTEGER_BYTES = {_INTEGER_8: 1, _INTEGER_16: 2, _INTEGER_32: 4}
 
-def _stream(numbers: int, of_group: int, of_consumer: int) -> Shape:
-    pending, consumers = (24, _NUMBER), (_TEXT, of_consumer, (16,))
-    return ((_TEXT, _TEXT), *[_NUMBER] * numbers, (_TEXT, *[_NUMBER] * of_group, pending, consumers))
+_FIRST_SPECIAL_SCORE = 253
+"""From here on, the length of a score stands for NaN or an infinity, and no text follows."""
 
-
-# The numbers are `RDB_TYPE_...` and `RDB_OPCODE_...` in rdb.h, and the shapes those of `rdbSaveObject`.
-_VALUES: dict[int, tuple[str, Shape]] = {
-    0: ("string", (_TEXT,)),
-    **dict.fromkeys((1, 14), ("list", ((_TEXT,),))), 10: ("list", (_TEXT,)), 18: ("list", ((_NUMBER, _TEXT),)),
-    2: ("set", ((_TEXT,),)), **dict.fromkeys((11, 20), ("set", (_TEXT,))),
-    3: ("zset", ((_TEXT, _SCORE),)), 5: ("zset", ((_TEXT, 8),)), **dict.fromkeys((12, 17), ("zset", (_TEXT,))),
-    4: ("hash", ((_TEXT, _TEXT),)), **dict.fromkeys((9, 13, 16), ("hash", (_TEXT,))),
-    22: ("hash", ((_TEXT, _TEXT, 8),)), 24: ("hash", (8, (_NUMBER, _TEXT, _TEXT))), 25: ("hash", (8, _TEXT)),
-    15: ("stream", _stream(3, 2, 8)), 19: ("stream", _stream(8, 3, 8)), 21: ("stream", _stream(8, 3, 16)),
-    7: ("", (_NUMBER, _MODULE)),
-}  # fmt: skip
-EXPIRING_FIELDS = frozenset({22, 24, 25})
-"""The kinds of hashes whose fields have expiry times. Such a key is gone with its last field."""
-
-_SKIPPED: dict[int, Shape] = {
-    244: (_NUMBER,) * 3, 247: (_NUMBER, _MODULE), 248: (_NUMBER,), 249: (1,), 250: (_TEXT,) * 2, 251: (_NUMBER,) * 2,
-}  # fmt: skip
-"""Sizes of slots and of tables, the state of modules, when and how often a key was used, and facts about the server."""
-_FUNCTION, _EXPIRY, _OLD_EXPIRY, _DATABASE, _END = 245, 252, 253, 254, 255
-_MODULE_PARTS: dict[int, Shape] = {1: (_NUMBER,), 2: (_NUMBER,), 3: (4,), 4: (8,), 5: (_TEXT,)}
-
-Key = tuple[int, bytes, int, int, int, int]
-"""Database, name, expiry time in milliseconds or 0, kind of the value, and where the value begins and ends."""
+_LONG_AGO = 1
+"""Replaces the expiry time 0, which would mean that the key does not expire."""
 
 
-def type_name(kind: int) -> str:
-    """Return what `TYPE` says of a value of this kind, "" for one of a module."""
-    return _VALUES[kind][0]
+# A snapshot has one for each key: a frozen class or a `NamedTuple` takes longer to create.
+@dataclass(slots=True)
+class Key:
+    """A key of a snapshot.
+
+    Args:
+        expiry: the time in milliseconds since 1970, 0 if the key does not expire.
+        kind: the `ValueType` of its value.
+        start: where the value begins in the file.
+        end: the position after the value.
+    """
+
+    database: int
+    name: bytes
+    expiry: int
+    kind: int
+    start: int
+    end: int
 
 
 @dataclass(slots=True)
@@ -77,138 +98,196 @@ class Snapshot(MappedFile):
 
     def __init__(self, name: str, file: IO[bytes]) -> None:
         super().__init__(name, file)
-        if not (magic := MAGIC.match(self.content[:9])):
+        magic = MAGIC.match(self.content[:HEADER_BYTES])
+        if not magic:
             raise self.unusable("is no snapshot of a server")
         self.format = int(magic[1])
-        self._footer = self.format.to_bytes(2, "little")
+        self._version = self.format.to_bytes(_VERSION_BYTES, "little")
         self.functions: set[bytes] = set()
-        # With `rdbchecksum no`, servers write 0.
-        if self.content[-9] != _END or self.content[-8:] not in (bytes(8), self._checksum(0, len(self.content) - 8)):
+        if not self._is_whole():
             raise self.unusable(
                 "is cut off or damaged: its checksum is wrong", "copy it again, after the server has saved"
             )
 
+    def _is_whole(self) -> bool:
+        if self.content[-_TRAILER_BYTES] != Opcode.END:
+            return False
+        checksum = self._checksum(0, len(self.content) - _CHECKSUM_BYTES)
+        return self.content[-_CHECKSUM_BYTES:] in (_NO_CHECKSUM, checksum)
+
     def _checksum(self, start: int, end: int, before: bytes = b"", after: bytes = b"") -> bytes:
-        found = _crc64(before)
+        checksum = _crc64(before)
         for piece in self.pieces(start, end):
-            found = _crc64(piece, found)
-        return _crc64(after, found).to_bytes(8, "little")
+            checksum = _crc64(piece, checksum)
+        return _crc64(after, checksum).to_bytes(_CHECKSUM_BYTES, "little")
 
-    def dump(self, kind: int, start: int, end: int) -> bytes:
-        """Return a value as `RESTORE` takes it."""
-        body = b"%c%b%b" % (kind, self.content[start:end], self._footer)
-        return body + _crc64(body).to_bytes(8, "little")
+    def dump(self, key: Key) -> bytes:
+        """Return the value of a key as `RESTORE` takes it."""
+        body = b"%c%b%b" % (key.kind, self.content[key.start : key.end], self._version)
+        return body + _crc64(body).to_bytes(_CHECKSUM_BYTES, "little")
 
-    def dump_in_pieces(self, kind: int, start: int, end: int) -> Iterator[bytes]:
-        yield bytes([kind])
-        yield from self.pieces(start, end)
-        yield self._footer + self._checksum(start, end, bytes([kind]), self._footer)
+    def dump_in_pieces(self, key: Key) -> Iterator[bytes]:
+        """Yield the bytes of `dump`, without having all of them in memory."""
+        kind = bytes([key.kind])
+        yield kind
+        yield from self.pieces(key.start, key.end)
+        yield self._version + self._checksum(key.start, key.end, before=kind, after=self._version)
 
     def survey(self, *, with_slots: bool) -> Contents:
-        found = Contents()
-        for database, name, _, kind, start, end in self.read_keys():
-            found.keys[database] += 1
+        contents = Contents()
+        # Counting in a `Counter` is slower.
+        key_counts: defaultdict[int, int] = defaultdict(int)
+        for key in self.read_keys():
+            key_counts[key.database] += 1
             if with_slots:
-                found.slots.add(key_slot(name))
-            found.largest = max(found.largest, end - start)
-            found.needs_modules |= kind == 7
-        return found
+                contents.slots.add(key_slot(key.name))
+            value_size = key.end - key.start
+            if value_size > contents.largest:  # noqa: PLR1730 - a call of `max` for every key is slower
+                contents.largest = value_size
+            if key.kind == ValueType.MODULE:
+                contents.needs_modules = True
+        contents.keys.update(key_counts)
+        return contents
 
     def read_keys(self) -> Iterator[Key]:
-        content, at, database, expiry = self.content, 9, 0, 0
+        """Yield all keys. Records before a key give its database and its expiry time."""
+        content = self.content
+        at = HEADER_BYTES
+        database = 0
+        expiry = 0
         try:
-            while (kind := content[at]) != _END:
+            while (kind := content[at]) != Opcode.END:
                 at += 1
-                if kind in _VALUES:
-                    name, start = self._text(at)
+                if kind in VALUE_FORMATS:
+                    name, start = self._read_text(at)
                     # Most values are short strings, for which the general way takes a third of all the time.
-                    short = kind == 0 and content[start] < 0x40
-                    at = start + 1 + content[start] if short else self._skip(start, _VALUES[kind][1])
+                    if kind == ValueType.STRING and content[start] < _14_BITS:
+                        at = start + 1 + content[start]
+                    else:
+                        at = self._skip(start, VALUE_FORMATS[kind].shape)
                     if at >= self._release_at:
                         self.passed(at)
-                    yield database, name, expiry, kind, start, at
+                    yield Key(database, name, expiry, kind, start, at)
                     expiry = 0
-                elif kind == _EXPIRY:
-                    expiry, at = int.from_bytes(content[at : at + 8], "little") or 1, at + 8
-                elif kind == _OLD_EXPIRY:
-                    expiry, at = int.from_bytes(content[at : at + 4], "little") * 1000 or 1, at + 4
-                elif kind == _DATABASE:
-                    database, at = self._number(at)
+                elif kind == Opcode.EXPIRY_MILLISECONDS:
+                    expiry = int.from_bytes(content[at : at + 8], "little") or _LONG_AGO
+                    at += 8
+                elif kind == Opcode.EXPIRY_SECONDS:
+                    expiry = int.from_bytes(content[at : at + 4], "little") * 1000 or _LONG_AGO
+                    at += 4
+                elif kind == Opcode.DATABASE:
+                    database, at = self._read_number(at)
                     self.passed(at)
-                elif kind == _FUNCTION:
-                    code, at = self._text(at)
+                elif kind == Opcode.FUNCTION:
+                    code, at = self._read_text(at)
                     self.functions.add(code)
                 else:
-                    at = self._skip(at, _SKIPPED[kind])
+                    at = self._skip(at, SKIPPED_RECORDS[kind])
         except LookupError as error:
             raise self.unusable(f"is damaged at byte {at}, or has a kind of data there that is not known") from error
-        if at != len(content) - 9:
+        if at != len(content) - _TRAILER_BYTES:
             raise self.unusable(f"is damaged at byte {at}")
 
-    def _number(self, at: int) -> tuple[int, int]:
+    def _read_number(self, at: int) -> tuple[int, int]:
         """Return a number (`rdbLoadLen`), and the position after it."""
         first = self.content[at]
-        if first < 0x40:
+        if first < _14_BITS:
             return first, at + 1
-        if first < 0x80:
-            return (first & 0x3F) << 8 | self.content[at + 1], at + 2
-        end = at + {0x80: 5, 0x81: 9}[first]
+        if first < _32_BITS:
+            high_bits = first - _14_BITS
+            return high_bits << 8 | self.content[at + 1], at + 2
+        end = at + 1 + _NUMBER_BYTES[first]
         return int.from_bytes(self.content[at + 1 : end]), end
 
     def _text_bounds(self, at: int) -> tuple[int, int]:
         """Return where the bytes of a text begin and end. It may be stored as an integer, or compressed."""
         first = self.content[at]
-        if 0xC0 <= first <= 0xC2:
-            return at + 1, at + 1 + (1 << first - 0xC0)
-        size, start = self._number(at + (first == 0xC3))
-        start = self._number(start)[1] if first == 0xC3 else start
+        if first in _INTEGER_BYTES:
+            size = _INTEGER_BYTES[first]
+            start = at + 1
+        elif first == _COMPRESSED:
+            size, after_size = self._read_number(at + 1)
+            _uncompressed_size, start = self._read_number(after_size)
+        else:
+            size, start = self._read_number(at)
         return start, start + size
 
-    def _text(self, at: int) -> tuple[bytes, int]:
-        if (first := self.content[at]) < 0x40:
-            return self.content[at + 1 : at + 1 + first], at + 1 + first
+    def _read_text(self, at: int) -> tuple[bytes, int]:
+        """Return a text, and the position after it."""
+        first = self.content[at]
+        if first < _14_BITS:
+            end = at + 1 + first
+            return self.content[at + 1 : end], end
         start, end = self._text_bounds(at)
         stored = self.content[start:end]
-        if first < 0xC0:
-            return stored, end
-        return _decompressed(stored) if first == 0xC3 else b"%d" % int.from_bytes(stored, "little", signed=True), end
+        if first in _INTEGER_BYTES:
+            return b"%d" % int.from_bytes(stored, "little", signed=True), end
+        if first == _COMPRESSED:
+            return _decompress_lzf(stored), end
+        return stored, end
 
     def _skip(self, at: int, shape: Shape) -> int:
+        """Return the position after the parts of a shape."""
         for part in shape:
-            if part == _TEXT:
-                at = self._text_bounds(at)[1]
-            elif part == _NUMBER:
-                at = self._number(at)[1]
+            if part == TEXT:
+                _, at = self._text_bounds(at)
+            elif part == NUMBER:
+                _, at = self._read_number(at)
             elif isinstance(part, int):
                 at += part
             elif isinstance(part, tuple):
-                count, at = self._number(at)
+                count, at = self._read_number(at)
                 for _ in range(count):
-                    self.passed(at := self._skip(at, part))
-            elif part == _SCORE:
-                at += 1 + (self.content[at] if self.content[at] < 253 else 0)
+                    at = self._skip(at, part)
+                    self.passed(at)
+            elif part == SCORE_AS_TEXT:
+                at = self._skip_score(at)
             else:
-                while self.content[at]:
-                    self.passed(at := self._skip(at + 1, _MODULE_PARTS[self.content[at]]))
-                at += 1
+                at = self._skip_module_data(at)
         if at > len(self.content):
             raise IndexError(at)
         return at
 
+    def _skip_score(self, at: int) -> int:
+        length = self.content[at]
+        if length >= _FIRST_SPECIAL_SCORE:
+            return at + 1
+        return at + 1 + length
 
-def _decompressed(stored: bytes) -> bytes:
-    """Return a text that LZF has compressed: runs of plain bytes, and references to earlier ones."""
-    text, at = bytearray(), 0
+    def _skip_module_data(self, at: int) -> int:
+        while self.content[at] != MODULE_END:
+            at = self._skip(at + 1, MODULE_PARTS[self.content[at]])
+            self.passed(at)
+        return at + 1
+
+
+_LZF_LONG_REFERENCE = 7
+"""The length in a control byte which says that the next byte has to be added to it."""
+_LZF_LENGTH_BIAS = 2
+
+
+def _decompress_lzf(stored: bytes) -> bytes:
+    """Return a text that LZF has compressed: runs of plain bytes, and references to earlier ones.
+
+    Each begins with a control byte. Its upper three bits are the length of a reference, or 0 for a run. The lower five
+    are the length of the run, or the upper bits of the reference's distance.
+    """
+    text = bytearray()
+    at = 0
     while at < len(stored):
-        control, at = stored[at], at + 1
-        if control < 32:
-            text += stored[at : at + control + 1]
-            at += control + 1
+        length = stored[at] >> 5
+        lower_bits = stored[at] & 0b11111
+        at += 1
+        if length == 0:
+            run_end = at + lower_bits + 1
+            text += stored[at:run_end]
+            at = run_end
             continue
-        size = control >> 5
-        if size == 7:
-            size, at = size + stored[at], at + 1
-        back, at = ((control & 31) << 8) + stored[at] + 1, at + 1
-        for _ in range(size + 2):
-            text.append(text[-back])
+        if length == _LZF_LONG_REFERENCE:
+            length += stored[at]
+            at += 1
+        distance = (lower_bits << 8) + stored[at] + 1
+        at += 1
+        for _ in range(length + _LZF_LENGTH_BIAS):
+            text.append(text[-distance])
     return bytes(text)

@@ -2,6 +2,7 @@
 
 import pytest
 
+from valkey_bootstrap.data.script import Line
 from valkey_bootstrap.operations.transfer.run_script import _groups
 
 
@@ -19,7 +20,7 @@ from valkey_bootstrap.operations.transfer.run_script import _groups
     ],
 )
 def test_a_group_ends_with_the_first_line_that_can_fail(script, groups):
-    lines = [(number, text.encode().split()) for number, text in enumerate(script.split(";"), 1)]
-    keys = {number: words[1:2] for number, words in lines}
+    lines = [Line(number, text.encode().split()) for number, text in enumerate(script.split(";"), 1)]
+    keys = {line.number: line.words[1:2] for line in lines}
     types = {b"new": b"none", b"text": b"string", b"list": b"list"}
-    assert [[number for (number, _), _ in group] for group in _groups(lines, keys, types)] == groups
+    assert [[line.number for line in group] for group in _groups(lines, keys, types)] == groups

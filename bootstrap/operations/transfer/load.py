@@ -1,44 +1,40 @@
-"""Loads data into a running cluster: each key and each command goes to the primary of its slot."""
+"""Loads data into a running cluster: each key and each command goes to the primary of its slot.
+
+This module has the steps. `sources` reads and checks the files, `batches` packs the keys of snapshots as commands,
+`restore` sends these, `proof` checks that the keys have arrived, and `run_script` runs files of commands.
+"""
 
 from __future__ import annotations
 
 import dataclasses
 import re
 import shlex
-import time
-from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass, field
-from functools import partial
-from itertools import chain, islice
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass
 from typing import Any, NamedTuple
 
-import anyio
-
-from valkey_bootstrap.concurrency import in_thread, run_per_node, together
-from valkey_bootstrap.data.files import PIECE
-from valkey_bootstrap.data.snapshot import EXPIRING_FIELDS, Key, Snapshot, type_name
-from valkey_bootstrap.errors import NodeFailed
-from valkey_bootstrap.events import PhaseReporter, Reporter
+from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.state.frame import changing
 from valkey_bootstrap.operations.state.table import Intent
-from valkey_bootstrap.operations.transfer.run_script import Primaries, run_script
+from valkey_bootstrap.operations.transfer.batches import BatchReader
+from valkey_bootstrap.operations.transfer.primaries import Primaries
+from valkey_bootstrap.operations.transfer.proof import Proof
+from valkey_bootstrap.operations.transfer.restore import KeySender, load_functions
+from valkey_bootstrap.operations.transfer.run_script import run_script
 from valkey_bootstrap.operations.transfer.save import slot_owners
 from valkey_bootstrap.operations.transfer.sources import LIMITS, Data, Sources
 from valkey_bootstrap.planning.layout import Layout
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
 from valkey_bootstrap.planning.site import ServerInfo
-from valkey_bootstrap.planning.slots import key_slot
-from valkey_bootstrap.planning.text import harmless, plural
+from valkey_bootstrap.planning.slots import SlotRange
+from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment
-from valkey_bootstrap.reconcile.nodes import ServerError
-from valkey_bootstrap.reconcile.rules.views import NodeView, answering_nodes, parse_info
+from valkey_bootstrap.reconcile.rules.views import NodeView
 from valkey_bootstrap.reconcile.tuning import read_settings
 
 BATCH_KEYS = 10_000
-SAMPLES = 100
-"""How many keys are asked for their type and expiry time at the end."""
+"""How many keys are sent together at most."""
 
 
 @dataclass(slots=True)
@@ -113,192 +109,68 @@ async def fill(
 
     `again` is the layout of a cluster that was just emptied, and has taken this data before. That needs no proof.
     """
-    result = Loaded(commands=sum(data.scripts.values()))
+    first_time = again is None
     async with cluster.clients() as clients:
-        if again is None:
-            owners = await slot_owners(cluster, clients)
-            slots = {name: view.myself.slots for name, view in owners.items()}
-            replicas = {name: len(view.attached) for name, view in owners.items()}
-        else:
-            slots = {shard.primary: shard.slots for shard in again.shards}
-            replicas = {shard.primary: len(shard.replicas) for shard in again.shards}
+        shards = await _find_shards(cluster, clients, again)
+        slots = {name: shard.slots for name, shard in shards.items()}
         primaries = Primaries(clients.only(slots), slots, timeout)
-        if data.snapshots:
-            total = sum(contents.keys.total() for contents in data.snapshots.values())
-            with reporter.phase("fill", f"Loading {plural(total, 'key')}", "", total=total) as phase:
-                await _Restoring(primaries, data, result, phase, replace).run(proving=again is None)
-                expired = f"; {result.expired} had expired" if result.expired else ""
-                phase.done_title = f"Loaded {plural(result.keys, 'key')}{expired}"
-        for script, total in data.scripts.items():
-            with reporter.phase(
-                "run", f"Running {script.name}", f"Ran {plural(total, 'command')}", total=total
-            ) as phase:
-                await run_script(script, primaries, phase, again=again is not None)
-        waits = {name: [("WAIT", str(number), f"{timeout * 500:.0f}")] for name, number in replicas.items()}
-        for name, (copies,) in (await primaries.send(waits)).items():
-            if isinstance(copies, int) and copies < replicas[name]:
-                reporter.warn(f"the replicas of {name} are still copying the data: {cluster.command('wait')}")
+        result = await _load_snapshots(data, primaries, reporter, replace=replace, proving=first_time)
+        result.commands = await _run_scripts(data, primaries, reporter, again=not first_time)
+        for name in await _wait_for_replicas(primaries, shards):
+            reporter.warn(f"the replicas of {name} are still copying the data: {cluster.command('wait')}")
     return result
 
 
-@dataclass(slots=True)
-class _Batch:
-    """Keys of one database by primary, their commands as they are sent, and how many bytes of snapshots they are."""
-
-    database: int
-    size: int
-    keys: defaultdict[str, list[Key]] = field(default_factory=lambda: defaultdict(list))
-    packed: dict[str, Iterable[bytes]] = field(default_factory=dict)
+class _Shard(NamedTuple):
+    slots: Sequence[SlotRange]
+    replica_count: int
 
 
-@dataclass(slots=True)
-class _Restoring:
-    """Sends the keys and functions of snapshots.
+async def _find_shards(cluster: Deployment, clients: Clients, layout: Layout | None) -> dict[str, _Shard]:
+    """Return the shards by the names of their primaries. The servers are asked only if the layout is not known."""
+    if layout is not None:
+        return {shard.primary: _Shard(shard.slots, len(shard.replicas)) for shard in layout.shards}
+    owners = await slot_owners(cluster, clients)
+    return {name: _Shard(view.myself.slots, len(view.attached)) for name, view in owners.items()}
 
-    `lasting`: database, and minute of the expiry or 0 -> the number of keys that the cluster must have until then.
-    """
 
-    primaries: Primaries
-    data: Data
-    result: Loaded
-    phase: PhaseReporter
-    replace: bool
-    lasting: Counter[tuple[int, int]] = field(default_factory=Counter)
-    samples: list[Key] = field(default_factory=list)
-
-    @property
-    def _apart(self) -> int:
-        return self.phase.total // SAMPLES + 1
-
-    async def run(self, *, proving: bool) -> None:
-        evicted, began = await self._evicted() if proving else 0, anyio.current_time()
-        size, sent = sum(len(snapshot.content) for snapshot in self.data.snapshots), 0
-        batches = chain.from_iterable(map(self._batches, self.data.snapshots))
-        coming: list[_Batch] = []
-
-        async def read() -> None:
-            await in_thread(coming.extend, islice(batches, 1))
-
-        await read()
-        while coming:
-            # The servers work on one batch while the next one is read.
-            await together([partial(self._send, batch := coming.pop()), read])
-            sent += batch.size
-            left = (anyio.current_time() - began) * (size - sent) / sent
-            done = self.result.keys + self.result.existing + self.result.expired
-            self.phase.progress(done, f"{sent / 1e6:.0f} of {size / 1e6:.0f} MB, about {left:.0f} s left")
-        await self._load_functions()
+async def _load_snapshots(
+    data: Data, primaries: Primaries, reporter: Reporter, *, replace: bool, proving: bool
+) -> Loaded:
+    """Send the keys and the function libraries. With `proving`, check afterwards that the keys have arrived."""
+    if not data.snapshots:
+        return Loaded()
+    total = sum(contents.keys.total() for contents in data.snapshots.values())
+    reader = BatchReader(primaries.owner_of, most_keys=BATCH_KEYS, replace=replace)
+    proof = Proof(primaries, total)
+    sender = KeySender(primaries, reader, proof)
+    with reporter.phase("fill", f"Loading {plural(total, 'key')}", "", total=total) as phase:
         if proving:
-            await self._prove(evicted)
-
-    def _batches(self, snapshot: Snapshot) -> Iterator[_Batch]:
-        """Yield the keys that have not expired. A large value has its own batch, and is read while it is sent."""
-        keys: list[Key] = []
-        now, size = time.time() * 1000, 0
-        for key in snapshot.read_keys():
-            database, name, expiry, _, start, stop = key
-            if 0 < expiry <= now:
-                self.result.expired += 1
-                continue
-            if keys and (len(keys) >= BATCH_KEYS or size + stop - start > PIECE or database != keys[0][0]):
-                yield self._packed(snapshot, keys, size)
-                now, keys, size = time.time() * 1000, [], 0
-            keys.append(key)
-            size += len(name) + stop - start + 2
-        if keys:
-            yield self._packed(snapshot, keys, size)
-
-    def _packed(self, snapshot: Snapshot, keys: Sequence[Key], size: int) -> _Batch:
-        batch, owner_of, tomorrow = _Batch(keys[0][0], size), self.primaries.owner_of, (time.time() + 86_400) * 1000
-        minutes = Counter(key[2] // 60_000 if key[2] < tomorrow else 0 for key in keys if key[3] not in EXPIRING_FIELDS)
-        self.lasting.update({(batch.database, minute): number for minute, number in minutes.items()})
-        for key in keys:
-            batch.keys[owner_of[key_slot(key[1])]].append(key)
-        head = b"*%d\r\n$7\r\nRESTORE\r\n" % (5 + self.replace) + b"$%d\r\n%b\r\n$%d\r\n%d\r\n$%d\r\n"
-        tail = b"\r\n$6\r\nABSTTL\r\n" + b"$7\r\nREPLACE\r\n" * self.replace
-        for owner, own in batch.keys.items():
-            heads = [
-                head % (len(name), name, len(str(at)), at, stop - start + 11) for _, name, at, _, start, stop in own
-            ]
-            if len(keys) == 1:
-                batch.packed[owner] = chain(heads, snapshot.dump_in_pieces(*own[0][3:]), [tail])
-            else:
-                commands = (
-                    begin + snapshot.dump(key[3], key[4], key[5]) for begin, key in zip(heads, own, strict=True)
-                )
-                batch.packed[owner] = [tail.join(commands) + tail]
-        return batch
-
-    async def _send(self, batch: _Batch) -> None:
-        clients, select = self.primaries.clients, b"*2\r\n$6\r\nSELECT\r\n$%d\r\n%d\r\n"
-
-        async def send(name: str) -> Sequence[object]:
-            pieces = chain([select % (len(str(batch.database)), batch.database)], batch.packed[name])
-            async with clients.streaming(name) as connection:
-                return await connection.run_packed(pieces, len(batch.keys[name]) + 1, within=self.primaries.timeout)
-
-        replies, errors = await run_per_node(batch.keys, send)
-        for name, (selected, *answers) in replies.items():
-            written = [
-                key for key, answer in zip(batch.keys[name], answers, strict=True) if answer == selected == b"OK"
-            ]
-            self.samples += written[-self.result.keys % self._apart :: self._apart]
-            self.result.keys += len(written)
-            for key, answer in zip(batch.keys[name], answers, strict=True) if len(written) < len(answers) else ():
-                if str(answer).startswith("BUSYKEY"):
-                    self.result.existing += 1
-                elif not answer == selected == b"OK":
-                    reason = selected if isinstance(selected, ServerError) else answer
-                    errors[name] = NodeFailed(f"{name} refuses the key {_shown(key[1])}: {reason}", code="refused")
-                    break
-        for error in errors.values():
-            error.hint = "when the cause is removed, run the same command again: it goes on"
-            raise error
-
-    async def _load_functions(self) -> None:
-        codes = sorted(set[bytes]().union(*(snapshot.functions for snapshot in self.data.snapshots)))
-        commands = [(b"FUNCTION", b"LOAD", *[b"REPLACE"] * self.replace, code) for code in codes]
-        for name, replies in (await self.primaries.send(dict.fromkeys(self.primaries.clients.names, commands))).items():
-            for reply in replies:
-                if isinstance(reply, ServerError) and not re.fullmatch("Library .* already exists", reply.text):
-                    raise NodeFailed(f"{name} refuses a function library: {reply}", code="refused")
-        self.result.functions = len(codes)
-
-    async def _evicted(self) -> int:
-        replies = await self.primaries.send({name: [("INFO", "stats")] for name in self.primaries.clients.names})
-        texts = (reply.decode() for (reply,) in replies.values() if isinstance(reply, bytes))
-        return sum(int(parse_info(text).get("evicted_keys", 0)) for text in texts)
-
-    async def _prove(self, evicted_before: int) -> None:
-        """Check that each database has enough keys, and that the samples have their types and expiry times."""
-        wrong = []
-        if evicted := await self._evicted() - evicted_before:
-            wrong.append(f"{plural(evicted, 'key')} had to give way to `maxmemory`")
-        views = answering_nodes(await self.primaries.clients.poll_patiently()).values()
-        # The clocks of the servers may be ahead.
-        soon = (time.time() + 60) * 1000
-        for database in sorted({database for database, _ in self.lasting}):
-            has = sum(view.keys.get(f"db{database}", 0) for view in views)
-            needs = sum(
-                n for (at, minute), n in self.lasting.items() if at == database and not 0 < minute * 60_000 < soon
-            )
-            wrong += [f"database {database} has {has} of {needs} keys"] if has < needs else []
-        samples: defaultdict[str, list[Key]] = defaultdict(list)
-        for key in self.samples:
-            if not 0 < key[2] < soon and key[3] not in EXPIRING_FIELDS:
-                samples[self.primaries.owner_of[key_slot(key[1])]].append(key)
-        questions = {
-            name: [ask for db, key, *_ in keys for ask in (("SELECT", str(db)), ("TYPE", key), ("PEXPIRETIME", key))]
-            for name, keys in samples.items()
-        }
-        for name, replies in (await self.primaries.send(questions)).items():
-            for key, kind, expiry in zip(samples[name], replies[1::3], replies[2::3], strict=True):
-                if expiry != (key[2] or -1) or type_name(key[3]).encode() not in (kind, b""):
-                    wrong.append(f"the key {_shown(key[1])} differs from its source")
-        if wrong:
-            hint = "if clients changed keys meanwhile, that is the cause; otherwise give the cluster more memory"
-            raise NodeFailed(f"not all data has arrived: {'; '.join(wrong[:3])}", code="keys-missing", hint=hint)
+            await proof.begin()
+        await sender.send_keys(data.snapshots, phase)
+        functions = await load_functions(primaries, data.snapshots, replace=replace)
+        if proving:
+            await proof.check()
+        phase.done_title = f"Loaded {plural(sender.written, 'key')}"
+        if reader.expired:
+            phase.done_title += f"; {reader.expired} had expired"
+    return Loaded(keys=sender.written, existing=sender.existing, expired=reader.expired, functions=functions)
 
 
-def _shown(name: bytes) -> str:
-    return f"`{harmless(name[:80].decode(errors='surrogateescape'))}`"
+async def _run_scripts(data: Data, primaries: Primaries, reporter: Reporter, *, again: bool) -> int:
+    """Run the scripts one after the other, and return the number of their commands."""
+    for script, total in data.scripts.items():
+        with reporter.phase("run", f"Running {script.name}", f"Ran {plural(total, 'command')}", total=total) as phase:
+            await run_script(script, primaries, phase, again=again)
+    return sum(data.scripts.values())
+
+
+async def _wait_for_replicas(primaries: Primaries, shards: Mapping[str, _Shard]) -> list[str]:
+    """Wait until the replicas have all data, and return the primaries whose replicas took too long."""
+    # The servers wait for half of the time limit, so that their replies arrive within it.
+    milliseconds = f"{primaries.timeout * 1000 / 2:.0f}"
+    waits = {name: [("WAIT", str(shard.replica_count), milliseconds)] for name, shard in shards.items()}
+    replies = await primaries.send(waits)
+    return [
+        name for name, (copies,) in replies.items() if isinstance(copies, int) and copies < shards[name].replica_count
+    ]

@@ -8,120 +8,163 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import islice
+from typing import NamedTuple
 
-from valkey_bootstrap.concurrency import in_thread, run_per_node
+from valkey_bootstrap.concurrency import in_thread
 from valkey_bootstrap.data.files import PIECE
-from valkey_bootstrap.data.script import Line, Script, sure_type
+from valkey_bootstrap.data.script import ANY_TYPE, Line, Script, sure_type
 from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.events import PhaseReporter
-from valkey_bootstrap.planning.slots import SLOTS, SlotRange, key_slot
-from valkey_bootstrap.reconcile.clients import Clients
-from valkey_bootstrap.reconcile.nodes import RawCommand, Reply, ServerError
+from valkey_bootstrap.operations.transfer.primaries import Primaries
+from valkey_bootstrap.planning.slots import key_slot
+from valkey_bootstrap.reconcile.nodes import Reply, ServerError
 
 LINES_AT_ONCE = 2000
 
+_MISSING = b"none"
+"""What `TYPE` says of a key that does not exist."""
 
-class Primaries:
-    """The connections to the primaries of a cluster. `owner_of` has the name of each slot's primary."""
+KeysByLine = Mapping[int, Sequence[bytes]]
+"""The number of a line -> the keys of its command."""
 
-    def __init__(self, clients: Clients, slots: Mapping[str, Sequence[SlotRange]], timeout: float) -> None:
-        self.clients, self.timeout = clients, timeout
-        self.owner_of = [""] * SLOTS
-        for name, ranges in slots.items():
-            for first, last in ranges:
-                self.owner_of[first : last + 1] = [name] * (last + 1 - first)
 
-    async def send(self, commands: Mapping[str, Sequence[RawCommand]]) -> dict[str, Sequence[Reply]]:
-        """Send commands to several primaries side by side, and return their replies, with bytes for text."""
-        if len(commands) == 1:  # a task would take longer than the command
-            return {name: await self.clients.run_raw(name, *own, within=self.timeout) for name, own in commands.items()}
-        replies, errors = await run_per_node(
-            commands, lambda name: self.clients.run_raw(name, *commands[name], within=self.timeout)
-        )
-        for error in errors.values():
-            raise error
-        return replies
+class _Failure(NamedTuple):
+    line_number: int
+    reason: str
 
 
 async def run_script(script: Script, primaries: Primaries, phase: PhaseReporter, *, again: bool) -> None:
     """Run all lines. `again` says that they have run on the same data before, so that no key has a wrong type."""
-    lines, done, confirmed = script.lines(), 0, 0
+    remaining = script.lines()
+    done = 0
+    confirmed = 0
     try:
-        await primaries.send({name: [("SELECT", "0")] for name in primaries.clients.names})
-        while part := await in_thread(_next_lines, lines):
-            keys, sure = await _keys_of(part, primaries)
-            types = dict.fromkeys(sure, b"none") if again else await _types_of(sure, primaries)
-            for group in _groups(part, keys, types):
-                if failed := await _run_group(group, primaries):
-                    (number, reason), *others = failed
-                    confirmed = max((line[0] for line, _ in group if line[0] < number), default=confirmed)
-                    later = sum(line[0] > number for line, _ in group) - len(others)
-                    also = f" ({later} later commands were under way, and have run)" if later else ""
-                    raise NodeFailed(f"line {number} failed: {reason}{also}", code="refused")  # noqa: TRY301
-                confirmed = group[-1][0][0]
-            phase.progress(done := done + len(part))
+        await primaries.send_to_all([("SELECT", "0")])
+        while lines := await in_thread(_next_lines, remaining):
+            keys, types = await _find_keys_and_types(lines, primaries, again=again)
+            for group in _groups(lines, keys, types):
+                failures = await _run_group(group, keys, primaries)
+                if failures:
+                    before = [line.number for line in group if line.number < failures[0].line_number]
+                    confirmed = max(before, default=confirmed)
+                    raise _group_error(group, failures)
+                confirmed = group[-1].number
+            done += len(lines)
+            phase.progress(done)
     except NodeFailed as error:
         message = f"`{script.name}`: {error.message}; the last confirmed line is {confirmed}"
         hint = f"correct the cause; if the cluster stays, load only the lines after line {confirmed}"
         raise NodeFailed(message, code=error.code, hint=hint) from error
 
 
-def _next_lines(lines: Iterator[Line]) -> list[Line]:
-    found, size = [], 0
-    for line in islice(lines, LINES_AT_ONCE):
-        found.append(line)
-        if (size := size + sum(map(len, line[1]))) > PIECE:
+def _next_lines(remaining: Iterator[Line]) -> list[Line]:
+    """Read `LINES_AT_ONCE` lines, or fewer if they are long."""
+    lines = []
+    size = 0
+    for line in islice(remaining, LINES_AT_ONCE):
+        lines.append(line)
+        size += sum(map(len, line.words))
+        if size > PIECE:
             break
-    return found
+    return lines
 
 
-async def _keys_of(lines: Sequence[Line], primaries: Primaries) -> tuple[dict[int, Sequence[bytes]], set[bytes]]:
-    """Return the keys of each line, and those of the commands that have a `sure_type`."""
-    keys: dict[int, Sequence[bytes]] = {number: words[1:2] for number, words in lines if sure_type(words) is not None}
-    sure = {own[0] for own in keys.values()}
-    others, first = [line for line in lines if line[0] not in keys], primaries.clients.names[0]
-    found = (await primaries.send({first: [("COMMAND", "GETKEYS", *words) for _, words in others]}))[first]
-    # A command that the server does not understand has no keys. All primaries refuse it.
-    return keys | {line[0]: own if isinstance(own, list) else () for line, own in zip(others, found, strict=True)}, sure
+async def _find_keys_and_types(
+    lines: Sequence[Line], primaries: Primaries, *, again: bool
+) -> tuple[KeysByLine, dict[bytes, Reply]]:
+    """Return the keys of each line, and the present type of each key whose command has a `sure_type`."""
+    keys: dict[int, Sequence[bytes]] = {}
+    sure_keys = set()
+    other_lines = []
+    for line in lines:
+        if sure_type(line.words) is None:
+            other_lines.append(line)
+        else:
+            key = line.words[1]
+            keys[line.number] = [key]
+            sure_keys.add(key)
+    keys.update(await _ask_for_keys(other_lines, primaries))
+    if again:
+        return keys, dict.fromkeys(sure_keys, _MISSING)
+    return keys, await _ask_for_types(sure_keys, primaries)
 
 
-async def _types_of(keys: Iterable[bytes], primaries: Primaries) -> dict[bytes, Reply]:
-    asked: defaultdict[str, list[bytes]] = defaultdict(list)
+async def _ask_for_keys(lines: Sequence[Line], primaries: Primaries) -> KeysByLine:
+    name = primaries.clients.names[0]
+    replies = await primaries.send({name: [("COMMAND", "GETKEYS", *line.words) for line in lines]})
+    keys = {}
+    for line, reply in zip(lines, replies[name], strict=True):
+        # A command that the server does not understand has no keys. All primaries refuse it.
+        keys[line.number] = reply if isinstance(reply, list) else []
+    return keys
+
+
+async def _ask_for_types(keys: Iterable[bytes], primaries: Primaries) -> dict[bytes, Reply]:
+    keys_by_primary: defaultdict[str, list[bytes]] = defaultdict(list)
     for key in keys:
-        asked[primaries.owner_of[key_slot(key)]].append(key)
-    replies = await primaries.send({name: [("TYPE", key) for key in own] for name, own in asked.items()})
-    return {key: kind for name, own in asked.items() for key, kind in zip(own, replies[name], strict=True)}
+        keys_by_primary[primaries.owner_of[key_slot(key)]].append(key)
+    replies = await primaries.send({name: [("TYPE", key) for key in own] for name, own in keys_by_primary.items()})
+    types: dict[bytes, Reply] = {}
+    for name, own in keys_by_primary.items():
+        types.update(zip(own, replies[name], strict=True))
+    return types
 
 
-Group = list[tuple[Line, Sequence[bytes]]]
-"""Lines that are sent together, each with its keys."""
-
-
-def _groups(lines: Sequence[Line], keys: Mapping[int, Sequence[bytes]], types: dict[bytes, Reply]) -> Iterator[Group]:
+def _groups(lines: Sequence[Line], keys: KeysByLine, types: dict[bytes, Reply]) -> Iterator[list[Line]]:
     """Yield lines in groups of which only the last one can fail. `types` follows what the commands do."""
-    group: Group = []
-    for number, words in lines:
-        own, needed = keys[number], sure_type(words)
-        group.append(((number, words), own))
-        sure = needed == b"" or (needed is not None and types.get(own[0]) in (needed, b"none"))
-        if needed:
-            types[own[0]] = needed
-        elif needed is None:
-            for key in own or list(types):
-                types.pop(key, None)
-        if not sure:
+    group = []
+    for line in lines:
+        group.append(line)
+        own_keys = keys[line.number]
+        needed_type = sure_type(line.words)
+        if needed_type is None:
+            can_fail = True
+            _forget_types(types, own_keys)
+        elif needed_type == ANY_TYPE:
+            can_fail = False
+        else:
+            key = own_keys[0]
+            can_fail = types.get(key) not in (needed_type, _MISSING)
+            types[key] = needed_type
+        if can_fail:
             yield group
             group = []
     if group:
         yield group
 
 
-async def _run_group(group: Group, primaries: Primaries) -> list[tuple[int, str]]:
-    """Run lines, and return the numbers of those that failed, with the reasons. Those without a key run on all."""
-    routed: defaultdict[str, list[Line]] = defaultdict(list)
-    for line, keys in group:
-        for name in [primaries.owner_of[key_slot(keys[0])]] if keys else primaries.clients.names:
-            routed[name].append(line)
-    replies = await primaries.send({name: [words for _, words in lines] for name, lines in routed.items()})
-    answered = ((line[0], reply) for name in routed for line, reply in zip(routed[name], replies[name], strict=True))
-    return sorted({number: reply.text for number, reply in answered if isinstance(reply, ServerError)}.items())
+def _forget_types(types: dict[bytes, Reply], keys: Sequence[bytes]) -> None:
+    """Forget the types that a command with these keys may change. One without keys, as `FLUSHALL`, may change all."""
+    if not keys:
+        types.clear()
+    for key in keys:
+        types.pop(key, None)
+
+
+async def _run_group(group: Sequence[Line], keys: KeysByLine, primaries: Primaries) -> list[_Failure]:
+    """Run lines, and return those that failed, in their order. A line without a key runs on all primaries."""
+    lines_by_primary: defaultdict[str, list[Line]] = defaultdict(list)
+    for line in group:
+        own_keys = keys[line.number]
+        if own_keys:
+            lines_by_primary[primaries.owner_of[key_slot(own_keys[0])]].append(line)
+        else:
+            for name in primaries.clients.names:
+                lines_by_primary[name].append(line)
+    replies = await primaries.send({name: [line.words for line in own] for name, own in lines_by_primary.items()})
+    reasons = {}
+    for name, own in lines_by_primary.items():
+        for line, reply in zip(own, replies[name], strict=True):
+            if isinstance(reply, ServerError):
+                reasons[line.number] = reply.text
+    return [_Failure(number, reason) for number, reason in sorted(reasons.items())]
+
+
+def _group_error(group: Sequence[Line], failures: Sequence[_Failure]) -> NodeFailed:
+    first, *later_failures = failures
+    later_lines = [line for line in group if line.number > first.line_number]
+    have_run = len(later_lines) - len(later_failures)
+    message = f"line {first.line_number} failed: {first.reason}"
+    if have_run:
+        message += f" ({have_run} later commands were under way, and have run)"
+    return NodeFailed(message, code="refused")

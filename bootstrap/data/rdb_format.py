@@ -1,0 +1,139 @@
+"""Describes the records of a snapshot (an RDB file), as far as is needed to find where each one ends.
+
+A record begins with one byte: a `ValueType` for a key with its value, or an `Opcode` for anything else. The numbers are
+those of rdb.h, and the shapes those of `rdbSaveObject`. They are plain integers, because the reader compares them for
+every key, and members of an enum are slower to look up.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple, TypeAlias
+
+
+class ValueType:
+    """The ways in which a value is stored: `RDB_TYPE_...`."""
+
+    STRING = 0
+    LIST = 1
+    SET = 2
+    ZSET = 3
+    HASH = 4
+    ZSET_2 = 5
+    MODULE = 7
+    HASH_ZIPMAP = 9
+    LIST_ZIPLIST = 10
+    SET_INTSET = 11
+    ZSET_ZIPLIST = 12
+    HASH_ZIPLIST = 13
+    LIST_QUICKLIST = 14
+    STREAM_LISTPACKS = 15
+    HASH_LISTPACK = 16
+    ZSET_LISTPACK = 17
+    LIST_QUICKLIST_2 = 18
+    STREAM_LISTPACKS_2 = 19
+    SET_LISTPACK = 20
+    STREAM_LISTPACKS_3 = 21
+    HASH_2 = 22
+    HASH_METADATA = 24
+    HASH_LISTPACK_EX = 25
+
+
+class Opcode:
+    """The records that are no keys: `RDB_OPCODE_...`."""
+
+    SLOT_SIZES = 244
+    FUNCTION = 245
+    MODULE_STATE = 247
+    IDLE_TIME = 248
+    USE_FREQUENCY = 249
+    SERVER_FACT = 250
+    TABLE_SIZES = 251
+    EXPIRY_MILLISECONDS = 252
+    EXPIRY_SECONDS = 253
+    DATABASE = 254
+    END = 255
+
+
+EXPIRING_FIELDS = frozenset({ValueType.HASH_2, ValueType.HASH_METADATA, ValueType.HASH_LISTPACK_EX})
+"""The kinds of hashes whose fields have expiry times. Such a key is gone with its last field."""
+
+Shape: TypeAlias = "tuple[str | int | Shape, ...]"
+"""The parts of a record: one of the four below, so many bytes, or a shape that is `_repeated`."""
+
+TEXT = "text"
+NUMBER = "number"
+SCORE_AS_TEXT = "score"
+MODULE_DATA = "module"
+
+# The parts that have a fixed number of bytes.
+_FLOAT = 4
+_DOUBLE = 8
+_TIME = 8
+_STREAM_ID = 16
+
+
+def _repeated(*parts: str | int | Shape) -> Shape:
+    """Return the part that consists of a count, and then of these parts so many times."""
+    return parts
+
+
+def _stream(*, numbers: int, group_numbers: int, consumer_times: int) -> Shape:
+    """Return the shape of a stream. Its versions differ in how many numbers and times they store."""
+    entries = _repeated(TEXT, TEXT)
+    pending = _repeated(_STREAM_ID + _TIME, NUMBER)
+    consumers = _repeated(TEXT, consumer_times * _TIME, _repeated(_STREAM_ID))
+    groups = _repeated(TEXT, *[NUMBER] * group_numbers, pending, consumers)
+    return (entries, *[NUMBER] * numbers, groups)
+
+
+class ValueFormat(NamedTuple):
+    """What `TYPE` says of a value ("" for one of a module), and how the value is stored."""
+
+    type_name: str
+    shape: Shape
+
+
+VALUE_FORMATS: dict[int, ValueFormat] = {
+    ValueType.STRING: ValueFormat("string", (TEXT,)),
+    ValueType.LIST: ValueFormat("list", (_repeated(TEXT),)),
+    ValueType.LIST_ZIPLIST: ValueFormat("list", (TEXT,)),
+    ValueType.LIST_QUICKLIST: ValueFormat("list", (_repeated(TEXT),)),
+    ValueType.LIST_QUICKLIST_2: ValueFormat("list", (_repeated(NUMBER, TEXT),)),
+    ValueType.SET: ValueFormat("set", (_repeated(TEXT),)),
+    ValueType.SET_INTSET: ValueFormat("set", (TEXT,)),
+    ValueType.SET_LISTPACK: ValueFormat("set", (TEXT,)),
+    ValueType.ZSET: ValueFormat("zset", (_repeated(TEXT, SCORE_AS_TEXT),)),
+    ValueType.ZSET_2: ValueFormat("zset", (_repeated(TEXT, _DOUBLE),)),
+    ValueType.ZSET_ZIPLIST: ValueFormat("zset", (TEXT,)),
+    ValueType.ZSET_LISTPACK: ValueFormat("zset", (TEXT,)),
+    ValueType.HASH: ValueFormat("hash", (_repeated(TEXT, TEXT),)),
+    ValueType.HASH_ZIPMAP: ValueFormat("hash", (TEXT,)),
+    ValueType.HASH_ZIPLIST: ValueFormat("hash", (TEXT,)),
+    ValueType.HASH_LISTPACK: ValueFormat("hash", (TEXT,)),
+    ValueType.HASH_2: ValueFormat("hash", (_repeated(TEXT, TEXT, _TIME),)),
+    ValueType.HASH_METADATA: ValueFormat("hash", (_TIME, _repeated(NUMBER, TEXT, TEXT))),
+    ValueType.HASH_LISTPACK_EX: ValueFormat("hash", (_TIME, TEXT)),
+    ValueType.STREAM_LISTPACKS: ValueFormat("stream", _stream(numbers=3, group_numbers=2, consumer_times=1)),
+    ValueType.STREAM_LISTPACKS_2: ValueFormat("stream", _stream(numbers=8, group_numbers=3, consumer_times=1)),
+    ValueType.STREAM_LISTPACKS_3: ValueFormat("stream", _stream(numbers=8, group_numbers=3, consumer_times=2)),
+    ValueType.MODULE: ValueFormat("", (NUMBER, MODULE_DATA)),
+}
+
+SKIPPED_RECORDS: dict[int, Shape] = {
+    Opcode.SLOT_SIZES: (NUMBER, NUMBER, NUMBER),
+    Opcode.MODULE_STATE: (NUMBER, MODULE_DATA),
+    Opcode.IDLE_TIME: (NUMBER,),
+    Opcode.USE_FREQUENCY: (1,),
+    Opcode.SERVER_FACT: (TEXT, TEXT),
+    Opcode.TABLE_SIZES: (NUMBER, NUMBER),
+}
+"""The records that are not loaded."""
+
+MODULE_END = 0
+MODULE_PARTS: dict[int, Shape] = {1: (NUMBER,), 2: (NUMBER,), 3: (_FLOAT,), 4: (_DOUBLE,), 5: (TEXT,)}
+"""`MODULE_DATA` is a row of these parts, each after its number (`RDB_MODULE_OPCODE_...`), and then `MODULE_END`."""
+
+
+def type_name(kind: int) -> str:
+    """Return what `TYPE` says of a value of this kind, "" for one of a module."""
+    return VALUE_FORMATS[kind].type_name

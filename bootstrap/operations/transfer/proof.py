@@ -1,0 +1,151 @@
+"""Proves that the keys of snapshots have arrived in a cluster, without reading all of them back.
+
+1. No primary has evicted a key meanwhile.
+2. Each database has at least as many keys as were sent to it, and cannot have expired.
+3. A sample of the written keys has the types and the expiry times of the source.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Sequence
+from itertools import chain
+from typing import NamedTuple
+
+from valkey_bootstrap.data.rdb_format import EXPIRING_FIELDS, type_name
+from valkey_bootstrap.data.snapshot import Key
+from valkey_bootstrap.errors import NodeFailed
+from valkey_bootstrap.operations.transfer.batches import Batch, group_by_primary
+from valkey_bootstrap.operations.transfer.primaries import Primaries
+from valkey_bootstrap.planning.text import harmless, plural
+from valkey_bootstrap.reconcile.nodes import RawCommand, Reply
+from valkey_bootstrap.reconcile.rules.views import NodeView, answering_nodes, parse_info
+
+SAMPLES = 100
+"""How many keys are asked for their type and expiry time at the end."""
+
+_CLOCK_MARGIN_SECONDS = 60
+"""How far the clocks of the servers may be ahead."""
+
+_DAY_SECONDS = 86_400
+_MINUTE_MILLISECONDS = 60_000
+_NEVER = 0
+_NO_EXPIRY_REPLY = -1
+_SHOWN_PROBLEMS = 3
+_SHOWN_NAME_BYTES = 80
+
+
+class _ExpiryGroup(NamedTuple):
+    """The keys of a database that expire in the same minute since 1970. It is `_NEVER` if they last a day or more."""
+
+    database: int
+    minute: int
+
+
+class Proof:
+    """Collects what the cluster must have while keys are sent, and checks it at the end.
+
+    `expected_key_counts` has the number of keys in each group. The cluster must have them until they expire.
+    """
+
+    def __init__(self, primaries: Primaries, total_keys: int) -> None:
+        self.expected_key_counts: Counter[_ExpiryGroup] = Counter()
+        self._primaries = primaries
+        self._sample_distance = total_keys // SAMPLES + 1
+        self._samples: list[Key] = []
+        self._evicted_before = 0
+
+    async def begin(self) -> None:
+        """Note how many keys were evicted before the first key is sent."""
+        self._evicted_before = await self._count_evicted_keys()
+
+    def expect_keys(self, batch: Batch) -> None:
+        """Count the keys of a batch. Hashes whose fields expire do not count: they may be gone at any time."""
+        tomorrow = (time.time() + _DAY_SECONDS) * 1000
+        minutes = Counter(
+            key.expiry // _MINUTE_MILLISECONDS if key.expiry < tomorrow else _NEVER
+            for key in chain.from_iterable(batch.keys.values())
+            if key.kind not in EXPIRING_FIELDS
+        )
+        for minute, count in minutes.items():
+            self.expected_key_counts[_ExpiryGroup(batch.database, minute)] += count
+
+    def take_samples(self, written: Sequence[Key], *, written_before: int) -> None:
+        """Keep some of the keys that were just written, so that the samples are spread evenly over all keys."""
+        first = -written_before % self._sample_distance
+        self._samples += written[first :: self._sample_distance]
+
+    async def check(self) -> None:
+        """Raise `NodeFailed` unless all data has arrived."""
+        problems = []
+        evicted = await self._count_evicted_keys() - self._evicted_before
+        if evicted:
+            problems.append(f"{plural(evicted, 'key')} had to give way to `maxmemory`")
+        views = answering_nodes(await self._primaries.clients.poll_patiently())
+        soon = (time.time() + _CLOCK_MARGIN_SECONDS) * 1000
+        problems += self._check_key_counts(list(views.values()), soon)
+        problems += await self._check_samples(soon)
+        if problems:
+            message = f"not all data has arrived: {'; '.join(problems[:_SHOWN_PROBLEMS])}"
+            hint = "if clients changed keys meanwhile, that is the cause; otherwise give the cluster more memory"
+            raise NodeFailed(message, code="keys-missing", hint=hint)
+
+    async def _count_evicted_keys(self) -> int:
+        replies = await self._primaries.send_to_all([("INFO", "stats")])
+        texts = (reply.decode() for (reply,) in replies.values() if isinstance(reply, bytes))
+        return sum(int(parse_info(text).get("evicted_keys", 0)) for text in texts)
+
+    def _check_key_counts(self, views: Sequence[NodeView], soon: float) -> list[str]:
+        """Describe the databases that have too few keys. Keys that expire before `soon` may be missing."""
+        needed: Counter[int] = Counter()
+        for group, count in self.expected_key_counts.items():
+            if not _expires_before(group.minute * _MINUTE_MILLISECONDS, soon):
+                needed[group.database] += count
+        problems = []
+        for database, needs in sorted(needed.items()):
+            has = sum(view.keys.get(f"db{database}", 0) for view in views)
+            if has < needs:
+                problems.append(f"database {database} has {has} of {needs} keys")
+        return problems
+
+    async def _check_samples(self, soon: float) -> list[str]:
+        """Describe the samples that differ from their source. Those that may be gone by `soon` are not asked for."""
+        lasting_keys = [
+            key for key in self._samples if not _expires_before(key.expiry, soon) and key.kind not in EXPIRING_FIELDS
+        ]
+        samples = group_by_primary(lasting_keys, self._primaries.owner_of)
+        questions = {name: _questions_about(keys) for name, keys in samples.items()}
+        problems = []
+        for name, replies in (await self._primaries.send(questions)).items():
+            # Each key has three replies, see `_questions_about`.
+            types = replies[1::3]
+            expiries = replies[2::3]
+            for key, found_type, found_expiry in zip(samples[name], types, expiries, strict=True):
+                if _differs(key, found_type, found_expiry):
+                    problems.append(f"the key {quote_key(key)} differs from its source")
+        return problems
+
+
+def _expires_before(expiry: int, moment: float) -> bool:
+    return _NEVER < expiry < moment
+
+
+def _questions_about(keys: Sequence[Key]) -> list[RawCommand]:
+    questions: list[RawCommand] = []
+    for key in keys:
+        questions += [("SELECT", str(key.database)), ("TYPE", key.name), ("PEXPIRETIME", key.name)]
+    return questions
+
+
+def _differs(key: Key, found_type: Reply, found_expiry: Reply) -> bool:
+    if found_expiry != (key.expiry or _NO_EXPIRY_REPLY):
+        return True
+    # The type of a module's value has no name that is known here.
+    expected_type = type_name(key.kind).encode()
+    return bool(expected_type) and found_type != expected_type
+
+
+def quote_key(key: Key) -> str:
+    """Return the name of a key for a message."""
+    return f"`{harmless(key.name[:_SHOWN_NAME_BYTES].decode(errors='surrogateescape'))}`"

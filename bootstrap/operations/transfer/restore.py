@@ -1,0 +1,107 @@
+"""Sends the keys and the function libraries of snapshots to the primaries, and counts what they accept."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Sequence
+from functools import partial
+
+import anyio
+
+from valkey_bootstrap.concurrency import in_thread, run_per_node, together
+from valkey_bootstrap.data.snapshot import Key, Snapshot
+from valkey_bootstrap.errors import NodeFailed
+from valkey_bootstrap.events import PhaseReporter
+from valkey_bootstrap.operations.transfer.batches import Batch, BatchReader
+from valkey_bootstrap.operations.transfer.primaries import Primaries
+from valkey_bootstrap.operations.transfer.proof import Proof, quote_key
+from valkey_bootstrap.reconcile.nodes import ServerError
+
+_MEGABYTE = 1e6
+
+
+class KeySender:
+    """Sends the batches of a reader, and tells a proof about their keys.
+
+    `written` counts the keys that were written, and `existing` those that were not, because the cluster had them.
+    """
+
+    def __init__(self, primaries: Primaries, reader: BatchReader, proof: Proof) -> None:
+        self.written = 0
+        self.existing = 0
+        self._primaries = primaries
+        self._reader = reader
+        self._proof = proof
+
+    async def send_keys(self, snapshots: Collection[Snapshot], phase: PhaseReporter) -> None:
+        """Send all keys. Raises `NodeFailed` after the first batch of which a primary refuses a key."""
+        began = anyio.current_time()
+        total_bytes = sum(len(snapshot.content) for snapshot in snapshots)
+        sent_bytes = 0
+        batches = self._reader.read_batches(snapshots)
+        coming: list[Batch] = []
+
+        def read_next_batch() -> None:
+            batch = next(batches, None)
+            if batch is not None:
+                self._proof.expect_keys(batch)
+                coming.append(batch)
+
+        await in_thread(read_next_batch)
+        while coming:
+            batch = coming.pop()
+            # The servers work on one batch while the next one is read.
+            await together([partial(self._send_batch, batch), partial(in_thread, read_next_batch)])
+            sent_bytes += batch.size
+            done = self.written + self.existing + self._reader.expired
+            phase.progress(done, _progress_text(sent_bytes, total_bytes, anyio.current_time() - began))
+
+    async def _send_batch(self, batch: Batch) -> None:
+        replies, errors = await run_per_node(batch.keys, partial(self._send_to_primary, batch))
+        for name, (select_reply, *restore_replies) in replies.items():
+            refusal = self._count_replies(batch.keys[name], select_reply, restore_replies)
+            if refusal:
+                errors[name] = NodeFailed(f"{name} refuses {refusal}", code="refused")
+        for error in errors.values():
+            error.hint = "when the cause is removed, run the same command again: it goes on"
+            raise error
+
+    async def _send_to_primary(self, batch: Batch, name: str) -> Sequence[object]:
+        reply_count = 1 + len(batch.keys[name])  # the first one is that to `SELECT`
+        async with self._primaries.clients.streaming(name) as connection:
+            return await connection.run_packed(batch.packed[name], reply_count, within=self._primaries.timeout)
+
+    def _count_replies(self, keys: Sequence[Key], select_reply: object, restore_replies: Sequence[object]) -> str:
+        """Count what a primary did with its keys. Return the first key that it refused, with the reason, or ""."""
+        selected = select_reply == b"OK"
+        written = []
+        for key, reply in zip(keys, restore_replies, strict=True):
+            if selected and reply == b"OK":
+                written.append(key)
+            elif str(reply).startswith("BUSYKEY"):
+                self.existing += 1
+            else:
+                reason = select_reply if isinstance(select_reply, ServerError) else reply
+                return f"the key {quote_key(key)}: {reason}"
+        self._proof.take_samples(written, written_before=self.written)
+        self.written += len(written)
+        return ""
+
+
+def _progress_text(sent_bytes: int, total_bytes: int, seconds: float) -> str:
+    seconds_left = seconds * (total_bytes - sent_bytes) / sent_bytes
+    return f"{sent_bytes / _MEGABYTE:.0f} of {total_bytes / _MEGABYTE:.0f} MB, about {seconds_left:.0f} s left"
+
+
+async def load_functions(primaries: Primaries, snapshots: Collection[Snapshot], *, replace: bool) -> int:
+    """Load the function libraries on every primary, and return their number. All keys must have been read before."""
+    libraries = sorted({code for snapshot in snapshots for code in snapshot.functions})
+    command = [b"FUNCTION", b"LOAD"]
+    if replace:
+        command.append(b"REPLACE")
+    replies = await primaries.send_to_all([(*command, code) for code in libraries])
+    for name, own_replies in replies.items():
+        for reply in own_replies:
+            if isinstance(reply, ServerError) and not re.fullmatch("Library .* already exists", reply.text):
+                raise NodeFailed(f"{name} refuses a function library: {reply}", code="refused")
+    return len(libraries)
