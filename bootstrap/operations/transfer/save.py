@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Mapping
+from collections.abc import Callable, Coroutine, Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -76,8 +76,11 @@ async def take_snapshots(
 ) -> float | None:
     """Write a snapshot of each named server to its file. With `pausing`, return for how long writes were paused."""
     await _await_own_saves(clients.only(files), phase, timeout)
-    waiting, all_begun, sizes = set(files), anyio.Event(), dict.fromkeys(files, 0)
-    began, paused = anyio.current_time(), None
+    waiting = set(files)
+    all_begun = anyio.Event()
+    sizes = dict.fromkeys(files, 0)
+    began = anyio.current_time()
+    paused: float | None = None
 
     def begun(name: str) -> None:
         waiting.discard(name)
@@ -106,11 +109,13 @@ async def take_snapshots(
         paused = anyio.current_time() - began
 
     phase.progress(0, "servers may wait 5 s before they begin")
+    tasks: list[Callable[[], Coroutine[Any, Any, None]]] = [partial(take, name) for name in files]
     try:
         if pausing:
             pause = ("CLIENT", "PAUSE", f"{PAUSE_SECONDS * 1000:.0f}", "WRITE")
             await clients.run_checked({name: [pause] for name in files})
-        await together([*(partial(take, name) for name in files), *([end_pause] if pausing else [])])
+            tasks.append(end_pause)
+        await together(tasks)
     finally:
         if pausing and paused is None:
             await to_the_end(partial(run_per_node, files, lambda name: clients.run(name, ("CLIENT", "UNPAUSE"))))
@@ -131,7 +136,8 @@ async def _await_own_saves(clients: Clients, phase: PhaseReporter, timeout: floa
             replies = await clients.run_checked({name: [("INFO", "persistence")] for name in clients.names})
             infos = {name: parse_info(str(reply)) for name, (reply,) in replies.items()}
             saving = ("rdb_bgsave_in_progress", "aof_rewrite_in_progress")
-            if not (busy := [name for name, info in infos.items() if "1" in map(info.get, saving)]):
+            busy = [name for name, info in infos.items() if "1" in map(info.get, saving)]
+            if not busy:
                 return
             phase.progress(0, f"{listing(busy, 3)} still writes its own files")
             await anyio.sleep(0.1)

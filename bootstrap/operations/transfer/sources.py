@@ -17,7 +17,7 @@ from tempfile import TemporaryFile
 from valkey_bootstrap.concurrency import in_thread
 from valkey_bootstrap.data.files import PIECE
 from valkey_bootstrap.data.script import Script
-from valkey_bootstrap.data.snapshot import MAGIC, Contents, Snapshot
+from valkey_bootstrap.data.snapshot import DUMP_OVERHEAD, HEADER_BYTES, MAGIC, Contents, Snapshot
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.lookup.cluster_query import is_address
@@ -31,13 +31,17 @@ from valkey_bootstrap.reconcile.clients import open_clients
 from valkey_bootstrap.reconcile.deployment import Access
 from valkey_bootstrap.reconcile.nodes import Unreachable
 from valkey_bootstrap.reconcile.rules.migrations import reads_format
-from valkey_bootstrap.reconcile.rules.views import Silent
+from valkey_bootstrap.reconcile.rules.views import NodeView, Silent
 
 SUFFIXES = (".rdb", ".txt", ".valkey", ".redis")
 """The files that count in a folder without a description."""
 
 LIMITS = {"cluster-databases": "1", "proto-max-bulk-len": "512mb"}
 """The settings that decide whether data fits a cluster, with their defaults."""
+
+_FIRST_FORMAT_OF_VALKEY_9 = 80
+_MEBIBYTE = 1 << 20
+_LARGEST_COPIED_FILE = 4 * PIECE
 
 
 @dataclass(slots=True)
@@ -49,21 +53,31 @@ class Data:
 
     def refuse_unfit(self, server: ServerInfo, settings: Mapping[str, str], *, modules: bool) -> None:
         """Raise `UsageError` if a cluster with this server and these settings could not take all keys."""
-        databases, largest = (int(plain_value(settings.get(key, default))) for key, default in LIMITS.items())
+        databases = _read_limit(settings, "cluster-databases")
+        largest = _read_limit(settings, "proto-max-bulk-len")
         for snapshot, contents in self.snapshots.items():
             if not reads_format(server, snapshot.format):
-                needed = "Valkey 9" if snapshot.format >= 80 else "the Redis that wrote it, or a newer one"
+                needed = (
+                    "Valkey 9"
+                    if snapshot.format >= _FIRST_FORMAT_OF_VALKEY_9
+                    else "the Redis that wrote it, or a newer one"
+                )
                 raise snapshot.unusable(f"has format {snapshot.format}, which {server} cannot read", f"use {needed}")
-            if (last := max(contents.keys, default=0)) >= databases:
+            last = max(contents.keys, default=0)
+            if last >= databases:
                 hint = f"give it the setting cluster-databases={last + 1}, which needs Valkey 9"
                 raise snapshot.unusable(f"has keys in database {last}, which the cluster does not have", hint)
-            if contents.largest + 11 > largest:
-                hint = f"give it the setting proto-max-bulk-len={contents.largest // 2**20 + 1}mb"
+            if contents.largest + DUMP_OVERHEAD > largest:
+                hint = f"give it the setting proto-max-bulk-len={contents.largest // _MEBIBYTE + 1}mb"
                 raise snapshot.unusable("has a value that is larger than the cluster accepts", hint)
             if contents.needs_modules and not modules:
                 raise snapshot.unusable(
                     "has keys of modules, and the cluster has none", "use --module, or another image"
                 )
+
+
+def _read_limit(settings: Mapping[str, str], name: str) -> int:
+    return int(plain_value(settings.get(name, LIMITS[name])))
 
 
 @dataclass(slots=True)
@@ -96,21 +110,34 @@ class Sources:
         """Take snapshots of a server, or of all primaries of its cluster, into temporary files without names."""
         from valkey_bootstrap.operations.lookup.discover import discover
 
-        addresses = {place: Address.parse(place)}
+        addresses: Mapping[str, Address] = {place: Address.parse(place)}
         async with open_clients(self.access.connect, addresses) as clients:
-            if isinstance(view := (await clients.poll_patiently())[place], Silent):
-                login = view.code == "login"
-                hint = "give its login with --from-password-file and --from-user" if login else ""
-                raise Unreachable(f"{place} {view.reason}", code="login-failed" if login else "unreachable", hint=hint)
-        cluster = await discover([addresses[place]], self.access) if view.cluster_mode else None
+            view = (await clients.poll_patiently())[place]
+            if isinstance(view, Silent):
+                raise _silent_source(place, view)
+        cluster = None
+        if view.cluster_mode:
+            cluster = await discover([addresses[place]], self.access)
+            addresses = cluster.addresses
         with ExitStack() as stack, reporter.phase("fetch", f"Fetching from {place}", f"Fetched from {place}") as phase:
-            async with open_clients(self.access.connect, cluster.addresses if cluster else addresses) as clients:
-                owners = await slot_owners(cluster, clients) if cluster else {place: view}
+            async with open_clients(self.access.connect, addresses) as clients:
+                owners: dict[str, NodeView] = {place: view}
+                if cluster:
+                    owners = await slot_owners(cluster, clients)
                 files = {name: stack.enter_context(await in_thread(TemporaryFile)) for name in owners}
                 await take_snapshots(clients, files, phase, timeout=timeout)
                 if cluster:
                     await refuse_moved(cluster, clients, owners)
             return [await in_thread(Snapshot, name, file) for name, file in files.items()]
+
+
+def _silent_source(place: str, view: Silent) -> Unreachable:
+    message = f"{place} {view.reason}"
+    if view.code == "login":
+        return Unreachable(
+            message, code="login-failed", hint="give its login with --from-password-file and --from-user"
+        )
+    return Unreachable(message, code="unreachable", hint="")
 
 
 def _is_server(place: str) -> bool:
@@ -125,46 +152,55 @@ def _full_name(place: str) -> str:
 
 def _open_place(path: Path) -> list[Snapshot | Script]:
     try:
-        return [_open_file(file) for file in (_files_in(path) if path.is_dir() else [path])]
+        if path.is_dir():
+            return [_open_file(file) for file in _files_in(path)]
+        return [_open_file(path)]
     except (OSError, UnicodeError) as error:
-        place, reason = getattr(error, "filename", None) or path, getattr(error, "strerror", None) or error
+        place = getattr(error, "filename", None) or path
+        reason = getattr(error, "strerror", None) or error
         raise UsageError(f"`{place}` cannot be read: {reason}", code="bad-source") from error
 
 
 def _files_in(folder: Path) -> Iterator[Path]:
     files = sorted(file for file in folder.iterdir() if not file.name.startswith("."))
     suffixes = {file.suffix for file in files}
-    reason, hint = "", ""
     if UNFINISHED in suffixes:
-        reason, hint = "is from a `save` that did not finish", "save again"
-    elif ".manifest" in suffixes or folder / "appendonlydir" in files:
-        reason = "has append-only files, whose snapshots lack the latest writes"
+        raise _unusable_folder(folder, "is from a `save` that did not finish", "save again")
+    if ".manifest" in suffixes or folder / "appendonlydir" in files:
         hint = "name its dump.rdb if the server has stopped, or HOST:PORT of the running server"
-    elif not suffixes & set(SUFFIXES):
-        reason = f"has no files that end in {', '.join(SUFFIXES)}"
-    elif folder / DESCRIPTION in files:
-        try:
-            files = sorted(
-                {*files, *(folder / name for name in json.loads((folder / DESCRIPTION).read_text())["files"])}
-            )
-        except (ValueError, LookupError, TypeError):
-            reason = f"has a damaged {DESCRIPTION}"
-    if reason:
-        raise UsageError(f"`{folder}` {reason}", code="bad-source", hint=hint)
+        raise _unusable_folder(folder, "has append-only files, whose snapshots lack the latest writes", hint)
+    if not suffixes & set(SUFFIXES):
+        raise _unusable_folder(folder, f"has no files that end in {', '.join(SUFFIXES)}")
+    if folder / DESCRIPTION in files:
+        files = sorted({*files, *_described_files(folder)})
     return (file for file in files if file.suffix in SUFFIXES)
+
+
+def _described_files(folder: Path) -> list[Path]:
+    """Return the files that `save` has written to a folder, even if some are missing now."""
+    try:
+        description = json.loads((folder / DESCRIPTION).read_text())
+        return [folder / name for name in description["files"]]
+    except (ValueError, LookupError, TypeError):
+        raise _unusable_folder(folder, f"has a damaged {DESCRIPTION}") from None
+
+
+def _unusable_folder(folder: Path, reason: str, hint: str = "") -> UsageError:
+    return UsageError(f"`{folder}` {reason}", code="bad-source", hint=hint)
 
 
 def _open_file(path: Path) -> Snapshot | Script:
     with path.open("rb") as file, ExitStack() as stack:
-        begin = file.peek(9)[:9]
+        begin = file.peek(HEADER_BYTES)[:HEADER_BYTES]
         kind = Snapshot if MAGIC.match(begin) else Script
-        wide = begin.startswith((BOM_UTF16_LE, BOM_UTF16_BE))
-        if not wide and os.fstat(file.fileno()).st_size > 4 * PIECE:
+        is_utf16 = begin.startswith((BOM_UTF16_LE, BOM_UTF16_BE))
+        if not is_utf16 and os.fstat(file.fileno()).st_size > _LARGEST_COPIED_FILE:
             return kind(str(path), file)
         # A pipe cannot be read twice, PowerShell writes UTF-16, and a small file may be edited while tests run.
         copy = stack.enter_context(TemporaryFile())
-        if wide:
-            copy.writelines(text.encode() for text in iterdecode(iter(partial(file.read, 1 << 20), b""), "utf-16"))
+        if is_utf16:
+            pieces = iter(partial(file.read, _MEBIBYTE), b"")
+            copy.writelines(text.encode() for text in iterdecode(pieces, "utf-16"))
         shutil.copyfileobj(file, copy)
         copy.flush()
         return kind(str(path), copy)
@@ -173,7 +209,8 @@ def _open_file(path: Path) -> Snapshot | Script:
 def _surveyed(files: Sequence[Snapshot | Script]) -> Data:
     snapshots = {file: file.survey(with_slots=len(files) > 1) for file in files if isinstance(file, Snapshot)}
     for one, other in combinations(snapshots, 2):
-        if both := snapshots[one].slots & snapshots[other].slots:
+        shared_slots = snapshots[one].slots & snapshots[other].slots
+        if shared_slots:
             hint = "give one file of each shard, not those of its replicas; or load them one after the other"
-            raise one.unusable(f"and `{other.name}` both have keys in {slots_text(both)}", hint)
+            raise one.unusable(f"and `{other.name}` both have keys in {slots_text(shared_slots)}", hint)
     return Data(snapshots, {file: file.survey() for file in files if isinstance(file, Script)})
