@@ -124,7 +124,10 @@ async def list_clusters(kind: str = "auto", *, state_root: str | None = None, na
     answered: list[Runtime] = []
     errors: list[RuntimeUnavailable] = []
     stopped_engine = False
-    for each in ("docker", "process") if kind == "auto" else (kind,):
+    kinds = [kind]
+    if kind == "auto":
+        kinds = ["docker", "process"]
+    for each in kinds:
         try:
             runtime = runtime_for(spec, each)
             found += [Found(record, runtime) for record in await runtime.inventory(name)]

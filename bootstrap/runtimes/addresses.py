@@ -27,8 +27,12 @@ def resolve(names: Iterable[str]) -> dict[str, Resolved]:
             address = str(socket.getaddrinfo(name, None, socket.AF_INET, socket.SOCK_STREAM)[0][4][0])
         except OSError:
             continue
-        loopback = ipaddress.ip_address(address).is_loopback
-        found[name] = Resolved(address, "loopback" if loopback else "own" if address in own else "elsewhere")
+        if ipaddress.ip_address(address).is_loopback:
+            found[name] = Resolved(address, "loopback")
+        elif address in own:
+            found[name] = Resolved(address, "own")
+        else:
+            found[name] = Resolved(address, "elsewhere")
     return found
 
 

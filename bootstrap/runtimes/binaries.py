@@ -85,8 +85,9 @@ def _read_server(path: str) -> ServerInfo:
         why = f"it says {said!r}" if said else "it prints no version"
         raise _no_server(f"`{path}` is not a Valkey or Redis server: {why}")
     # If this process runs in a container of an official image, servers get the modules that the entry point loads.
-    official = any(Path(path).parent.glob("*docker-entrypoint.sh"))
-    modules = tuple(sorted(str(file) for each in MODULES for file in Path(each).glob("*.so"))) if official else ()
+    modules: tuple[str, ...] = ()
+    if any(Path(path).parent.glob("*docker-entrypoint.sh")):
+        modules = tuple(sorted(str(file) for folder in MODULES for file in Path(folder).glob("*.so")))
     server = ServerInfo(*found, path, modules=modules)
     if server.version < OLDEST:
         raise RuntimeUnavailable(
@@ -102,4 +103,7 @@ def read_version(text: str) -> tuple[Literal["valkey", "redis"], Version] | None
     match = re.search(r"(?P<flavor>Valkey|Redis) server v=(?P<version>\S+)", text)
     if match is None:
         return None
-    return ("valkey" if match["flavor"] == "Valkey" else "redis"), parse_version(match["version"])
+    version = parse_version(match["version"])
+    if match["flavor"] == "Valkey":
+        return "valkey", version
+    return "redis", version

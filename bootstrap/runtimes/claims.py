@@ -84,10 +84,13 @@ def make_root(root: Path) -> bool:
 
 def state_error(path: Path, error: OSError) -> RuntimeUnavailable:
     """Return the error to raise when the file system refuses to read or write a folder for state."""
-    place, reason, hint = Path(error.filename or path), (error.strerror or str(error)).lower(), ROOT_HINT
+    place = Path(error.filename or path)
+    reason = (error.strerror or str(error)).lower()
+    hint = ROOT_HINT
     if isinstance(error, PermissionError):
         existing = next(each for each in (place, *place.parents) if os.access(each, os.F_OK))
-        owner, user = existing.stat().st_uid, os.getuid()
+        owner = existing.stat().st_uid
+        user = os.getuid()
         if owner != user:
             reason = f"{existing} belongs to user {owner}, and this is user {user}"
             hint = (

@@ -103,9 +103,10 @@ def in_use(folder: Path) -> bool:
     """
     with suppress(FileNotFoundError), (folder / LOG_FILE).open("r+b") as log:
         deadline = time.monotonic() + END_SECONDS
-        while not (free := _lock(log.fileno())) and time.monotonic() < deadline:
+        while not _lock(log.fileno()):
+            if time.monotonic() >= deadline:
+                return True
             time.sleep(0.01)
-        return not free
     return False
 
 
@@ -118,7 +119,8 @@ def process_start(pid: int) -> str | None:
         with suppress(OSError):
             # The 3rd and the 22nd field of proc_pid_stat(5). The second one, the program's name, may contain spaces.
             fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
-            state, ticks = fields[0], int(fields[19])
+            state = fields[0]
+            ticks = int(fields[19])
             if state != b"Z":
                 return f"{_BOOT_ID.read_text().strip()} {ticks}"
         return None
@@ -138,7 +140,8 @@ def running(folders: Sequence[Path]) -> dict[Path, int]:
     start time does not count in a copy of the folder. The id of a server was never recorded if this tool was killed
     right after starting it. That server is found by its log.
     """
-    found = {folder: pid for folder in folders if (pid := _recorded(folder)) is not None}
+    recorded = {folder: _recorded(folder) for folder in folders}
+    found = {folder: pid for folder, pid in recorded.items() if pid is not None}
     # A folder without a log never had a server.
     missing = {folder.resolve(): folder for folder in folders if folder not in found and (folder / LOG_FILE).exists()}
     if missing:
@@ -216,9 +219,11 @@ def kill(pids: Iterable[int]) -> tuple[int, ...]:
     """Kill processes, and wait until they are gone. Return the ids of those that still run after `KILL_SECONDS`."""
     alive = {pid: control_process(pid, "kill") for pid in pids}
     deadline = time.monotonic() + KILL_SECONDS
-    while (alive := {pid: ended for pid, ended in alive.items() if not ended()}) and time.monotonic() < deadline:
+    while True:
+        alive = {pid: ended for pid, ended in alive.items() if not ended()}
+        if not alive or time.monotonic() >= deadline:
+            return tuple(alive)
         time.sleep(0.01)
-    return tuple(alive)
 
 
 def _ended(process: psutil.Process) -> bool:
@@ -249,7 +254,8 @@ def paused(pid: int) -> bool:
 def _recorded(folder: Path) -> int | None:
     try:
         document = json.loads((folder / PROCESS_FILE).read_text())
-        pid, started = int(document["pid"]), document["started"]
+        pid = int(document["pid"])
+        started = document["started"]
         copied = document["folder"] != _identity(folder)
     except (OSError, ValueError, KeyError, TypeError):
         return None
@@ -258,7 +264,9 @@ def _recorded(folder: Path) -> int | None:
         with suppress(ChildProcessError):
             os.waitpid(pid, os.WNOHANG)  # A child that has ended would remain as a zombie.
         return None
-    return pid if (now == started and not copied) or _works_in(pid, folder) else None
+    if (now == started and not copied) or _works_in(pid, folder):
+        return pid
+    return None
 
 
 def _works_in(pid: int, folder: Path) -> bool:
@@ -345,7 +353,9 @@ def owner_gone(owner: Mapping[str, Any]) -> bool:
         return False
     pid = int(owner["pid"])
     started = process_start(pid)
-    return not _hidden(pid) if started is None else started != owner["started"]
+    if started is None:
+        return not _hidden(pid)
+    return bool(started != owner["started"])
 
 
 def _old_owner_gone(owner: Mapping[str, Any]) -> bool:

@@ -49,8 +49,7 @@ class LocalVantage:
             except OSError:
                 # The name has an IPv6 address, and the kernel has no IPv6.
                 continue
-            question = Question(host, ask) if ask else None
-            contact = await contact_at(sock, address, timeout=timeout, ask=question)
+            contact = await contact_at(sock, address, timeout=timeout, ask=question_for(host, ask))
             if contact.outcome == "open":
                 break
         return contact
@@ -68,6 +67,10 @@ class Question:
 
     host: str
     how: ssl.SSLContext | Literal["plain"]
+
+
+def question_for(host: str, ask: Ask) -> Question | None:
+    return Question(host, ask) if ask else None
 
 
 async def contact_at(
@@ -89,22 +92,26 @@ async def contact_at(
             return Contact("refused")
         except OSError:
             return Contact("unreachable")
-        return Contact("open", await _answer(sock, timeout, ask) if ask else "")
+        if ask is None:
+            return Contact("open", "")
+        return Contact("open", await _answer(sock, timeout, ask))
 
 
 async def _answer(sock: socket.socket, timeout: float, ask: Question) -> str:
     content = b""
-    context = None if ask.how == "plain" else ask.how
+    context = None
+    hostname = None
+    if ask.how != "plain":
+        context = ask.how
+        hostname = ask.host
     try:
         with anyio.fail_after(timeout):
-            reader, writer = await asyncio.open_connection(
-                sock=sock, ssl=context, server_hostname=ask.host if context else None
-            )
+            reader, writer = await asyncio.open_connection(sock=sock, ssl=context, server_hostname=hostname)
             try:
                 writer.write(QUESTION)
-                # An error has one line. A node id has two: the first is its length.
-                while len(content) < ANSWER_BYTES and content.count(b"\r\n") < (1 if content.startswith(b"-") else 2):
-                    if not (part := await reader.read(ANSWER_BYTES)):
+                while not _is_complete(content):
+                    part = await reader.read(ANSWER_BYTES)
+                    if not part:
                         break
                     content += part
             finally:
@@ -119,4 +126,12 @@ async def _answer(sock: socket.socket, timeout: float, ask: Question) -> str:
     lines = harmless(content.decode(errors="replace")).splitlines()
     if not lines:
         return ""
-    return lines[0] if lines[0].startswith("-") else lines[-1]
+    if lines[0].startswith("-"):
+        return lines[0]
+    return lines[-1]
+
+
+def _is_complete(answer: bytes) -> bool:
+    # An error has one line. A node id has two: the first is its length.
+    expected_lines = 1 if answer.startswith(b"-") else 2
+    return len(answer) >= ANSWER_BYTES or answer.count(b"\r\n") >= expected_lines

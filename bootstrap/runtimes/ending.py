@@ -28,7 +28,9 @@ async def await_end(node: str, ended: Callable[[], bool], send_again: Callable[[
     Raises:
         NodeFailed: the server still runs. It is not killed, because it may be saving its data.
     """
-    pause, sent, again = 0.01, anyio.current_time(), REPEAT_SECONDS
+    pause = 0.01
+    sent = anyio.current_time()
+    again = REPEAT_SECONDS
     with anyio.move_on_after(timeout):
         while not await in_thread(ended):
             await anyio.sleep(pause)
@@ -36,7 +38,8 @@ async def await_end(node: str, ended: Callable[[], bool], send_again: Callable[[
             if anyio.current_time() - sent > again:
                 with suppress(NodeFailed):
                     await in_thread(send_again)
-                sent, again = anyio.current_time(), 2 * again
+                sent = anyio.current_time()
+                again = 2 * again
         return
     raise NodeFailed(
         f"{node} did not stop within {timeout:g} s",

@@ -42,7 +42,12 @@ def taken_ports(asked: Collection[int] = _PROBED) -> dict[int, str]:
     # Other sockets block a port only in some cases: those that an ended server left behind do not, even while clients
     # are still connected.
     busy = busy_ports((others.keys() | ended.keys()) - taken.keys())
-    return taken | {port: _process(others[port]) if port in others else ended[port] for port in busy}
+    for port in busy:
+        if port in others:
+            taken[port] = _process(others[port])
+        else:
+            taken[port] = ended[port]
+    return taken
 
 
 def busy_ports(ports: Iterable[int]) -> tuple[int, ...]:
@@ -60,7 +65,9 @@ def holders(ports: Iterable[int]) -> dict[int, str]:
 def held(ports: Iterable[int]) -> dict[int, str]:
     """Return those of the ports at which a server could not listen now, each with its holder in words."""
     busy = busy_ports(ports)
-    known = holders(busy) if busy else {}
+    if not busy:
+        return {}
+    known = holders(busy)
     # An ended connection may have disappeared meanwhile.
     return {port: known[port] for port in busy_ports(known)}
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 
+_NODE_ID_BYTES = 40
 _SHARD = rb"(?<=,shard-id=)[0-9a-f]{40}\b"
 
 
@@ -15,7 +16,11 @@ def with_equal_shards(content: bytes) -> bytes:
     issue 2171). Later versions do the same as this function.
     """
     lines = content.splitlines(keepends=True)
-    shards = {line[:40]: found[0] for line in lines if (found := re.search(_SHARD, line))}
+    shards = {}
+    for line in lines:
+        shard = re.search(_SHARD, line)
+        if shard:
+            shards[line[:_NODE_ID_BYTES]] = shard[0]
     for index, line in enumerate(lines):
         # Id, address with the shard id, flags, and the id of the primary or "-".
         _, _, _, primary, *_ = [*line.split(b" ", 4), b"", b"", b"", b""]

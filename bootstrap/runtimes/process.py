@@ -19,7 +19,7 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial, wraps
 from pathlib import Path
-from typing import Any, ParamSpec, TypeVar
+from typing import Any, NamedTuple, ParamSpec, TypeVar
 
 import anyio
 
@@ -55,7 +55,7 @@ from valkey_bootstrap.runtimes.records import (
     reserved_ports,
 )
 from valkey_bootstrap.runtimes.secret_files import FOLDER, store_files, stored_files
-from valkey_bootstrap.runtimes.servers import Server
+from valkey_bootstrap.runtimes.servers import Server, ServerState
 from valkey_bootstrap.runtimes.stored_state import StoredState
 
 RECORD_FILE = "cluster.json"
@@ -111,8 +111,10 @@ class ProcessRuntime:
 
         del names  # local processes announce no names
         # The recorded server may be gone: this tool may run in a container whose newer image has the server elsewhere.
-        known = record.server_path if record and shutil.which(record.server_path) else None
-        server = find_server(known if known and not self._replaces_server else self._given_server)
+        path = self._given_server
+        if record and shutil.which(record.server_path) and not self._replaces_server:
+            path = record.server_path
+        server = find_server(path)
         self._server = server
         records = self._inventory(None)
         return Site(
@@ -138,8 +140,10 @@ class ProcessRuntime:
         with state_errors(folder), _ports_lock(self.root):
             if self._record(folder) is None:
                 # Ports may be taken since the survey. Those that the user chose may belong to a stopped cluster.
-                chosen = isinstance(plan.spec.base_port, int)
-                _refuse_taken(plan.nodes, {} if chosen else reserved_ports(self._inventory(None)), patient=chosen)
+                if isinstance(plan.spec.base_port, int):
+                    _refuse_taken(plan.nodes, {}, patient=True)
+                else:
+                    _refuse_taken(plan.nodes, reserved_ports(self._inventory(None)))
                 self._make_folder(folder, plan)
             for node in plan.nodes:
                 (folder / node.name).mkdir(mode=0o700, exist_ok=True)
@@ -153,9 +157,10 @@ class ProcessRuntime:
             existing = self._record(folder)
             if existing is None:
                 raise deleted_meanwhile(plan.name)
-            if new := newcomers(plan, existing):
+            new_nodes = newcomers(plan, existing)
+            if new_nodes:
                 others = [record for record in self._inventory(None) if record.name != plan.name]
-                _refuse_taken(new, reserved_ports(others))
+                _refuse_taken(new_nodes, reserved_ports(others))
             for node in plan.nodes:
                 (folder / node.name).mkdir(mode=0o700, exist_ok=True)
             daemons.replace_private(folder / RECORD_FILE, amended_record(plan, existing).encode())
@@ -188,7 +193,9 @@ class ProcessRuntime:
                 files = {NODES_FILE: with_equal_shards(nodes_file.read_bytes()), **files}
                 if (folder / ACL_FILE).exists():
                     files = {file: content for file, content in files.items() if file != ACL_FILE}
-            _put_files(folder, files if any(folder.iterdir()) else {**first, **files})
+            if not any(folder.iterdir()):
+                files = {**first, **files}
+            _put_files(folder, files)
             daemons.spawn(self._server.path, folder / CONFIG_FILE, folder)
 
     @_in_a_thread
@@ -231,16 +238,18 @@ class ProcessRuntime:
     async def follow(self, name: str, node: str, *, tail: int | None = 0) -> AsyncIterator[str]:
         path = self._folder(name) / node / daemons.LOG_FILE
         # An old log may be long, so it is only read if some of its lines are wanted.
-        read = await in_thread(_read_from, path, None if tail == 0 else 0)
-        pause, longest = FOLLOW_SECONDS
+        start = None if tail == 0 else 0
+        read = await in_thread(_read_from, path, start)
+        shortest, longest = FOLLOW_SECONDS
+        pause = shortest
         while read is not None:
-            text, offset = read
-            if new := _last_lines(text, tail):
-                yield new
+            lines = _last_lines(read.text, tail)
+            if lines:
+                yield lines
             tail = None
-            pause = FOLLOW_SECONDS[0] if text else min(2 * pause, longest)
+            pause = shortest if read.text else min(2 * pause, longest)
             await anyio.sleep(pause)
-            read = await in_thread(_read_from, path, offset)
+            read = await in_thread(_read_from, path, read.next_offset)
 
     @_in_a_thread
     def remove(self, name: str, nodes: Collection[str] | None = None) -> Sequence[str]:
@@ -256,14 +265,10 @@ class ProcessRuntime:
         left = [f"process {pid}" for pid in daemons.kill(lost)]
         if not (folder / RECORD_FILE).exists():
             return tuple(left)
-        names = nodes if nodes is not None else [path.name for path in folder.iterdir() if path.is_dir()]
-        alive = daemons.running([folder / each for each in names])
-        for each in names:
-            if folder / each not in alive:
-                _refuse_hidden(folder / each)
-        left += [f"process {pid}" for pid in daemons.kill(alive.values())]
-        for each in names:
-            left += _remove_tree(folder / each)
+        if nodes is None:
+            left += _remove_nodes([path for path in folder.iterdir() if path.is_dir()])
+        else:
+            left += _remove_nodes([folder / node for node in nodes])
         if nodes is None and not left:
             # The record goes last, so that an interrupted removal can be repeated. Without its name, the folder counts
             # as a leftover, which the next command removes.
@@ -274,7 +279,9 @@ class ProcessRuntime:
     @_in_a_thread
     def inspect(self, name: str) -> Mapping[str, Server]:
         record = self._record(self._folder(name))
-        folders = {node.name: self._folder(name) / node.name for node in record.nodes} if record else {}
+        if record is None:
+            return {}
+        folders = {node.name: self._folder(name) / node.name for node in record.nodes}
         alive = daemons.running(list(folders.values()))
         return {node: _server(folder, alive.get(folder)) for node, folder in folders.items()}
 
@@ -295,7 +302,9 @@ class ProcessRuntime:
     def _inventory(self, name: str | None) -> tuple[Record, ...]:
         if name is not None:
             record = self._record(self._folder(name))
-            return () if record is None else (record,)
+            if record is None:
+                return ()
+            return (record,)
         try:
             # No cluster has a dot in its name, but a folder that was moved away may have one: NAME.old.
             folders = sorted(path for path in self.root.iterdir() if "." not in path.name)
@@ -349,7 +358,8 @@ class ProcessRuntime:
         made = self._temporary_folder(plan.name)
         try:
             created_at = datetime.now(UTC).isoformat()
-            record = dump_record(plan, created_at=created_at, owner=daemons.owner(self._owner) if self._owner else {})
+            owner = daemons.owner(self._owner) if self._owner else {}
+            record = dump_record(plan, created_at=created_at, owner=owner)
             daemons.write_private(made / RECORD_FILE, record.encode())
             made.rename(folder)
         except BaseException:
@@ -357,7 +367,8 @@ class ProcessRuntime:
             raise
 
     def _control(self, name: str, node: str, action: Action) -> Callable[[], bool]:
-        pid = daemons.running([folder := self._folder(name) / node]).get(folder)
+        folder = self._folder(name) / node
+        pid = daemons.running([folder]).get(folder)
         if pid is None:
             raise NodeFailed(
                 f"{node} is not running",
@@ -371,6 +382,18 @@ def _put_files(folder: Path, files: Mapping[str, bytes]) -> None:
     with state_errors(folder):
         for file, content in files.items():
             daemons.replace_private(folder / file, content)
+
+
+def _remove_nodes(folders: Sequence[Path]) -> list[str]:
+    """Kill the servers of these folders, and remove the folders. Return the processes and files that are left."""
+    alive = daemons.running(folders)
+    for folder in folders:
+        if folder not in alive:
+            _refuse_hidden(folder)
+    left = [f"process {pid}" for pid in daemons.kill(alive.values())]
+    for folder in folders:
+        left += _remove_tree(folder)
+    return left
 
 
 def _refuse_hidden(folder: Path) -> None:
@@ -391,7 +414,8 @@ def _refuse_taken(nodes: Sequence[PlannedNode], reserved: Mapping[int, str], *, 
 
     ports = [port for node in nodes for port in (node.port, node.addresses.bus_port)]
     taken = listening.held(ports)
-    taken = lasting_holders(taken) if patient else taken
+    if patient:
+        taken = lasting_holders(taken)
     taken |= {port: reserved[port] for port in ports if port in reserved and port not in taken}
     if taken:
         raise taken_error(taken)
@@ -399,9 +423,12 @@ def _refuse_taken(nodes: Sequence[PlannedNode], reserved: Mapping[int, str], *, 
 
 def _server(folder: Path, pid: int | None) -> Server:
     log = _read_log(folder, LOG_LINES)
-    if pid is None:
-        return Server("stopped" if (folder / CONFIG_FILE).exists() else "missing", log=log)
-    return Server("paused" if daemons.paused(pid) else "running", f"pid {pid}", log=log)
+    if pid is not None:
+        state: ServerState = "paused" if daemons.paused(pid) else "running"
+        return Server(state, f"pid {pid}", log=log)
+    if (folder / CONFIG_FILE).exists():
+        return Server("stopped", log=log)
+    return Server("missing", log=log)
 
 
 def _with_cluster_names(taken: Mapping[int, str], records: Sequence[Record]) -> dict[int, str]:
@@ -433,10 +460,17 @@ def _ports_lock(root: Path, *, timeout: float = 30) -> Iterator[None]:
 
 def _read_log(folder: Path, tail: int | None) -> str:
     read = _read_from(folder / daemons.LOG_FILE, 0)
-    return "" if read is None else _last_lines(read[0], tail)
+    if read is None:
+        return ""
+    return _last_lines(read.text, tail)
 
 
-def _read_from(path: Path, offset: int | None) -> tuple[str, int] | None:
+class _LogPart(NamedTuple):
+    text: str
+    next_offset: int
+
+
+def _read_from(path: Path, offset: int | None) -> _LogPart | None:
     """Return the text of a file from an offset on, and the next offset. Return None if the file's folder is gone.
 
     The offset None stands for the end of the file.
@@ -444,26 +478,35 @@ def _read_from(path: Path, offset: int | None) -> tuple[str, int] | None:
     try:
         with path.open("rb") as file:
             size = os.fstat(file.fileno()).st_size
-            # If the file is shorter than the offset, it was truncated or replaced, and is read from its beginning.
-            file.seek(size if offset is None else offset if offset <= size else 0)
+            if offset is None:
+                offset = size
+            elif offset > size:
+                # The file was truncated or replaced.
+                offset = 0
+            file.seek(offset)
             content = file.read()
-            return content.decode(errors="replace"), file.tell()
+            return _LogPart(content.decode(errors="replace"), file.tell())
     except FileNotFoundError:
-        return ("", 0) if path.parent.exists() else None
+        if path.parent.exists():
+            return _LogPart("", 0)
+        return None
 
 
 def _last_lines(text: str, tail: int | None) -> str:
     if tail is None:
         return text
-    return "".join(text.splitlines(keepends=True)[-tail:]) if tail else ""
+    if tail == 0:
+        return ""
+    return "".join(text.splitlines(keepends=True)[-tail:])
 
 
 def _remove_tree(path: Path) -> list[str]:
     left: list[str] = []
 
-    def note(_function: object, name: str, error: Any) -> None:
-        if not isinstance(error[1], FileNotFoundError):
-            left.append(f"{name} ({error[1]})")
+    def note(_function: object, name: str, exc_info: Any) -> None:
+        _, error, _ = exc_info
+        if not isinstance(error, FileNotFoundError):
+            left.append(f"{name} ({error})")
 
     if path.exists():
         shutil.rmtree(path, onerror=note)

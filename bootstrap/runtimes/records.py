@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import asdict
-from typing import Any
+from typing import Any, TypeVar
 
 from valkey_bootstrap.planning.addressing import Address, Announcement, NodeAddresses, ports_used, serves
 from valkey_bootstrap.planning.configuration import DEFAULT_SETTINGS
@@ -18,6 +18,8 @@ from valkey_bootstrap.runtimes.base import Record
 from valkey_bootstrap.runtimes.binaries import binary_path
 from valkey_bootstrap.runtimes.json_types import check_types
 from valkey_bootstrap.runtimes.stored_state import StoredState, load_state, state_document
+
+T = TypeVar("T")
 
 PLAIN_FORMAT = 1
 """The format of a record that every released version can use."""
@@ -77,12 +79,14 @@ def differences(spec: ClusterSpec, record: Record, given: Collection[str] | None
 
     `given` has the fields that the user gave. The others are defaults, and are not compared. None compares all.
     """
-    recorded, requested = _in_effect(record), identity(spec)
+    recorded = _in_effect(record)
+    requested = identity(spec)
     if spec.server is not None:
         requested["server"] = binary_path(spec.server) or spec.server
 
     def fulfilled(name: str) -> bool:
-        has, wanted = recorded[name], requested[name]
+        has = recorded[name]
+        wanted = requested[name]
         if wanted == has or wanted in OPEN.get(name, ()):
             return True
         match name:
@@ -93,8 +97,7 @@ def differences(spec: ClusterSpec, record: Record, given: Collection[str] | None
                 return memory_bytes(has) == memory_bytes(wanted)  # for example 1g and 1024m
             # The cluster may have more settings and modules than those that the user gave.
             case "settings":
-                has = {**DEFAULT_SETTINGS, **has}
-                return bool(wanted.items() <= has.items() if given else {**DEFAULT_SETTINGS, **wanted} == has)
+                return _has_settings(has, wanted, exactly=not given)
             case "modules" if given:
                 return set(wanted) <= set(has)
             case _:
@@ -104,11 +107,21 @@ def differences(spec: ClusterSpec, record: Record, given: Collection[str] | None
     return {name: (recorded[name], requested[name]) for name in compared if not fulfilled(name)}
 
 
+def _has_settings(recorded: Mapping[str, str], wanted: Mapping[str, str], *, exactly: bool) -> bool:
+    in_effect = {**DEFAULT_SETTINGS, **recorded}
+    if exactly:
+        return {**DEFAULT_SETTINGS, **wanted} == in_effect
+    return wanted.items() <= in_effect.items()
+
+
 def _in_effect(record: Record) -> dict[str, Any]:
     """Return the recorded specification, with what was chosen where it left the choice open."""
     # Records of older versions lack fields that were added since.
     fields = {**identity(ClusterSpec()), **record.spec, "base_port": record.base_port}
-    fields["server" if record.runtime == "process" else "image"] = record.server_path
+    if record.runtime == "process":
+        fields["server"] = record.server_path
+    else:
+        fields["image"] = record.server_path
     if record.announcement is not None:
         fields |= {"announce": record.announcement.strategy, "announce_host": record.announcement.name or None}
     return fields
@@ -151,14 +164,18 @@ def record_text(record: Record) -> str:
         "base_port": record.base_port,
         "spec": record.spec,
         "owner": record.owner,
-        "announcement": asdict(record.announcement) if record.announcement else None,
-        "network": asdict(record.network) if record.network else None,
-        "underway": asdict(record.underway) if record.underway else None,
+        "announcement": _fields_of(record.announcement),
+        "network": _fields_of(record.network),
+        "underway": _fields_of(record.underway),
         "nodes": [node_document(node) for node in record.nodes],
     }
     if record.state != StoredState():
         document["state"] = state_document(record.state)
     return json.dumps(document, indent=2) + "\n"
+
+
+def _fields_of(part: Announcement | Network | UnfinishedChange | None) -> dict[str, Any] | None:
+    return asdict(part) if part else None
 
 
 def _format_of(record: Record) -> int:
@@ -199,31 +216,47 @@ def load_record(text: str, *, runtime: str, folder: str) -> Record:
         if version not in (PLAIN_FORMAT, FORMAT_WITH_STATE):
             raise ValueError(f"a newer valkey-bootstrap wrote it, in format {version} instead of {FORMAT_WITH_STATE}")
         check_types(document, _RECORD)
-        document = in_current_words(document)
-        if owner := document["owner"]:
-            check_types(owner, _OWNER)
-        if (underway := document["underway"]) is not None:
-            check_types(underway, _UNDERWAY, "underway")
-        check_types(modules := document["server"].get("modules", []), [str], "modules")
-        return Record(
-            name=document["name"],
-            runtime=runtime,
-            spec=document["spec"],
-            base_port=document["base_port"],
-            nodes=tuple(map(_node, document["nodes"])),
-            created_at=document["created_at"],
-            server=document["server"]["name"],
-            server_path=document["server"]["path"],
-            server_modules=tuple(modules),
-            folder=folder,
-            owner=owner,
-            announcement=Announcement(**made) if (made := document["announcement"]) else None,
-            network=Network(**made) if (made := document["network"]) else None,
-            underway=UnfinishedChange(underway["command"], tuple(underway["leaving"])) if underway else None,
-            state=load_state(document["state"]) if "state" in document else StoredState(),
-        )
+        return _read_record(in_current_words(document), runtime, folder)
     except (KeyError, TypeError, AttributeError) as error:
         raise ValueError(f"it is not the record of a cluster: {error!r}") from error
+
+
+def _read_record(document: Mapping[str, Any], runtime: str, folder: str) -> Record:
+    owner = document["owner"]
+    if owner:
+        check_types(owner, _OWNER)
+    underway = document["underway"]
+    if underway is not None:
+        check_types(underway, _UNDERWAY, "underway")
+    modules = document["server"].get("modules", [])
+    check_types(modules, [str], "modules")
+    return Record(
+        name=document["name"],
+        runtime=runtime,
+        spec=document["spec"],
+        base_port=document["base_port"],
+        nodes=tuple(map(_node, document["nodes"])),
+        created_at=document["created_at"],
+        server=document["server"]["name"],
+        server_path=document["server"]["path"],
+        server_modules=tuple(modules),
+        folder=folder,
+        owner=owner,
+        announcement=_optional_part(Announcement, document["announcement"]),
+        network=_optional_part(Network, document["network"]),
+        underway=_unfinished_change(underway),
+        state=load_state(document["state"]) if "state" in document else StoredState(),
+    )
+
+
+def _optional_part(kind: Callable[..., T], fields: Mapping[str, Any] | None) -> T | None:
+    return kind(**fields) if fields else None
+
+
+def _unfinished_change(fields: Mapping[str, Any] | None) -> UnfinishedChange | None:
+    if not fields:
+        return None
+    return UnfinishedChange(fields["command"], tuple(fields["leaving"]))
 
 
 def newcomers(plan: Plan, record: Record) -> tuple[PlannedNode, ...]:
