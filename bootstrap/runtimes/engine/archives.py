@@ -24,10 +24,12 @@ def pack(folder: str, files: Mapping[str, bytes]) -> bytes:
         *above, _ = PurePosixPath(folder).parts
         for depth in range(len(above)):
             entry = tarfile.TarInfo("/".join(above[: depth + 1]))
-            entry.type, entry.mode = tarfile.DIRTYPE, 0o755
+            entry.type = tarfile.DIRTYPE
+            entry.mode = 0o755
             archive.addfile(entry)
         top = tarfile.TarInfo(folder)
-        top.type, top.mode = tarfile.DIRTYPE, 0o700
+        top.type = tarfile.DIRTYPE
+        top.mode = 0o700
         top.uid = top.gid = SERVER_UID
         archive.addfile(top)
         for name, content in files.items():
@@ -48,6 +50,7 @@ def unpack_one(chunks: Iterable[bytes]) -> bytes:
     """
     with tarfile.open(fileobj=io.BytesIO(b"".join(chunks))) as archive:
         for entry in archive:
-            if (file := archive.extractfile(entry)) is not None:
+            file = archive.extractfile(entry)
+            if file is not None:
                 return file.read()
     raise ValueError("the archive holds no file")

@@ -39,9 +39,11 @@ def _settings() -> Mapping[str, str]:
     try:
         engine = json.loads((folder / "contexts/meta" / stored / "meta.json").read_text())["Endpoints"]["docker"]
         certificates = folder / "contexts/tls" / stored / "docker"
-        tls = {"DOCKER_CERT_PATH": str(certificates)} if certificates.is_dir() else {}
-        verify = "1" if tls and not engine.get("SkipTLSVerify") else ""
-        return {"DOCKER_HOST": engine["Host"], "DOCKER_TLS_VERIFY": verify, **tls}
+        settings = {"DOCKER_HOST": engine["Host"], "DOCKER_TLS_VERIFY": ""}
+        if certificates.is_dir():
+            settings["DOCKER_CERT_PATH"] = str(certificates)
+            if not engine.get("SkipTLSVerify"):
+                settings["DOCKER_TLS_VERIFY"] = "1"
     except (OSError, ValueError, KeyError) as error:
         raise RuntimeUnavailable(
             f'there is no Docker context "{name}"',
@@ -49,6 +51,7 @@ def _settings() -> Mapping[str, str]:
             hint="choose one of those that `docker context ls` lists, with `docker context use` or DOCKER_CONTEXT, "
             "or use --runtime process",
         ) from error
+    return settings
 
 
 def _configured(file: Path) -> str:
@@ -71,7 +74,9 @@ def machine_of(host: str) -> str:
 def socket_path() -> str:
     """Return the path of the engine's Unix socket, "" if the engine is reached in another way."""
     scheme, _, path = endpoint().rpartition("unix://")
-    return path if scheme in ("", "http+") and path.startswith("/") else ""
+    if scheme in ("", "http+") and path.startswith("/"):
+        return path
+    return ""
 
 
 def knock(seconds: float) -> None:
@@ -79,7 +84,8 @@ def knock(seconds: float) -> None:
 
     The SDK is not used for this, because it does not close its socket when the connection fails.
     """
-    if path := socket_path():
+    path = socket_path()
+    if path:
         with socket.socket(socket.AF_UNIX) as probe:
             probe.settimeout(seconds)
             probe.connect(path)
@@ -101,7 +107,9 @@ def connect(*, timeout: int, max_pool_size: int) -> APIClient:
 
 
 def no_engine() -> RuntimeUnavailable:
-    start = "correct DOCKER_HOST, or start Docker there" if os.environ.get("DOCKER_HOST") else "start Docker"
+    start = "start Docker"
+    if os.environ.get("DOCKER_HOST"):
+        start = "correct DOCKER_HOST, or start Docker there"
     hint = f"{start}, or use --runtime process"
     return RuntimeUnavailable(f"no Docker Engine answers at {endpoint()}", code="no-engine", hint=hint)
 
@@ -127,5 +135,5 @@ def uses_proxy() -> bool:
     if scheme != "tcp" or _is_here(settings["DOCKER_HOST"]):
         return False
     encrypted = settings.get("DOCKER_CERT_PATH") or settings.get("DOCKER_TLS_VERIFY")
-    url = f"http{'s' if encrypted else ''}://{rest}"
+    url = f"https://{rest}" if encrypted else f"http://{rest}"
     return select_proxy(url, get_environ_proxies(url)) is not None

@@ -73,9 +73,11 @@ def control_node(api: APIClient, name: str, node: str, action: Action) -> Callab
         if found["State"] == "paused" and action in ("stop", "resume"):
             # A paused server cannot handle SIGTERM.
             api.unpause(found["Id"])
-        if action in ("stop", "kill"):
+        if action == "stop":
             # `api.stop` would kill the server after some time, although it may be saving its data.
-            api.kill(found["Id"], signal="SIGTERM" if action == "stop" else "SIGKILL")
+            api.kill(found["Id"], signal="SIGTERM")
+        elif action == "kill":
+            api.kill(found["Id"], signal="SIGKILL")
         elif action == "pause" and found["State"] == "running":
             api.pause(found["Id"])
     return partial(_has_ended, api, found["Id"], node)
@@ -99,7 +101,9 @@ def put_files(api: APIClient, name: str, node: str, files: Mapping[str, bytes]) 
 def read_node_file(api: APIClient, name: str, node: str, file: str) -> bytes:
     with engine_errors(f"read {file} of {node}"):
         found = find_container(api, name, node)
-        return _read(api, found["Id"], file) if found else b""
+        if not found:
+            return b""
+        return _read(api, found["Id"], file)
 
 
 def _read(api: APIClient, container: str, file: str) -> bytes:
@@ -122,8 +126,11 @@ def _repaired(api: APIClient, container: str) -> dict[str, bytes]:
     The file is not written without need, because the engine does not replace it in one step: if the disk is full, only
     a part of it remains.
     """
-    repaired = with_equal_shards(content := _read(api, container, NODES_FILE))
-    return {NODES_FILE: repaired} if repaired != content else {}
+    content = _read(api, container, NODES_FILE)
+    repaired = with_equal_shards(content)
+    if repaired == content:
+        return {}
+    return {NODES_FILE: repaired}
 
 
 def _create(api: APIClient, network: Mapping[str, Any], node: PlannedNode, wanted: Container) -> str:

@@ -30,7 +30,8 @@ class DeferredEngine:
     kind = "docker"
 
     def __init__(self, spec: ClusterSpec, owner: int | None) -> None:
-        self._spec, self._owner = spec, owner
+        self._spec = spec
+        self._owner = owner
 
     @cached_property
     def _loaded(self) -> EngineRuntime:
@@ -53,9 +54,11 @@ def _surely_has_no_cluster(name: str | None) -> bool:
     Raises:
         RuntimeUnavailable: there is no engine, or it does not answer.
     """
-    if not (path := socket_path()):
+    path = socket_path()
+    if not path:
         return False
-    wanted = quote(json.dumps({"label": [CLUSTER if name is None else f"{CLUSTER}={name}"]}))
+    label = CLUSTER if name is None else f"{CLUSTER}={name}"
+    wanted = quote(json.dumps({"label": [label]}))
     lists = (f"/networks?filters={wanted}", f"/containers/json?all=1&filters={wanted}", f"/volumes?filters={wanted}")
     answered = False
     try:

@@ -17,6 +17,7 @@ from valkey_bootstrap.runtimes.engine import labels
 from valkey_bootstrap.runtimes.engine.connection import endpoint, machine_of
 from valkey_bootstrap.runtimes.servers import Server, ServerState
 
+_SHORT_ID_DIGITS = 12
 _CONTAINER_NAME = re.compile("[0-9a-f]{12}")
 """The default host name of a container: the first 12 digits of its id."""
 
@@ -76,8 +77,9 @@ def find_place(info: Mapping[str, Any], containers: Sequence[Mapping[str, Any]])
     """
     own_network = [each["Id"] for each in containers if (each.get("HostConfig") or {}).get("NetworkMode") != "host"]
     machine = socket.gethostname()
-    contained = any(Path(each).exists() for each in _CONTAINED)
-    container = own_container(_MOUNTS.read_text(), machine) if contained else ""
+    container = ""
+    if any(Path(each).exists() for each in _CONTAINED):
+        container = own_container(_MOUNTS.read_text(), machine)
     return engine_place(endpoint(), info, own_network, machine=machine, system=sys.platform, container=container)
 
 
@@ -94,13 +96,21 @@ def taken_ports(containers: Sequence[Mapping[str, Any]], place: EnginePlace) -> 
         place: where the engine runs. If it opens published ports on this machine, the ports of local processes are in
             use too.
     """
-    taken = listening.taken_ports() if place in OPENS_PORTS_HERE else {}
+    taken: dict[int, str] = {}
+    if place in OPENS_PORTS_HERE:
+        taken = listening.taken_ports()
     for each in containers:
-        cluster = each["Labels"].get(labels.CLUSTER)
-        holder = f'the cluster "{cluster}"' if cluster else f"the container {each['Names'][0].lstrip('/')}"
+        holder = _holder_name(each)
         ports = [port for port in each["Ports"] or () if port.get("Type", "tcp") == "tcp"]
         taken |= {int(port["PublicPort"]): holder for port in ports if port.get("PublicPort")}
     return taken
+
+
+def _holder_name(container: Mapping[str, Any]) -> str:
+    cluster = container["Labels"].get(labels.CLUSTER)
+    if cluster:
+        return f'the cluster "{cluster}"'
+    return f"the container {container['Names'][0].lstrip('/')}"
 
 
 def subnets(networks: Sequence[Mapping[str, Any]]) -> set[str]:
@@ -111,13 +121,11 @@ def subnets(networks: Sequence[Mapping[str, Any]]) -> set[str]:
 
 def server_of(inspected: Mapping[str, Any], log: str) -> Server:
     """Return the state of a server from what the engine's `inspect` says of its container, and from its log."""
-    state, settings = inspected["State"], inspected["NetworkSettings"]
+    settings = inspected["NetworkSettings"]
     bindings = {int(port.partition("/")[0]): places for port, places in (settings.get("Ports") or {}).items()}
-    kind: ServerState = "paused" if state.get("Paused") else "running" if state.get("Running") else "stopped"
-    ended = "ran out of memory" if state.get("OOMKilled") else f"exited with {state.get('ExitCode')}"
     return Server(
-        state=kind,
-        detail=ended if kind == "stopped" else f"container {inspected['Id'][:12]}",
+        state=_server_state(inspected),
+        detail=_server_detail(inspected),
         container=inspected["Name"].lstrip("/"),
         addresses=tuple(each["IPAddress"] for each in settings["Networks"].values() if each.get("IPAddress")),
         published={
@@ -127,6 +135,22 @@ def server_of(inspected: Mapping[str, Any], log: str) -> Server:
         log=log,
         memory=inspected["HostConfig"].get("Memory") or 0,
     )
+
+
+def _server_state(inspected: Mapping[str, Any]) -> ServerState:
+    if inspected["State"].get("Paused"):
+        return "paused"
+    if inspected["State"].get("Running"):
+        return "running"
+    return "stopped"
+
+
+def _server_detail(inspected: Mapping[str, Any]) -> str:
+    if _server_state(inspected) != "stopped":
+        return f"container {inspected['Id'][:_SHORT_ID_DIGITS]}"
+    if inspected["State"].get("OOMKilled"):
+        return "ran out of memory"
+    return f"exited with {inspected['State'].get('ExitCode')}"
 
 
 def leads_to(listed: Mapping[str, Any], address: Address, *, here: bool) -> bool:
@@ -139,5 +163,7 @@ def leads_to(listed: Mapping[str, Any], address: Address, *, here: bool) -> bool
     networks = (listed.get("NetworkSettings") or {}).get("Networks") or {}
     if address.host in {each.get("IPAddress") for each in networks.values()}:
         return True
-    published = (address.host, "0.0.0.0") if here else (address.host,)  # noqa: S104
+    published = [address.host]
+    if here:
+        published.append("0.0.0.0")  # noqa: S104
     return any(port.get("PublicPort") == address.port and port.get("IP") in published for port in listed["Ports"] or ())

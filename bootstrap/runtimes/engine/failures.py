@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from http import HTTPStatus
 from http.client import IncompleteRead
 
 from docker.credentials.errors import StoreError
@@ -22,6 +23,7 @@ from valkey_bootstrap.runtimes.engine.connection import endpoint, machine_of, no
 API_SECONDS = 30
 """Seconds that one call to the engine may take. Even on a busy machine a container starts in far less."""
 
+_SHOWN_NAMES = 4
 _REMOVERS = {"network": "network rm", "container": "rm", "volume": "volume rm"}
 _SDK_PREFIX = "Error while fetching server API version: "
 _GROUP_HINT = "let your user use Docker (`sudo usermod -aG docker $USER`, then log in again), or use --runtime process"
@@ -45,7 +47,8 @@ def engine_errors(
     try:
         yield
     except APIError as error:
-        raise (mapped(error) if mapped else None) or _refused(what, error) from error
+        known = mapped(error) if mapped else None
+        raise known or _refused(what, error) from error
     # The SDK raises one of these when it cannot reach the engine. Errors of requests are OSErrors, and errors of
     # urllib3 appear when a stream breaks off.
     except (DockerException, OSError, HTTPError) as error:
@@ -84,17 +87,18 @@ def unavailable(error: BaseException, seconds: int) -> RuntimeUnavailable:
     """Return the error that says why the engine cannot be asked. Its code is ``no-engine`` if there is no engine."""
     where = endpoint()
     causes = list(_causes(error))
-    if _any(causes, PermissionError):
+    if _has_cause(causes, PermissionError):
         return RuntimeUnavailable(
             f"no permission to use the Docker Engine at {where}", code="engine-permission", hint=_GROUP_HINT
         )
-    if obstacle := _obstacle(where, _reason(error, causes), causes):
+    obstacle = _obstacle(where, _reason(error, causes), causes)
+    if obstacle:
         return obstacle
-    if _any(causes, FileNotFoundError, ConnectionRefusedError) or "Connection refused" in str(error):
+    if _has_cause(causes, FileNotFoundError, ConnectionRefusedError) or "Connection refused" in str(error):
         return no_engine()
-    if _any(causes, TimeoutError) or "timed out" in str(error).lower():
+    if _has_cause(causes, TimeoutError) or "timed out" in str(error).lower():
         return silent_engine(seconds)
-    if _any(causes, ConnectionError, IncompleteRead):
+    if _has_cause(causes, ConnectionError, IncompleteRead):
         return RuntimeUnavailable(
             f"the Docker Engine at {where} ended the connection",
             code="engine-gone",
@@ -109,13 +113,14 @@ def unavailable(error: BaseException, seconds: int) -> RuntimeUnavailable:
 
 def _obstacle(where: str, reason: str, causes: Sequence[BaseException]) -> RuntimeUnavailable | None:
     """Return the error if something between this process and the engine failed, and not the engine."""
-    if store := next((each for each in causes if isinstance(each, StoreError)), None):
+    store_error = next((each for each in causes if isinstance(each, StoreError)), None)
+    if store_error:
         return RuntimeUnavailable(
-            f"Docker's credentials for registries cannot be read: {store}",
+            f"Docker's credentials for registries cannot be read: {store_error}",
             code="no-credentials",
             hint="install this program, or remove `credsStore` and `credHelpers` from Docker's config.json",
         )
-    if _any(causes, OSError) and uses_proxy():
+    if _has_cause(causes, OSError) and uses_proxy():
         return RuntimeUnavailable(
             f"the Docker Engine at {where} cannot be reached through a proxy: {reason}",
             code="engine-gone",
@@ -124,13 +129,14 @@ def _obstacle(where: str, reason: str, causes: Sequence[BaseException]) -> Runti
     return None
 
 
-def _any(causes: Iterable[BaseException], *kinds: type[BaseException]) -> bool:
+def _has_cause(causes: Iterable[BaseException], *kinds: type[BaseException]) -> bool:
     return any(isinstance(each, kinds) for each in causes)
 
 
 def _causes(error: BaseException) -> Iterator[BaseException]:
     """Yield an error and all errors that led to it. The libraries of the SDK store causes in several places."""
-    pending, seen = [error], set[int]()
+    pending = [error]
+    seen: set[int] = set()
     while pending:
         each = pending.pop()
         if id(each) in seen:
@@ -144,7 +150,10 @@ def _causes(error: BaseException) -> Iterator[BaseException]:
 def _reason(error: BaseException, causes: Iterable[BaseException]) -> str:
     """Return the operating system's message if there is one, otherwise the first sentence of the SDK's message."""
     words = [each.strerror for each in causes if isinstance(each, OSError) and each.strerror]
-    text = words[-1] if words else str(error).removeprefix(_SDK_PREFIX).partition(". ")[0]
+    if words:
+        text = words[-1]
+    else:
+        text, _, _ = str(error).removeprefix(_SDK_PREFIX).partition(". ")
     return text[:1].lower() + text[1:].rstrip(".")
 
 
@@ -170,13 +179,11 @@ def no_server(image: str, said: str = "") -> RuntimeUnavailable:
     Args:
         said: what the server printed instead of its version, "" if the image has no server.
     """
-    return RuntimeUnavailable(
-        f"the server of the image {image} does not tell its version: {said.splitlines()[0]}"
-        if said
-        else f"the image {image} has neither valkey-server nor redis-server on its PATH",
-        code="no-server-in-image",
-        hint=f"use --image {DEFAULT_IMAGE}",
-    )
+    if said:
+        message = f"the server of the image {image} does not tell its version: {said.splitlines()[0]}"
+    else:
+        message = f"the image {image} has neither valkey-server nor redis-server on its PATH"
+    return RuntimeUnavailable(message, code="no-server-in-image", hint=f"use --image {DEFAULT_IMAGE}")
 
 
 def pull_error(image: str, error: APIError) -> BootstrapError:
@@ -213,8 +220,9 @@ def gone(error: APIError) -> bool:
 def control_error(cluster: str, node: str, error: APIError) -> BootstrapError | None:
     """Return the error for stopping, killing or pausing a node that no longer runs, or None for other refusals."""
     # Podman says "container state improper".
-    ended = gone(error) or re.search("is not running|state improper", said_by(error))
-    return not_running(cluster, node) if ended else None
+    if gone(error) or re.search("is not running|state improper", said_by(error)):
+        return not_running(cluster, node)
+    return None
 
 
 def not_running(cluster: str, node: str) -> NodeFailed:
@@ -234,16 +242,22 @@ def start_error(node: PlannedNode, error: APIError) -> BootstrapError | None:
         return no_image(
             f"the image {node.container.image} was removed meanwhile", "run the same command again: it pulls the image"
         )
-    return name_taken("container", [node.name]) if error.status_code == 409 else None
+    if error.status_code == HTTPStatus.CONFLICT:
+        return name_taken("container", [node.name])
+    return None
 
 
 def name_taken(kind: str, names: Sequence[str]) -> Conflict:
     """Return the error for networks, containers or volumes that have planned names but belong to something else."""
-    they = f"{kind}s {listing(names, 4)} exist and do" if len(names) > 1 else f"{kind} {names[0]} exists and does"
+    if len(names) > 1:
+        they = f"{kind}s {listing(names, _SHOWN_NAMES)} exist and do"
+    else:
+        they = f"{kind} {names[0]} exists and does"
+    removal = f"docker {_REMOVERS[kind]} {' '.join(names[:_SHOWN_NAMES])}"
     return Conflict(
         f"the {they} not belong to this cluster",
         code=f"{kind}-taken",
-        hint=f"choose another --name, or remove what you do not need: `docker {_REMOVERS[kind]} {' '.join(names[:4])}`",
+        hint=f"choose another --name, or remove what you do not need: `{removal}`",
     )
 
 

@@ -88,7 +88,8 @@ class Images:
         layers: dict[str, tuple[int, int]] = {}
         for message in _messages(image, partial(self._api.pull, image, stream=True, decode=True)):
             # Docker 29 sends no "error" any more.
-            if reason := (message.get("errorDetail") or {}).get("message") or message.get("error"):
+            reason = (message.get("errorDetail") or {}).get("message") or message.get("error")
+            if reason:
                 raise not_pulled(image, reason)
             if _note_layer(message, layers):
                 done = sum(1 for at, of in layers.values() if of and at >= of)
@@ -141,7 +142,8 @@ class Images:
                         continue
                     raise
                 said = self._output(container)
-                if (found := read_version(said)) is not None:
+                found = read_version(said)
+                if found is not None:
                     return ServerInfo(*found, image)
         raise no_server(image, said)
 
@@ -244,7 +246,8 @@ def _messages(image: str, lines: Callable[[], Iterator[dict[str, Any]]]) -> Iter
 
 def _note_layer(message: Mapping[str, Any], layers: dict[str, tuple[int, int]]) -> bool:
     """Store a layer's size, and how much of it has arrived. Return False if the message is about something else."""
-    detail, layer = message.get("progressDetail") or {}, str(message.get("id", ""))
+    detail = message.get("progressDetail") or {}
+    layer = str(message.get("id", ""))
     status = message.get("status")
     if status in ("Pull complete", "Already exists"):
         size = max(1, layers.get(layer, (0, 1))[1])

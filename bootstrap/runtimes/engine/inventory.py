@@ -75,8 +75,10 @@ def survey_engine(
         modules: the modules that the image loads by itself. None looks for them.
     """
     with engine_errors("list containers and networks"):
-        info, version = api.info(), api.version()["Version"]
-        containers, networks = api.containers(all=True), api.networks()
+        info = api.info()
+        version = api.version()["Version"]
+        containers = api.containers(all=True)
+        networks = api.networks()
     place = find_place(info, containers)
     if place == "nested" and is_docker_desktop(info):
         # Its ports can only be published on the machine around the virtual machine in which all containers run.
@@ -87,29 +89,35 @@ def survey_engine(
         )
     machine = machine_of(endpoint())
     server, assumptions = images.server(image)
+    if modules is None:
+        modules = images.modules(server)
     return Site(
         runtime=KIND,
         hosts=(Host(info.get("Name") or machine),),
-        server=replace(server, modules=images.modules(server) if modules is None else modules),
+        server=replace(server, modules=modules),
         taken_ports=taken_ports(containers, place),
         reserved_ports=reserved_ports(list_records(api)),
         ephemeral_ports=listening.ephemeral_ports(),
         seed=secrets.randbelow(2**32),
         assumptions=assumptions,
-        engine=Engine(
-            place,
-            version,
-            machine,
-            tuple(sorted({*subnets(networks), *(addresses.routed_subnets() if place == "local" else ())})),
-            addresses.room_for_neighbours() if place == "local" else 0,
-        ),
+        engine=_describe_engine(place, version, machine, subnets(networks)),
         names=addresses.resolve({*names, machine}),
     )
 
 
+def _describe_engine(place: EnginePlace, version: str, machine: str, used_subnets: set[str]) -> Engine:
+    room_for_neighbours = 0
+    if place == "local":
+        used_subnets = used_subnets.union(addresses.routed_subnets())
+        room_for_neighbours = addresses.room_for_neighbours()
+    return Engine(place, version, machine, tuple(sorted(used_subnets)), room_for_neighbours)
+
+
 def list_records(api: APIClient, name: str | None = None) -> tuple[Record, ...]:
     """Return the records of all clusters, or of the cluster with this name."""
-    wanted = {"label": labels.CLUSTER if name is None else f"{labels.CLUSTER}={name}"}
+    wanted = {"label": labels.CLUSTER}
+    if name is not None:
+        wanted = {"label": f"{labels.CLUSTER}={name}"}
     with engine_errors("list clusters"):
         networks = api.networks(filters=wanted)
         containers = list_containers(api, wanted)
@@ -218,7 +226,10 @@ def servers_at(api: APIClient, wanted: Mapping[str, Address], place: EnginePlace
         listed = api.containers()
         for name, address in wanted.items():
             for each in listed:
-                if leads_to(each, address, here=address.host in own) and (server := _server_in(api, each["Id"])):
+                if not leads_to(each, address, here=address.host in own):
+                    continue
+                server = _server_in(api, each["Id"])
+                if server:
                     found[name] = server
     return found
 

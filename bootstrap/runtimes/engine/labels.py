@@ -115,7 +115,9 @@ def _of_members(members: Sequence[Labels], runtime: str) -> Record:
     if not isinstance(document, dict):
         raise ValueError("its labels contain no record")
     nodes = [_member(labels) for labels in members]
-    counted = document["spec"]["nodes"] if isinstance(document.get("spec"), dict) else None
+    counted = None
+    if isinstance(document.get("spec"), dict):
+        counted = document["spec"]["nodes"]
     if isinstance(counted, int) and any(isinstance(n.get("index"), int) and n["index"] >= counted for n in nodes):
         return _counted(document, nodes, runtime)
     # Some nodes may be missing, since their containers and volumes were pruned. They are planned again.
@@ -125,8 +127,10 @@ def _of_members(members: Sequence[Labels], runtime: str) -> Record:
 def _counted(document: Mapping[str, Any], nodes: Sequence[dict[str, Any]], runtime: str) -> Record:
     """Return the record of a cluster whose nodes were changed after its creation, made from each node's part."""
     record = _of_parts({**document, "spec": {**document["spec"], "nodes": len(nodes)}}, nodes, runtime)
-    fewest, asked = fewest_replicas({node.name: node.primary for node in record.nodes}), record.spec.get("replicas")
-    replicas = min(asked, fewest) if isinstance(asked, int) else fewest
+    replicas = fewest_replicas({node.name: node.primary for node in record.nodes})
+    asked = record.spec.get("replicas")
+    if isinstance(asked, int):
+        replicas = min(asked, replicas)
     return replace(record, spec={**record.spec, "replicas": replicas, "extra_replica_of": []})
 
 
@@ -146,7 +150,9 @@ def _of_parts(document: Mapping[str, Any], nodes: Sequence[dict[str, Any]], runt
     found: list[PlannedNode] = []
     free = gaps(())
     for node in reversed(record.nodes):
-        primary = primaries[0] if node.primary in wrong and primaries else node.primary
+        primary = node.primary
+        if primary in wrong and primaries:
+            primary = primaries[0]
         found.insert(0, replace(node, slots=common(node.slots, free), primary=primary))
         free = common(free, gaps(node.slots))
     return replace(record, nodes=tuple(found))
@@ -160,7 +166,12 @@ def _member(labels: Labels) -> dict[str, Any]:
 
 
 def _by_index(nodes: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
-    return sorted(nodes, key=lambda node: index if isinstance(index := node.get("index"), int) else 0)
+    return sorted(nodes, key=_index_of)
+
+
+def _index_of(node: Mapping[str, Any]) -> int:
+    index = node.get("index")
+    return index if isinstance(index, int) else 0
 
 
 def _compact(document: Any) -> str:

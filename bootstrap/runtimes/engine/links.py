@@ -15,7 +15,8 @@ from valkey_bootstrap.runtimes.engine.failures import engine_errors
 from valkey_bootstrap.runtimes.engine.inventory import inspect_running
 from valkey_bootstrap.runtimes.engine.netns import can_enter, socket_inside
 
-_ADD_ROUTE, _DELETE_ROUTE = 0x890B, 0x890C
+_ADD_ROUTE = 0x890B
+_DELETE_ROUTE = 0x890C
 _REJECTING = 0x205
 """`RTF_UP`, `RTF_HOST` and `RTF_REJECT` of route(8)."""
 
@@ -34,21 +35,34 @@ def set_connected(api: APIClient, cluster: str, node: str, network: str, address
 
 def set_blocked(api: APIClient, cluster: str, node: str, addresses: Collection[str], *, blocked: bool) -> None:
     """Add or delete routes in a running container that lead nowhere. They end with the container."""
-    if (found := inspect_running(api, cluster, node)) is None:
+    found = inspect_running(api, cluster, node)
+    if found is None:
         return
     pid = int(found["State"]["Pid"])
-    inside = socket_inside(pid, socket.AF_INET, socket.SOCK_DGRAM) if can_enter([pid]) else None
+    if not can_enter([pid]):
+        raise no_partitions()
+    inside = socket_inside(pid, socket.AF_INET, socket.SOCK_DGRAM)
     if inside is None:
         raise no_partitions()
+    request = _ADD_ROUTE if blocked else _DELETE_ROUTE
     with inside:
         for address in addresses:
-            target, mask = (
-                struct.pack("H2x4s8x", socket.AF_INET, ip) for ip in (socket.inet_aton(address), b"\xff" * 4)
-            )
-            # This is a `struct rtentry`.
-            route = struct.pack("L16s16s16sHhLPhPLLH0L", 0, target, b"", mask, _REJECTING, *[0] * 8)
+            route = _pack_rejecting_route(address)
             with suppress(FileExistsError, ProcessLookupError):  # it is there already, or gone
-                fcntl.ioctl(inside, _ADD_ROUTE if blocked else _DELETE_ROUTE, route)
+                fcntl.ioctl(inside, request, route)
+
+
+def _pack_rejecting_route(address: str) -> bytes:
+    """Return a `struct rtentry` that rejects all packets to one address."""
+    target = _pack_socket_address(address)
+    mask = _pack_socket_address("255.255.255.255")
+    no_gateway = b""
+    return struct.pack("L16s16s16sHhLPhPLLH0L", 0, target, no_gateway, mask, _REJECTING, *[0] * 8)
+
+
+def _pack_socket_address(address: str) -> bytes:
+    """Return a `struct sockaddr_in`."""
+    return struct.pack("H2x4s8x", socket.AF_INET, socket.inet_aton(address))
 
 
 def no_partitions() -> UsageError:

@@ -32,12 +32,16 @@ def log_after(api: APIClient, name: str, node: str, last: str, tail: int | None)
         if found is None:
             return None
         # The engine is asked for whole seconds. Lines that were read before are left out below.
-        since = int(datetime.fromisoformat(last).timestamp()) if last else None
+        since = None
+        if last:
+            since = int(datetime.fromisoformat(last).timestamp())
         # At least one line is read, even if `tail` is 0: its time shows which lines are new later.
         wanted: Literal["all"] | int = "all" if tail is None else max(tail, 1)
         content = read_log(api, found["Id"], timestamps=True, since=since, tail=wanted)
     if content is None:
         return None
     lines = [line.partition(" ") for line in content.decode(errors="replace").splitlines(keepends=True)]
-    new = "" if tail == 0 else "".join(text for moment, _, text in lines if moment > last)
-    return new, max((moment for moment, _, _ in lines), default=last)
+    newest = max((moment for moment, _, _ in lines), default=last)
+    if tail == 0:
+        return "", newest
+    return "".join(text for moment, _, text in lines if moment > last), newest

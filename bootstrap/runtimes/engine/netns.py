@@ -17,7 +17,7 @@ from pathlib import Path
 from valkey_bootstrap.concurrency import in_thread
 from valkey_bootstrap.runtimes.addresses import in_hosts_file
 from valkey_bootstrap.runtimes.base import Ask
-from valkey_bootstrap.runtimes.dialling import Question, contact_at
+from valkey_bootstrap.runtimes.dialling import contact_at, question_for
 from valkey_bootstrap.runtimes.servers import Contact
 
 _CLONE_NEWNET = 0x40000000
@@ -57,7 +57,7 @@ class NamespaceVantage:
         if isinstance(prepared, Contact):
             return prepared
         made, ip = prepared
-        return await contact_at(made, (ip, port), timeout=timeout, ask=Question(host, ask) if ask else None)
+        return await contact_at(made, (ip, port), timeout=timeout, ask=question_for(host, ask))
 
     def _prepare(self, host: str, timeout: float) -> tuple[socket.socket, str] | Contact:
         """Return a socket in the namespace and the IP address of the host, or a `Contact` if one of them is missing."""
@@ -67,14 +67,20 @@ class NamespaceVantage:
         ip = resolve_inside(pid, host, timeout)
         if ip is None:
             return Contact("unresolvable")
-        made = socket_inside(pid, socket.AF_INET6 if ":" in ip else socket.AF_INET, socket.SOCK_STREAM)
-        return Contact("unreachable") if made is None else (made, ip)
+        made = socket_inside(pid, _family_of(ip), socket.SOCK_STREAM)
+        if made is None:
+            return Contact("unreachable")
+        return made, ip
 
     def _pid(self) -> int | None:
         # The doctor dials every port, so the id is stored. It is looked up again only when that process has ended.
         if self._found is None or not Path(f"/proc/{self._found}/ns/net").exists():
             self._found = self._find()
         return self._found
+
+
+def _family_of(ip: str) -> int:
+    return socket.AF_INET6 if ":" in ip else socket.AF_INET
 
 
 def socket_inside(pid: int, family: int, kind: int) -> socket.socket | None:
@@ -106,11 +112,14 @@ def resolve_inside(pid: int, host: str, timeout: float) -> str | None:
     except ValueError:
         pass
     root = Path(f"/proc/{pid}/root/etc")
-    if (known := in_hosts_file(_read(root / "hosts"), host)) is not None:
+    known = in_hosts_file(_read(root / "hosts"), host)
+    if known is not None:
         return known
     lines = map(str.split, _read(root / "resolv.conf").splitlines())
     server = next((words[1] for words in lines if words[:1] == ["nameserver"]), None)
-    return _ask(pid, server, host, timeout) if server else None
+    if not server:
+        return None
+    return _ask_name_server(pid, server, host, timeout)
 
 
 def _read(path: Path) -> str:
@@ -120,13 +129,13 @@ def _read(path: Path) -> str:
         return ""
 
 
-def _ask(pid: int, server: str, host: str, timeout: float) -> str | None:
+def _ask_name_server(pid: int, server: str, host: str, timeout: float) -> str | None:
     import dns.exception
     import dns.message
     import dns.query
     import dns.rdatatype
 
-    made = socket_inside(pid, socket.AF_INET6 if ":" in server else socket.AF_INET, socket.SOCK_DGRAM)
+    made = socket_inside(pid, _family_of(server), socket.SOCK_DGRAM)
     if made is None:
         return None
     made.setblocking(False)

@@ -40,7 +40,8 @@ def prepare_network(api: APIClient, images: Images, plan: Plan, owner: int | Non
         created_at = datetime.now(UTC).isoformat()
         for record in list_records(api, plan.name):
             # Only the network was removed. The cluster is older than this process.
-            created_at, owner = record.created_at, None
+            created_at = record.created_at
+            owner = None
         with engine_errors(f"create the network {plan.network.name}"):
             _make_network(api, plan.network, fill_symbols(plan, facts), created_at, owner)
     return facts
@@ -99,7 +100,8 @@ def _refuse_taken(api: APIClient, nodes: Sequence[PlannedNode]) -> None:
         containers = api.containers(all=True)
         place = find_place(api.info(), containers)
     taken = taken_ports(containers, place)
-    if found := {port: taken[port] for port in wanted if port in taken}:
+    found = {port: taken[port] for port in wanted if port in taken}
+    if found:
         raise taken_error(found)
 
 

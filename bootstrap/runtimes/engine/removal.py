@@ -83,11 +83,15 @@ def _remove_network(api: APIClient, network: str) -> str:
     """Remove a network. Return "" or the reason why it is left."""
     deadline = time.monotonic() + ENDPOINT_SECONDS
     # When a container has ended, the engine first removes it from the network's list, and frees its address later.
-    while not (attached := _containers_on(api, network)) and not _try_to_remove_network(api, network):
+    while True:
+        attached = _containers_on(api, network)
+        if attached:
+            return f"in use by {listing(attached, 3)}"
+        if _try_to_remove_network(api, network):
+            return ""
         if time.monotonic() > deadline:
             return f"its addresses were not free within {ENDPOINT_SECONDS:g} s"
         time.sleep(0.1)
-    return f"in use by {listing(attached, 3)}" if attached else ""
 
 
 def _try_to_remove_network(api: APIClient, network: str) -> bool:

@@ -118,7 +118,8 @@ class EngineRuntime:
                 # The first contact has a short time limit, which shows soon whether there is an engine. Later calls may
                 # take longer.
                 made.timeout = API_SECONDS
-                self._made, self._made_by = made, os.getpid()
+                self._made = made
+                self._made_by = os.getpid()
             return self._made
 
     async def _call(self, function: Callable[Concatenate[APIClient, P], T], *args: P.args, **kwargs: P.kwargs) -> T:
@@ -126,7 +127,9 @@ class EngineRuntime:
         return await in_thread(lambda: function(self._api, *args, **kwargs))
 
     def _image(self, record: Record | None) -> str:
-        return record.server_path if record and not self._replaces_server else self._given_image or DEFAULT_IMAGE
+        if record and not self._replaces_server:
+            return record.server_path
+        return self._given_image or DEFAULT_IMAGE
 
     async def describe(self) -> str:
         """Return the engine in words, for example ``Docker Engine 28.2.2 at unix:///var/run/docker.sock``.
@@ -151,7 +154,9 @@ class EngineRuntime:
     async def survey(self, record: Record | None = None, *, names: Collection[str] = ()) -> Site:
         image = self._image(record)
         # The containers of an existing cluster keep their image, even if its name stands for a newer one by now.
-        modules = record.server_modules if record and record.server_path == image else None
+        modules = None
+        if record and record.server_path == image:
+            modules = record.server_modules
         site = await self._call(survey_engine, self._images, image, names, modules)
         self._place = site.engine.place if site.engine else None
         return site
@@ -231,7 +236,8 @@ class EngineRuntime:
 
         The log is read again and again, because a stream from the engine would end when the container stops.
         """
-        last, seen = "", False
+        last = ""
+        seen = False
         while True:
             read = await self._call(log_after, name, node, last, tail)
             if read is None and (seen or not await self._has(name, node)):
@@ -253,7 +259,8 @@ class EngineRuntime:
         left: list[str] = []
 
         async def remove(owned: Owned) -> None:
-            if reason := await self._call(remove_owned, owned):
+            reason = await self._call(remove_owned, owned)
+            if reason:
                 left.append(f"{owned.kind} {owned.name} ({reason})")
 
         # Containers are removed first, because a volume or a network that is in use cannot be removed.
@@ -265,7 +272,9 @@ class EngineRuntime:
 
     async def store_secrets(self, name: str, files: Mapping[str, bytes]) -> None:
         """Store the files in the state root on this machine, not at the engine."""
-        for record in await self.inventory(name) if files else ():
+        if not files:
+            return
+        for record in await self.inventory(name):
             created = {CREATED_FILE: record.created_at.encode()}
             await in_thread(store_files, await self._secrets(name), {**files, **created})
 
@@ -277,9 +286,13 @@ class EngineRuntime:
         found = await in_thread(stored_files, await self._secrets(name))
         files = dict(found.files)
         created = files.pop(CREATED_FILE, None)
-        existing = [record.created_at.encode() for record in await self.inventory(name)] if files else []
+        if not files:
+            return Secrets()
+        existing = [record.created_at.encode() for record in await self.inventory(name)]
         # Older versions stored no such file.
-        return replace(found, files=files) if existing and created in (None, *existing) else Secrets()
+        if existing and (created is None or created in existing):
+            return replace(found, files=files)
+        return Secrets()
 
     async def _secrets(self, name: str) -> Path:
         # The path contains the engine's id, because another engine may have a cluster with this name.
@@ -295,7 +308,7 @@ class EngineRuntime:
         records = await self.inventory(name)
         await self._locate()
         found = await self._call(list_servers, name)
-        others = {key: pid for key, pid in self._pids.items() if key[0] != name}
+        others = {(cluster, node): pid for (cluster, node), pid in self._pids.items() if cluster != name}
         self._pids = others | {(name, node): pid for node, (_, pid) in found.items() if pid}
         servers = {node: server for node, (server, _) in found.items()}
         names = [node.name for record in records for node in record.nodes]
@@ -329,10 +342,13 @@ class EngineRuntime:
 
     def _pid_of(self, name: str, node: str) -> int | None:
         """Return the process id of a node's server, or None if the server does not run. This blocks."""
-        if known := self._pids.pop((name, node), 0):
+        known = self._pids.pop((name, node), 0)
+        if known:
             return known
         found = inspect_running(self._api, name, node)
-        return None if found is None else int(found["State"]["Pid"])
+        if found is None:
+            return None
+        return int(found["State"]["Pid"])
 
     async def containers_at(self, addresses: Mapping[str, Address]) -> dict[str, tuple[Server, Vantage | None]]:
         """Find the running containers that some addresses lead to. Other tools may have created these containers.
@@ -347,7 +363,10 @@ class EngineRuntime:
         place = await self._locate()
         found = await self._call(servers_at, addresses, place)
         enter = place == "local" and can_enter(pid for _, pid in found.values())
-        return {
-            name: (server, NamespaceVantage(f"inside {server.container}", name, pid) if enter else None)
-            for name, (server, pid) in found.items()
-        }
+        containers: dict[str, tuple[Server, Vantage | None]] = {}
+        for name, (server, pid) in found.items():
+            vantage = None
+            if enter:
+                vantage = NamespaceVantage(f"inside {server.container}", name, pid)
+            containers[name] = (server, vantage)
+        return containers

@@ -102,7 +102,9 @@ class SidecarVantage:
             finally:
                 with suppress(NotFound):
                     api.remove_container(made["Id"], force=True, v=True)
-        return contact if ask else Contact(contact.outcome)
+        if ask:
+            return contact
+        return Contact(contact.outcome)
 
 
 def _arguments(host: str, port: int, timeout: float) -> list[str]:
@@ -127,7 +129,8 @@ def _await_sign(api: docker.APIClient, container: str, timeout: float) -> Contac
     end = time.monotonic() + timeout + START_SECONDS
     while time.monotonic() < end:
         log = api.logs(container).decode(errors="replace")
-        if (contact := read_sign(log)) is not None:
+        contact = read_sign(log)
+        if contact is not None:
             return contact
         time.sleep(0.05)
     return Contact("silent")
@@ -135,8 +138,11 @@ def _await_sign(api: docker.APIClient, container: str, timeout: float) -> Contac
 
 def read_sign(log: str) -> Contact | None:
     """Return the result from the log of the server that connects, or None if the log does not show it yet."""
-    lowered = log.lower()
-    if reply := _REPLY.search(log):
+    reply = _REPLY.search(log)
+    if reply:
         return Contact("open", reply["said"])
-    found = next((outcome for sign, outcome in _SIGNS if sign in lowered), None)
-    return None if found is None else Contact(found)
+    lowered = log.lower()
+    for sign, outcome in _SIGNS:
+        if sign in lowered:
+            return Contact(outcome)
+    return None
