@@ -57,11 +57,9 @@ class Data:
         largest = _read_limit(settings, "proto-max-bulk-len")
         for snapshot, contents in self.snapshots.items():
             if not reads_format(server, snapshot.format):
-                needed = (
-                    "Valkey 9"
-                    if snapshot.format >= _FIRST_FORMAT_OF_VALKEY_9
-                    else "the Redis that wrote it, or a newer one"
-                )
+                needed = "the Redis that wrote it, or a newer one"
+                if snapshot.format >= _FIRST_FORMAT_OF_VALKEY_9:
+                    needed = "Valkey 9"
                 raise snapshot.unusable(f"has format {snapshot.format}, which {server} cannot read", f"use {needed}")
             last = max(contents.keys, default=0)
             if last >= databases:
