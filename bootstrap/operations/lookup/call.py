@@ -63,40 +63,46 @@ async def call(
         nodes = describe_nodes(deployment, views)
         roles = {node.name: node.role for node in nodes}
         if which == "owner":
-            which = await _owner(command, nodes, clients, views) or "all"
-        chosen = [node.name for node in await _chosen(deployment, which, roles, views)]
+            which = await _owner_of_first_key(command, nodes, clients, views) or "all"
+        chosen = [node.name for node in await _choose_nodes(deployment, which, roles, views)]
         limits = {name: None if isinstance(view, Silent) else timeout for name, view in views.items()}
         replies, errors = await run_per_node(chosen, lambda name: clients.read(name, command, within=limits[name]))
-    return [
-        Answer(name, roles[name], None, error_text(name, errors[name]))
-        if name in errors
-        else _answer(name, roles, replies[name])
-        for name in chosen
-    ]
+    answers = []
+    for name in chosen:
+        if name in errors:
+            answers.append(Answer(name, roles[name], None, error_text(name, errors[name])))
+        else:
+            answers.append(_answer_from_reply(name, roles[name], replies[name][0]))
+    return answers
 
 
-async def _owner(command: Command, nodes: Sequence[NodeStatus], clients: Clients, views: Views) -> Sequence[str]:
+async def _owner_of_first_key(
+    command: Command, nodes: Sequence[NodeStatus], clients: Clients, views: Views
+) -> Sequence[str]:
     """Return the primary that has the first key of a command. The result is empty if there is no key or no owner.
 
     A server finds the keys, since it also knows the commands of its modules. If the keys are in several slots, the
     primary refuses the command, and says so.
     """
-    found, _ = await run_per_node(
+    replies, _ = await run_per_node(
         answering_nodes(views), lambda name: clients.read(name, ("COMMAND", "GETKEYS", *command))
     )
-    keys = next((keys for [keys] in found.values() if isinstance(keys, list)), [])
-    slots = {key_slot(key.encode(errors="surrogateescape")) for key in keys[:1]}
-    return [node.name for node in nodes if not slots.isdisjoint(expand(node.slots))]
+    keys = next((reply for [reply] in replies.values() if isinstance(reply, list)), [])
+    if not keys:
+        return []
+    slot = key_slot(keys[0].encode(errors="surrogateescape"))
+    return [node.name for node in nodes if slot in expand(node.slots)]
 
 
-async def _chosen(
+async def _choose_nodes(
     deployment: Deployment, which: Which | int | Sequence[str | int], roles: dict[str, Role | None], views: Views
 ) -> Sequence[Node]:
     if which == "all":
         return deployment.nodes
-    if which in ("primaries", "replicas"):
-        role = "primary" if which == "primaries" else "replica"
-        return [node for node in deployment.nodes if roles[node.name] == role]
+    if which == "primaries":
+        return [node for node in deployment.nodes if roles[node.name] == "primary"]
+    if which == "replicas":
+        return [node for node in deployment.nodes if roles[node.name] == "replica"]
     ids = {name: getattr(view, "id", "") for name, view in views.items()}
     refs = [which] if isinstance(which, str | int) else which
     names = await by_host_names(deployment, refs)
@@ -104,8 +110,8 @@ async def _chosen(
     return list(dict.fromkeys(found))
 
 
-def _answer(name: str, roles: dict[str, Role | None], replies: Sequence[Reply]) -> Answer:
-    reply = harmless_reply(replies[0])
+def _answer_from_reply(name: str, role: Role | None, raw_reply: Reply) -> Answer:
+    reply = harmless_reply(raw_reply)
     if isinstance(reply, ServerError):
-        return Answer(name, roles[name], None, reply.text)
-    return Answer(name, roles[name], reply)
+        return Answer(name, role, None, reply.text)
+    return Answer(name, role, reply)

@@ -57,8 +57,13 @@ class ClusterQuery:
     @property
     def name(self) -> str:
         """The cluster's name if it is given, otherwise ""."""
-        given = self.clusters or (() if self.nodes else (self.default,))
-        return given[0] if given and not is_address(given[0]) else ""
+        if self.clusters:
+            given = self.clusters[0]
+        elif self.nodes:
+            return ""
+        else:
+            given = self.default
+        return "" if is_address(given) else given
 
 
 def is_address(word: str) -> bool:
@@ -68,7 +73,9 @@ def is_address(word: str) -> bool:
 
 def split_addresses(word: str) -> tuple[str, ...]:
     """Return the addresses in a word that has commas between them, as ``--quiet`` prints them. A name stays whole."""
-    return tuple(word.split(",")) if is_address(word) else (word,)
+    if is_address(word):
+        return tuple(word.split(","))
+    return (word,)
 
 
 def choose_cluster(
@@ -100,16 +107,14 @@ def choose_cluster(
         raise UsageError(message, hint="name nodes of one cluster")
     if owners:
         return owners[0]
-    if addresses := tuple(filter(is_address, query.nodes)):
+    addresses = tuple(filter(is_address, query.nodes))
+    if addresses:
         return addresses
 
     # Case 4: the name of a cluster is given as NODE.
-    if mistaken := next((node for node in query.nodes if node in names and not node.isdecimal()), ""):
-        right = corrected(query.typed, mistaken, "-c", mistaken) if mistaken in query.typed else f"-c {mistaken}"
-        hint = f"for the cluster use {right.replace(' --node -c ', ' -c ')}"
-        if query.typed and query.typed[0] not in FOR_ALL_NODES:
-            hint = f"name a node: `valkey-bootstrap status {mistaken}` lists them"
-        raise UsageError(f'"{mistaken}" is a cluster, not a node', code="no-such-node", hint=hint)
+    mistaken = next((node for node in query.nodes if node in names and not node.isdecimal()), "")
+    if mistaken:
+        raise _cluster_given_as_node(query.typed, mistaken)
 
     # Case 5: the command line does not say which cluster is meant. The default counts.
     if query.default:
@@ -120,30 +125,53 @@ def choose_cluster(
         return names[0]
     if not names:
         raise no_cluster(query, known)
-    if named := next((word for word in query.typed[1:] if word in names), ""):
+    named = next((word for word in query.typed[1:] if word in names), "")
+    if named:
         raise misplaced(query.typed, named)
-    hint = f"say which one: {with_option(query.typed, '-c', 'NAME')}" if query.typed else "say which one by its name"
-    raise UsageError(f"there are {len(names)} clusters: {listing(names)}", code="which-cluster", hint=hint)
+    raise _several_clusters(query.typed, names)
+
+
+def _cluster_given_as_node(typed: Sequence[str], name: str) -> UsageError:
+    if typed and typed[0] not in FOR_ALL_NODES:
+        hint = f"name a node: `valkey-bootstrap status {name}` lists them"
+    else:
+        right = f"-c {name}"
+        if name in typed:
+            right = corrected(typed, name, "-c", name)
+        hint = f"for the cluster use {right.replace(' --node -c ', ' -c ')}"
+    return UsageError(f'"{name}" is a cluster, not a node', code="no-such-node", hint=hint)
+
+
+def _several_clusters(typed: Sequence[str], names: Sequence[str]) -> UsageError:
+    hint = "say which one by its name"
+    if typed:
+        hint = f"say which one: {with_option(typed, '-c', 'NAME')}"
+    return UsageError(f"there are {len(names)} clusters: {listing(names)}", code="which-cluster", hint=hint)
 
 
 def no_cluster(query: ClusterQuery, known: Sequence[KnownCluster]) -> UsageError:
     """Return the error for a name that no cluster has. Without a name, it says that there is no cluster at all."""
-    name, names = query.name, [each.name for each in known]
-    if not names:
-        hint = "create one: `valkey-bootstrap --nodes 6 --replicas 1`"
-    elif owner := next((each.name for each in known if each.has(name)), ""):
-        one_node = f"`valkey-bootstrap {query.for_one_node} {name}`" if query.for_one_node else ""
-        hint = f'it is a node of "{owner}": use {one_node or _instead(query, owner)}'
-    elif meant := similar_name(name, known):
-        hint = f"did you mean {_instead(query, meant)}?"
-    else:
-        hint = f"existing clusters: {listing(names)}"
-    return UsageError(
-        f'there is no cluster "{name}"' if name else "there is no cluster", code="no-such-cluster", hint=hint
-    )
+    message = "there is no cluster"
+    if query.name:
+        message += f' "{query.name}"'
+    return UsageError(message, code="no-such-cluster", hint=_no_cluster_hint(query, known))
 
 
-def _instead(query: ClusterQuery, name: str) -> str:
+def _no_cluster_hint(query: ClusterQuery, known: Sequence[KnownCluster]) -> str:
+    if not known:
+        return "create one: `valkey-bootstrap --nodes 6 --replicas 1`"
+    owner = next((cluster.name for cluster in known if cluster.has(query.name)), "")
+    if owner and query.for_one_node:
+        return f'it is a node of "{owner}": use `valkey-bootstrap {query.for_one_node} {query.name}`'
+    if owner:
+        return f'it is a node of "{owner}": use {_with_other_cluster(query, owner)}'
+    meant = similar_name(query.name, known)
+    if meant:
+        return f"did you mean {_with_other_cluster(query, meant)}?"
+    return f"existing clusters: {listing([cluster.name for cluster in known])}"
+
+
+def _with_other_cluster(query: ClusterQuery, name: str) -> str:
     """Return the typed command with this name instead of the given one. Programs get the name alone."""
     if not query.typed:
         return f'"{name}"'
@@ -158,10 +186,10 @@ def similar_name(name: str, known: Sequence[KnownCluster]) -> str:
     Two letters may be swapped, and one may be missing or too many. Digits are never taken for a mistake, since they
     often number clusters: a script that deletes "ci-1" twice does not mean "ci-2".
     """
-    return next((each.name for each in known if _is_slip(name, each.name) or _is_slip(each.name, name)), "")
+    return next((each.name for each in known if _is_typo(name, each.name) or _is_typo(each.name, name)), "")
 
 
-def _is_slip(typed: str, meant: str) -> bool:
+def _is_typo(typed: str, meant: str) -> bool:
     """Return whether `typed` becomes `meant` if two neighbouring letters are swapped, or one letter is left out."""
     swapped = (
         typed[:at] + typed[at + 1] + typed[at] + typed[at + 2 :]
@@ -191,8 +219,9 @@ def with_option(typed: Sequence[str], *option: str) -> str:
     The option is added at the end. In `call`, and where ``--`` is typed, it comes right after the verb, because the
     words at the end are another command.
     """
-    at = 1 if "--" in typed or typed[0] == "call" else len(typed)
-    return quoted(*typed[:at], *option, *typed[at:])
+    if "--" in typed or typed[0] == "call":
+        return quoted(typed[0], *option, *typed[1:])
+    return quoted(*typed, *option)
 
 
 def quoted(*words: str) -> str:

@@ -11,23 +11,33 @@ from valkey_bootstrap import concurrency
 from valkey_bootstrap.operations.lookup.host_names import addresses_of
 from valkey_bootstrap.planning.addressing import Address, NodeAddresses
 from valkey_bootstrap.planning.plan import Node
+from valkey_bootstrap.planning.slots import SlotRange
 from valkey_bootstrap.planning.spec import BUS_OFFSET, looks_like_an_address
 from valkey_bootstrap.reconcile.clients import open_clients
 from valkey_bootstrap.reconcile.deployment import Access, Deployment, deployment_of_others
 from valkey_bootstrap.reconcile.nodes import Unreachable
-from valkey_bootstrap.reconcile.rules.views import NodeView, Silent, SilentCode, Views, answering_nodes
+from valkey_bootstrap.reconcile.rules.views import NodeView, Peer, Silent, SilentCode, Views, answering_nodes
 
-_ADVICE: Mapping[str, tuple[str, str]] = {
-    # `Silent.code` of a node that could not be asked -> the code and the hint of the error.
-    "login": ("login-failed", "give the password with --password-file"),
-    "certificate": (
-        "certificate",
-        "give the certificate of its authority with --tls-ca FILE, and connect to an address that it is valid for",
+
+class _Advice(NamedTuple):
+    """The code and the hint of an error."""
+
+    code: str
+    hint: str
+
+
+_ADVICE: Mapping[str, _Advice] = {
+    # The key is the `Silent.code` of a node that could not be asked.
+    "login": _Advice(code="login-failed", hint="give the password with --password-file"),
+    "certificate": _Advice(
+        code="certificate",
+        hint="give the certificate of its authority with --tls-ca FILE, and connect to an address that it is valid for",
     ),
-    "tls": ("tls", "leave out --tls, or give the server's TLS port"),
-    "unreachable": (
-        "unreachable",
-        "give an address at which a running node listens (see its `bind` setting); if the cluster uses TLS, add --tls",
+    "tls": _Advice(code="tls", hint="leave out --tls, or give the server's TLS port"),
+    "unreachable": _Advice(
+        code="unreachable",
+        hint="give an address at which a running node listens (see its `bind` setting); "
+        "if the cluster uses TLS, add --tls",
     ),
 }
 
@@ -59,29 +69,46 @@ async def discover(seeds: Sequence[Address], access: Access, *, every_seed: bool
     if not nodes and not (every_seed and _have_faults(views)):
         raise _unreachable(views, seeds, access)
     found: dict[str, _Found] = {}
-    tls = access.credentials.tls
-    _add_members(found, nodes, tls=tls)
-    # A seed may have forgotten a living node that other nodes know. If that node were left out, its slots would seem to
-    # have no owner.
-    unasked = {str(each.address): each.address for each in found.values() if each.alive}
-    async with open_clients(access.connect, {name: unasked[name] for name in unasked if name not in views}) as clients:
-        answers = await clients.poll()
-    _add_members(found, answering_nodes(answers), tls=tls, only_alive=True)
+    _add_members(found, nodes, tls=access.credentials.tls)
+    answers = await _ask_other_members(found, views, access)
     if nodes and len(answering_nodes(answers)) < len(answers):
-        await _look_beside(Address.parse(next(iter(nodes))).host, found, answers, access)
-    taken = {each.address for each in found.values()}
-    if any(not (seed.loopback or ":" in seed.host or looks_like_an_address(seed.host)) for seed in seeds):
+        first_seed = Address.parse(next(iter(nodes)))
+        await _look_at_host(first_seed.host, found, answers, access)
+    addresses_before_renaming = {member.address for member in found.values()}
+    if any(map(_has_host_name, seeds)):
         await _use_host_names(found, answering_nodes({**views, **answers}), access)
-    ordered = sorted(found.values(), key=lambda each: (*each.rank, str(each.address)))
-    where = [(each.address, each.reported_host, each.bus_port) for each in ordered]
+
+    ordered = sorted(found.values(), key=lambda member: (member.is_replica, member.slots, str(member.address)))
+    locations = [_Location(member.address, member.reported_host, member.bus_port) for member in ordered]
     if every_seed:
-        taken |= {address for address, *_ in where}
-        where += [(seed, "", seed.port + BUS_OFFSET) for seed in seeds if seed not in taken]
-    members = [await _node(index, *each) for index, each in enumerate(where)]
+        listed = addresses_before_renaming | {member.address for member in ordered}
+        locations += [_Location(seed, "", seed.port + BUS_OFFSET) for seed in seeds if seed not in listed]
+    members = [await _make_node(index, location) for index, location in enumerate(locations)]
     # The name is the address of a node that answers, so that hints with this name lead to the cluster.
-    deployment = deployment_of_others(next(iter(nodes), str(seeds[0])), access, tuple(members))
+    name = next(iter(nodes), str(seeds[0]))
+    deployment = deployment_of_others(name, access, tuple(members))
     answered = {seed: str(found[view.id].address) for seed, view in nodes.items() if view.id in found}
     return replace(deployment, seeds=answered)
+
+
+def _has_host_name(address: Address) -> bool:
+    """Return whether the host is a name. IP addresses are not, and `localhost` does not count."""
+    is_ipv6 = ":" in address.host
+    return not (address.loopback or is_ipv6 or looks_like_an_address(address.host))
+
+
+async def _ask_other_members(found: dict[str, _Found], seed_views: Views, access: Access) -> Views:
+    """Poll the living members that are no seeds, add the nodes that they know to `found`, and return their views.
+
+    A seed may have forgotten a living node that other nodes know. If that node were left out, its slots would seem to
+    have no owner.
+    """
+    alive = {str(member.address): member.address for member in found.values() if member.alive}
+    unasked = {name: address for name, address in alive.items() if name not in seed_views}
+    async with open_clients(access.connect, unasked) as clients:
+        answers = await clients.poll()
+    _add_members(found, answering_nodes(answers), tls=access.credentials.tls, only_alive=True)
+    return answers
 
 
 async def _use_host_names(found: dict[str, _Found], nodes: Mapping[str, NodeView], access: Access) -> None:
@@ -96,24 +123,28 @@ async def _use_host_names(found: dict[str, _Found], nodes: Mapping[str, NodeView
         named = Address(names[node_id], before.port)
         if named != before and before.host not in await addresses_of(named.host):
             async with open_clients(access.connect, {node_id: named}) as clients:
-                if [view.id for view in answering_nodes(await clients.poll()).values()] != [node_id]:
+                answering = answering_nodes(await clients.poll())
+                if [view.id for view in answering.values()] != [node_id]:
                     return
         found[node_id] = found[node_id]._replace(address=named)
 
     await concurrency.run_per_node(names.keys() & found.keys(), rename)
 
 
-async def _look_beside(host: str, found: dict[str, _Found], answers: Views, access: Access) -> None:
+async def _look_at_host(host: str, found: dict[str, _Found], answers: Views, access: Access) -> None:
     """Look for nodes that could not be reached at the host of one that answers.
 
     Nodes may announce addresses that work only for other clients (`cluster-announce-client-ipv4`), or only in a network
     of containers. A server counts if it has the right node id.
     """
-    lost = {str(Address(host, each.address.port)): node_id for node_id, each in found.items()
-            if isinstance(answers.get(str(each.address)), Silent)}  # fmt: skip
-    async with open_clients(access.connect, {name: Address.parse(name) for name in lost}) as clients:
+    expected_ids = {
+        str(Address(host, member.address.port)): node_id
+        for node_id, member in found.items()
+        if isinstance(answers.get(str(member.address)), Silent)
+    }
+    async with open_clients(access.connect, {name: Address.parse(name) for name in expected_ids}) as clients:
         for name, view in answering_nodes(await clients.poll()).items():
-            if view.id == lost[name]:
+            if view.id == expected_ids[name]:
                 found[view.id] = found[view.id]._replace(address=Address.parse(name))
 
 
@@ -129,14 +160,17 @@ def _unreachable(views: Views, seeds: Sequence[Address], access: Access) -> Unre
     }
     name, reason = next(iter(reasons.items()))
     codes = {view.code for view in views.values() if isinstance(view, Silent)}
-    code, hint = next((found for kind, found in _ADVICE.items() if kind in codes), _ADVICE["unreachable"])
+    code, hint = next((advice for kind, advice in _ADVICE.items() if kind in codes), _ADVICE["unreachable"])
     if not codes:
         code = "no-cluster-mode"
     if _have_faults(views) and codes.isdisjoint(_ADVICE):
         doctor = shlex.join(["valkey-bootstrap", "doctor", *map(str, seeds), *access.credentials.flags])
         hint = f"see how to repair it: `{doctor}`"
+    message = "none of the given servers answers as a node of a cluster"
+    if len(reasons) == 1:
+        message = f"{name} {reason}"
     return Unreachable(
-        f"{name} {reason}" if len(reasons) == 1 else "none of the given servers answers as a node of a cluster",
+        message,
         code=code,
         nodes=reasons,
         hint="; or ".join(filter(None, (hint, bus_port_hint(seeds[0], reason)))),
@@ -150,7 +184,16 @@ class _Found(NamedTuple):
     reported_host: str
     bus_port: int
     alive: bool
-    rank: tuple[bool, tuple[object, ...]]
+    is_replica: bool
+    slots: tuple[SlotRange, ...]
+
+
+class _Location(NamedTuple):
+    """Where a server listens. `reported_host` is "" for a seed that no node knows."""
+
+    address: Address
+    reported_host: str
+    bus_port: int
 
 
 def _add_members(
@@ -164,19 +207,31 @@ def _add_members(
         for peer in view.peers.values():
             if peer.handshake or "noaddr" in peer.flags or (only_alive and peer.faults):
                 continue
-            # A node learns its own address from other nodes, so its own line may lack it. It answered at `name`.
-            mine = peer.id == view.id
-            other = Address(peer.hostname, peer.address.port) if tls and peer.hostname else peer.address
-            address = Address.parse(name) if mine else other
-            rank = (peer.role == "replica", peer.slots)
-            if mine or peer.id not in found:
-                bus_port = peer.bus_port or address.port + BUS_OFFSET
-                found[peer.id] = _Found(address, peer.address.host, bus_port, not peer.faults, rank)
+            if peer.id == view.id:
+                # A node learns its own address from other nodes, so its own line may lack it. It answered at `name`.
+                found[peer.id] = _found_at(Address.parse(name), peer)
+            elif peer.id not in found:
+                address = peer.address
+                if tls and peer.hostname:
+                    address = Address(peer.hostname, peer.address.port)
+                found[peer.id] = _found_at(address, peer)
 
 
-async def _node(index: int, address: Address, reported_host: str, bus_port: int) -> Node:
-    meet = Address(await _resolve(address.host, reported_host), address.port)
-    return Node(str(address), index, meet.host, "", NodeAddresses(address, address, address, meet, bus_port))
+def _found_at(address: Address, peer: Peer) -> _Found:
+    return _Found(
+        address=address,
+        reported_host=peer.address.host,
+        bus_port=peer.bus_port or address.port + BUS_OFFSET,
+        alive=not peer.faults,
+        is_replica=peer.role == "replica",
+        slots=peer.slots,
+    )
+
+
+async def _make_node(index: int, location: _Location) -> Node:
+    address = location.address
+    meet = Address(await _resolve(address.host, location.reported_host), address.port)
+    return Node(str(address), index, meet.host, "", NodeAddresses(address, address, address, meet, location.bus_port))
 
 
 async def _resolve(host: str, reported: str) -> str:
@@ -185,7 +240,11 @@ async def _resolve(host: str, reported: str) -> str:
     If the host has several addresses, or only one of this machine (loopback), the one that the nodes report is
     preferred. If the host cannot be resolved, return it as it is: the server does not answer, which other code reports.
     """
-    ips = [] if host == reported else await addresses_of(host)
+    if host == reported:
+        return host
+    ips = await addresses_of(host)
     if not ips:
         return host
-    return reported if reported in ips or (reported and Address(ips[0], 0).loopback) else ips[0]
+    if reported in ips or (reported and Address(ips[0], 0).loopback):
+        return reported
+    return ips[0]

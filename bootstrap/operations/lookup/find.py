@@ -13,7 +13,7 @@ from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.plan import Node
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.deployment import Access, Deployment, resolve_node
-from valkey_bootstrap.runtimes import Found, list_clusters
+from valkey_bootstrap.runtimes import Found, Inventory, list_clusters
 from valkey_bootstrap.runtimes.base import Record
 
 DIAL_SECONDS = 1.0
@@ -51,20 +51,39 @@ async def find_any(
     try:
         chosen = choose_cluster(query, known, complete=not inventory.errors)
     except UsageError as error:
-        if error.code == "which-cluster" and known:
-            for each in inventory.errors:
-                each.hint = f"name the cluster, for example `-c {known[0].name}`; or {each.hint}"
-        raise_first(inventory.errors)
-        if inventory.stopped_engine and error.code == "no-such-cluster":
-            what = f'"{query.name}"' if query.name else "it"
-            error.hint = f"start Docker if {what} runs in containers; {'' if known else 'or '}{error.hint}"
+        _raise_if_engine_failed(error, inventory.errors, known)
+        _mention_stopped_engine(error, inventory, query.name)
         raise
     if isinstance(chosen, tuple):
-        return (await _stopped_at(chosen, inventory.found) if stopped else None) or chosen
+        if not stopped:
+            return chosen
+        return await _stopped_at(chosen, inventory.found) or chosen
     found = only([each for each in inventory.found if each.record.name == chosen], chosen)
     if found.record.error:
         raise found.record.error
     return found
+
+
+def _raise_if_engine_failed(
+    error: UsageError, failures: Sequence[RuntimeUnavailable], known: Sequence[KnownCluster]
+) -> None:
+    """Raise the failure of an engine instead of `error`, since that engine may have the cluster."""
+    if error.code == "which-cluster" and known:
+        for failure in failures:
+            failure.hint = f"name the cluster, for example `-c {known[0].name}`; or {failure.hint}"
+    raise_first(failures)
+
+
+def _mention_stopped_engine(error: UsageError, inventory: Inventory, name: str) -> None:
+    """Add to the hint for a missing cluster that it may be in an engine that does not run."""
+    if not inventory.stopped_engine or error.code != "no-such-cluster":
+        return
+    cluster = f'"{name}"' if name else "it"
+    start_engine = f"start Docker if {cluster} runs in containers"
+    if inventory.found:
+        error.hint = f"{start_engine}; {error.hint}"
+    else:
+        error.hint = f"{start_engine}; or {error.hint}"
 
 
 async def open_found(found: Found | tuple[str, ...], access: Access, *, every_seed: bool = False) -> Deployment:
@@ -89,14 +108,17 @@ async def _stopped_at(addresses: Sequence[str], found: Sequence[Found]) -> Found
     from valkey_bootstrap.runtimes.dialling import LocalVantage
 
     for address in map(Address.parse, addresses):
-        if (await LocalVantage().dial(address.host, address.port, timeout=DIAL_SECONDS)).outcome == "open":
+        dial = await LocalVantage().dial(address.host, address.port, timeout=DIAL_SECONDS)
+        if dial.outcome == "open":
             return None
     return stopped[0]
 
 
 def known_cluster(record: Record) -> KnownCluster:
     """Return the name and the addresses by which a command line can refer to a recorded cluster."""
-    return KnownCluster(record.name, _spellings(record) if record.running else frozenset())
+    if not record.running:
+        return KnownCluster(record.name)
+    return KnownCluster(record.name, _spellings(record))
 
 
 def _spellings(record: Record) -> frozenset[str]:
@@ -126,7 +148,8 @@ def raise_first(errors: Sequence[RuntimeUnavailable]) -> None:
 
 async def find_node(deployment: Deployment, ref: str | int) -> Node:
     """Return the node that a name, an index, a ``host:port`` or the beginning of a node id refers to."""
-    ref = (await by_host_names(deployment, [ref])).get(ref, ref)
+    names = await by_host_names(deployment, [ref])
+    ref = names.get(ref, ref)
     try:
         return resolve_node(ref, deployment.nodes)
     except UsageError:

@@ -10,35 +10,47 @@ from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.deployment import Deployment
 
+_ANY_PORT = 0
+
+_INDEX_OR_ID = re.compile("[0-9a-fA-F]*")
+
 
 async def by_host_names(cluster: Deployment, refs: Iterable[str | int]) -> dict[str | int, str]:
     """Return the node's name for each reference that leads to it as ``HOST:PORT``, or as ``HOST`` if it is alone there.
 
     References that `resolve_node` understands are left out, and so are those that lead to no node.
     """
+    if cluster.runtime:
+        return {}
     known = {text for node in cluster.nodes for text in node.addresses.spellings}
-    found = {}
-    for ref in () if cluster.runtime else refs:
-        if ref in known or re.fullmatch("[0-9a-fA-F]*", str(ref)):
+    names = {}
+    for ref in refs:
+        if ref in known or _INDEX_OR_ID.fullmatch(str(ref)):
             continue
-        try:
-            address = Address.parse(str(ref))
-        except ValueError:
-            address = Address(str(ref), 0)
-        ips = await addresses_of(address.host)
-        there = [
-            node.name
-            for node in cluster.nodes
-            if node.addresses.meet.host in ips and address.port in (0, node.addresses.meet.port)
-        ]
-        if len(there) > 1:
+        fitting = await _nodes_at(cluster, str(ref))
+        if len(fitting) > 1:
             raise UsageError(
-                f"{ref!r} fits several nodes: {listing(there)}", code="ambiguous-node", hint="add the port"
+                f"{ref!r} fits several nodes: {listing(fitting)}", code="ambiguous-node", hint="add the port"
             )
         # A seed may lead to another interface of its server than the one that the cluster uses.
-        if name := there[0] if there else cluster.seeds.get(str(ref)):
-            found[ref] = name
-    return found
+        name = fitting[0] if fitting else cluster.seeds.get(str(ref))
+        if name:
+            names[ref] = name
+    return names
+
+
+async def _nodes_at(cluster: Deployment, place: str) -> list[str]:
+    """Return the names of the nodes that ``HOST:PORT`` or ``HOST`` leads to."""
+    try:
+        address = Address.parse(place)
+    except ValueError:
+        address = Address(place, _ANY_PORT)
+    ips = await addresses_of(address.host)
+    return [
+        node.name
+        for node in cluster.nodes
+        if node.addresses.meet.host in ips and address.port in (_ANY_PORT, node.addresses.meet.port)
+    ]
 
 
 async def addresses_of(host: str) -> list[str]:

@@ -15,4 +15,5 @@ def runtime_with_logs(deployment: Deployment) -> Runtime:
 
 async def read_log(deployment: Deployment, ref: str | int, *, tail: int | None) -> str:
     runtime = runtime_with_logs(deployment)
-    return await runtime.logs(deployment.name, (await find_node(deployment, ref)).name, tail=tail)
+    node = await find_node(deployment, ref)
+    return await runtime.logs(deployment.name, node.name, tail=tail)

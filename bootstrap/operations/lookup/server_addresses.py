@@ -32,13 +32,17 @@ class ServerAddress:
         return Place(self.machine or self.address.host, self.zone)
 
     def __str__(self) -> str:
-        domain = f"{self.machine}/{self.zone}" if self.zone else self.machine
-        return f"{self.address}@{domain}" if domain else str(self.address)
+        if self.zone:
+            return f"{self.address}@{self.machine}/{self.zone}"
+        if self.machine:
+            return f"{self.address}@{self.machine}"
+        return str(self.address)
 
 
 def parse_targets(texts: Sequence[str]) -> tuple[ServerAddress, ...]:
     """Parse the texts that name servers. Raises one `UsageError` that lists all wrong ones."""
-    found, wrong = [], []
+    found = []
+    wrong = []
     for text in texts:
         try:
             found.append(ServerAddress.parse(text))
@@ -59,6 +63,14 @@ def parse_servers(
         other = f"{servers[0]}, which is in no shard" if servers else "--replicas"
         hint = "give each primary with its replicas: --shard HOST:PORT,HOST:PORT"
         raise UsageError(f"--shard cannot be combined with {other}", hint=hint)
+    parsed: list[ServerAddress] = []
+    for number, shard in enumerate(shards):
+        parsed.extend(replace(server, shard=number) for server in _parse_shard(shard))
+    return tuple(parsed)
+
+
+def _parse_shard(shard: Sequence[str]) -> tuple[ServerAddress, ...]:
+    if isinstance(shard, str):
+        return parse_targets(shard.split(","))
     # A shard without servers is reported as a wrong address.
-    listed = [shard.split(",") if isinstance(shard, str) else shard or [""] for shard in shards]
-    return tuple(replace(each, shard=number) for number, texts in enumerate(listed) for each in parse_targets(texts))
+    return parse_targets(shard or [""])
