@@ -33,7 +33,12 @@ _LOCKED_KEY = re.compile(r"-----BEGIN ENCRYPTED |Proc-Type: *4,ENCRYPTED")
 """How a private key with a passphrase begins: in PKCS #8, and in OpenSSL's older format."""
 
 # Numbers of OpenSSL (`X509_V_ERR_...` in x509_vfy.h).
-_NOT_YET_VALID, _EXPIRED, _WRONG_PURPOSE = 9, 10, 26
+_NOT_YET_VALID = 9
+_EXPIRED = 10
+_WRONG_PURPOSE = 26
+
+_HANDSHAKE_ROUNDS = 3
+"""How often each end of a handshake in memory gets its turn."""
 
 _REFUSED_HINTS = {
     _NOT_YET_VALID: "correct the clock, or wait until the certificate is valid",
@@ -54,7 +59,7 @@ def make_authority(cluster: str) -> tuple[bytes, bytes]:
     made = (
         _builder(name, name, key.public_key(), AUTHORITY_DAYS)
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
-        .add_extension(_usage(signs=True), critical=True)
+        .add_extension(_key_usage(signs=True), critical=True)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
         .sign(key, hashes.SHA256())
     )
@@ -68,21 +73,23 @@ def make_certificate(
 
     `authority` is what `make_authority` returned. `days` count from an hour ago.
     """
-    issuer = x509.load_pem_x509_certificate(authority[0])
-    signer = serialization.load_pem_private_key(authority[1], None)
+    authority_certificate, authority_key = authority
+    issuer = x509.load_pem_x509_certificate(authority_certificate)
+    signer = serialization.load_pem_private_key(authority_key, None)
     assert isinstance(signer, ec.EllipticCurvePrivateKey), "authorities are made by `make_authority`"
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, node)])
+    alternative_names = [_general_name(host) for host in dict.fromkeys(hosts)]
     made = (
         _builder(name, issuer.subject, key.public_key(), days)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
-        .add_extension(_usage(signs=False), critical=True)
+        .add_extension(_key_usage(signs=False), critical=True)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
         .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(signer.public_key()), critical=False)
         .add_extension(
             x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]), critical=False
         )
-        .add_extension(x509.SubjectAlternativeName([_name(host) for host in dict.fromkeys(hosts)]), critical=False)
+        .add_extension(x509.SubjectAlternativeName(alternative_names), critical=False)
         .sign(signer, hashes.SHA256())
     )
     return made.public_bytes(serialization.Encoding.PEM), _pem(key)
@@ -109,9 +116,10 @@ def hosts_for(node: PlannedNode) -> frozenset[str]:
     """Return all names and addresses by which a node is reached."""
     where = node.addresses
     known = [each.host for each in (where.host, where.network, where.control, where.meet, where.announced) if each]
-    inside = [node.name, node.container.address] if node.container else []
+    if node.container:
+        known += [node.name, node.container.address]
     listening = [address for address in node.setting("bind").split() if address != EVERYWHERE]
-    return frozenset([*known, *inside, *listening, "localhost", "127.0.0.1", "::1"])
+    return frozenset([*known, *listening, "localhost", "127.0.0.1", "::1"])
 
 
 def check_hosts(certificate: bytes, nodes: Sequence[PlannedNode]) -> None:
@@ -120,17 +128,20 @@ def check_hosts(certificate: bytes, nodes: Sequence[PlannedNode]) -> None:
         covered = hosts_of(certificate)
     except ValueError as error:
         raise not_pem("certificate") from error
-    domains = {name.removeprefix("*") for name in covered if name.startswith("*.")}
     needed = {each.host for node in nodes for each in (node.addresses.control, node.addresses.announced) if each}
-    missing = sorted(
-        host for host in needed if host not in covered and host[host.find(".") :] not in domains
-    )  # fmt: skip
+    missing = sorted(host for host in needed if not _is_covered(host, covered))
     if missing:
         raise UsageError(
             f"the certificate is not valid for {listing(missing, 4)}, which clients connect to",
             code="certificate-names",
             hint="use a certificate that lists these, too (subjectAltName); or give --tls alone, which creates one",
         )
+
+
+def _is_covered(host: str, covered: frozenset[str]) -> bool:
+    """Return whether a certificate lists a host: by itself, or with a wildcard for its first label."""
+    _, dot, domain = host.partition(".")
+    return host in covered or (bool(dot) and f"*.{domain}" in covered)
 
 
 def unlocked(key: str, passphrase: str | None) -> bytes:
@@ -167,7 +178,8 @@ def check_trust(ca: bytes, certificate: bytes, key: bytes, *, passphrase: str = 
         passphrase: what the servers open the key with, if it is stored with a passphrase.
         alone: whether the cluster has only one node, which shows the certificate to clients only.
     """
-    if refusal := _shake_hands(ca, certificate, key, passphrase=passphrase, alone=alone):
+    refusal = _shake_hands(ca, certificate, key, passphrase=passphrase, alone=alone)
+    if refusal is not None:
         raise _not_accepted(refusal) from refusal
 
 
@@ -178,24 +190,26 @@ def _shake_hands(
 
     They do it as two nodes do on the cluster bus: each shows the certificate, and neither compares names.
     """
-    contexts = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    for context in contexts:
+    client_context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    server_context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    for context in (client_context, server_context):
         context.check_hostname = False
         context.verify_mode = ssl.CERT_REQUIRED
         _load_as_servers_do(context, ca, certificate, key, passphrase)
-    client_context, server_context = contexts
     if alone:
         server_context.verify_mode = ssl.CERT_NONE
-    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+    to_server = ssl.MemoryBIO()
+    to_client = ssl.MemoryBIO()
     client = client_context.wrap_bio(to_client, to_server)
     server = server_context.wrap_bio(to_server, to_client, server_side=True)
-    for end in (client, server) * 3:
-        try:
-            end.do_handshake()
-        except ssl.SSLWantReadError:
-            continue
-        except ssl.SSLCertVerificationError as error:
-            return error
+    for _ in range(_HANDSHAKE_ROUNDS):
+        for end in (client, server):
+            try:
+                end.do_handshake()
+            except ssl.SSLWantReadError:
+                continue
+            except ssl.SSLCertVerificationError as error:
+                return error
     return None
 
 
@@ -249,14 +263,14 @@ def _builder(
     )
 
 
-def _usage(*, signs: bool) -> x509.KeyUsage:
+def _key_usage(*, signs: bool) -> x509.KeyUsage:
     return x509.KeyUsage(
         digital_signature=not signs, content_commitment=False, key_encipherment=False, data_encipherment=False,
         key_agreement=False, key_cert_sign=signs, crl_sign=signs, encipher_only=False, decipher_only=False,
     )  # fmt: skip
 
 
-def _name(host: str) -> x509.GeneralName:
+def _general_name(host: str) -> x509.GeneralName:
     try:
         return x509.IPAddress(ipaddress.ip_address(host))
     except ValueError:

@@ -80,7 +80,9 @@ class Certificates:
 
 async def certify(secrets: Secrets, nodes: Sequence[PlannedNode]) -> Secrets:
     """Return the secrets with new certificates for nodes whose own is missing, expires soon or lacks an address."""
-    return await in_thread(_certify, secrets, nodes) if CA_FILE in secrets.files else secrets
+    if CA_FILE not in secrets.files:
+        return secrets
+    return await in_thread(_certify, secrets, nodes)
 
 
 def _certify(secrets: Secrets, nodes: Sequence[PlannedNode]) -> Secrets:
@@ -99,7 +101,8 @@ def _certify(secrets: Secrets, nodes: Sequence[PlannedNode]) -> Secrets:
         return secrets
     authority = files[CA_FILE], files[AUTHORITY_KEY_FILE]
     for node in nodes:
-        (certificate, key), hosts = _own_files(node.name), hosts_for(node)
+        certificate, key = _own_files(node.name)
+        hosts = hosts_for(node)
         if not (certificate in files and key in files and is_good(files[certificate], hosts)):
             files[certificate], files[key] = make_certificate(authority, node.name, sorted(hosts))
     return replace(secrets, files=files)
@@ -127,9 +130,11 @@ def has_new_certificate(secrets: Secrets, stored: Secrets) -> bool:
 
 def server_files(node: PlannedNode, user: str | None, secrets: Secrets) -> Mapping[str, bytes]:
     """Return the configuration file of a server, and the files that it refers to: name -> content."""
-    acl = {ACL_FILE: secrets.files[ACL_FILE]} if ACL_FILE in secrets.files else {}
-    config = render_config(node, _login_lines(user, secrets.files))
-    return {CONFIG_FILE: config, **acl, **certificate_files(node.name, secrets)}
+    files = {CONFIG_FILE: render_config(node, _login_lines(user, secrets.files))}
+    if ACL_FILE in secrets.files:
+        files[ACL_FILE] = secrets.files[ACL_FILE]
+    files.update(certificate_files(node.name, secrets))
+    return files
 
 
 def _login_lines(user: str | None, files: Mapping[str, bytes]) -> tuple[ConfigLine, ...]:
@@ -158,10 +163,13 @@ def digest(password: str) -> str:
 
 def certificate_files(node: str, secrets: Secrets) -> Mapping[str, bytes]:
     """Return the certificate files of a node's server: name -> content. There are none without TLS."""
-    # A certificate that the user provided is for all servers.
-    shown = (CERTIFICATE_FILE, KEY_FILE) if CERTIFICATE_FILE in secrets.files else _own_files(node)
-    names = zip((CA_FILE, CERTIFICATE_FILE, KEY_FILE), (CA_FILE, *shown), strict=True)
-    return {name: secrets.files[stored] for name, stored in names if stored in secrets.files}
+    if CERTIFICATE_FILE in secrets.files:
+        # A certificate that the user provided is for all servers.
+        stored_as = {CA_FILE: CA_FILE, CERTIFICATE_FILE: CERTIFICATE_FILE, KEY_FILE: KEY_FILE}
+    else:
+        certificate, key = _own_files(node)
+        stored_as = {CA_FILE: CA_FILE, CERTIFICATE_FILE: certificate, KEY_FILE: key}
+    return {name: secrets.files[stored] for name, stored in stored_as.items() if stored in secrets.files}
 
 
 def _own_files(node: str) -> tuple[str, str]:
@@ -184,7 +192,7 @@ def with_user(spec: ClusterSpec, given: Login) -> ClusterSpec:
     if given.generate and given.password is not None:
         hint = f"leave out --generate-password, or the password: --password-file or {PASSWORD_VARIABLE}"
         problems.append(Problem("generate", "cannot be combined with a password of your own", hint))
-    if given.password is not None and (not given.password or any(ord(char) < 32 for char in given.password)):
+    if given.password is not None and (not given.password or _has_control_characters(given.password)):
         problems.append(
             Problem("password", "the password is empty or contains control characters", "use one line of text")
         )
@@ -192,7 +200,13 @@ def with_user(spec: ClusterSpec, given: Login) -> ClusterSpec:
         problems.append(Problem("acl", "it is not text", "give lines such as `user name on >password ~* &* +@all`"))
     if problems:
         raise SpecError(problems)
-    return replace(spec, user=DEFAULT_USER) if given != Login() and spec.user is None else spec
+    if given != Login() and spec.user is None:
+        return replace(spec, user=DEFAULT_USER)
+    return spec
+
+
+def _has_control_characters(text: str) -> bool:
+    return any(ord(char) < ord(" ") for char in text)
 
 
 def protect(
@@ -222,9 +236,12 @@ def own_login(user: str | None, access: Access) -> Login:
 
     Without it, a password is generated if the creation was interrupted before one was stored.
     """
+    if user is None:
+        return Login()
     given = access.credentials
-    password = given.password if given.user in (None, user) else None
-    return Login() if user is None else Login(password, generate=password is None)
+    if given.password is not None and given.user in (None, user):
+        return Login(given.password)
+    return Login(generate=True)
 
 
 async def use_new_password(spec: ClusterSpec, secrets: Secrets, stored: Secrets, running: Clients) -> None:
@@ -238,26 +255,30 @@ async def use_new_password(spec: ClusterSpec, secrets: Secrets, stored: Secrets,
         return
     views = await running.poll_patiently()
     refused = {name: view.reason for name, view in views.items() if isinstance(view, Silent) and view.code == "login"}
-    if refused or (PASSWORD_FILE in stored.files and not answering_nodes(views)):
-        right = f"give the right one with --password-file or {PASSWORD_VARIABLE}"
+    answering = list(answering_nodes(views))
+    if refused or (PASSWORD_FILE in stored.files and not answering):
+        hint = "leave out the password: the cluster's own is stored"
+        if refused:
+            hint = f"give the right one with --password-file or {PASSWORD_VARIABLE}"
         raise Conflict(
-            f'the cluster "{spec.name}" exists and has another password',
-            code="login-differs",
-            hint=right if refused else "leave out the password: the cluster's own is stored",
-            nodes=refused,
+            f'the cluster "{spec.name}" exists and has another password', code="login-differs", hint=hint, nodes=refused
         )
-    for name in [] if ACL_FILE in secrets.files else list(answering_nodes(views))[:1]:
-        (found,) = await running.read(name, ("CONFIG", "GET", "aclfile"))
-        if not isinstance(found, ServerError) and any(found[1:]):
-            # Servers that restart without it would lose all their other users.
-            raise UsageError(
-                f'the ACL file of "{spec.name}" is not stored on this machine for this user',
-                code="acl-file-missing",
-                hint=f"give it once, with the password: `valkey-bootstrap create {spec.name} --acl-file FILE`",
-            )
+    if answering and ACL_FILE not in secrets.files:
+        await _refuse_unstored_acl_file(spec.name, answering[0], running)
     login = ("CONFIG", "SET", "masterauth", _text(secrets.files, PASSWORD_FILE))
     # A refusal is no failure: the error would show the password.
-    await running.run_checked({name: [login] for name in answering_nodes(views)}, optional=[login])
+    await running.run_checked({name: [login] for name in answering}, optional=[login])
+
+
+async def _refuse_unstored_acl_file(cluster: str, node: str, running: Clients) -> None:
+    """Raise `UsageError` if a server has an ACL file. Servers that restart without it would lose their other users."""
+    (reply,) = await running.read(node, ("CONFIG", "GET", "aclfile"))
+    if not isinstance(reply, ServerError) and any(reply[1:]):
+        raise UsageError(
+            f'the ACL file of "{cluster}" is not stored on this machine for this user',
+            code="acl-file-missing",
+            hint=f"give it once, with the password: `valkey-bootstrap create {cluster} --acl-file FILE`",
+        )
 
 
 async def load_secrets(
@@ -306,23 +327,33 @@ def _login_files(spec: ClusterSpec, login: Login, stored: Secrets, *, exists: bo
         # `ACL SAVE` may have stored another password on the servers.
         differing = []
     if exists and known and differing:
-        what = {PASSWORD_FILE: "password", ACL_FILE: "ACL file"}[differing[0]]
-        hint = f"leave out the {what}: the cluster's own is stored in {stored.folder or 'memory'}"
-        if differing[0] == PASSWORD_FILE:
-            hint += f"; or change it: `valkey-bootstrap set {spec.name} --password-file FILE`"
-        raise Conflict(f'the cluster "{spec.name}" exists and has another {what}', code="login-differs", hint=hint)
+        raise _login_differs(spec.name, differing[0], stored)
     files = known | given
-    if PASSWORD_FILE not in files and login.generate and not exists:
-        files[PASSWORD_FILE] = token_urlsafe(PASSWORD_BYTES).encode()
     if PASSWORD_FILE not in files:
-        what = f"the user {spec.user}" + (f' of the cluster "{spec.name}"' if exists else "")
-        raise UsageError(
-            f"{what} needs a password, but none is given" + (" or stored on this machine" if exists else ""),
-            code="password-missing",
-            hint=f"give one with --password-file or {PASSWORD_VARIABLE}"
-            + ("" if exists else ", or use --generate-password"),
-        )
+        if exists or not login.generate:
+            raise _password_missing(spec, exists=exists)
+        files[PASSWORD_FILE] = token_urlsafe(PASSWORD_BYTES).encode()
     return files
+
+
+def _login_differs(cluster: str, file: str, stored: Secrets) -> Conflict:
+    """Return the error for a password or an ACL file that differs from the stored one."""
+    what = {PASSWORD_FILE: "password", ACL_FILE: "ACL file"}[file]
+    hint = f"leave out the {what}: the cluster's own is stored in {stored.folder or 'memory'}"
+    if file == PASSWORD_FILE:
+        hint += f"; or change it: `valkey-bootstrap set {cluster} --password-file FILE`"
+    return Conflict(f'the cluster "{cluster}" exists and has another {what}', code="login-differs", hint=hint)
+
+
+def _password_missing(spec: ClusterSpec, *, exists: bool) -> UsageError:
+    hint = f"give one with --password-file or {PASSWORD_VARIABLE}"
+    if exists:
+        user = f'the user {spec.user} of the cluster "{spec.name}"'
+        message = f"{user} needs a password, but none is given or stored on this machine"
+    else:
+        message = f"the user {spec.user} needs a password, but none is given"
+        hint += ", or use --generate-password"
+    return UsageError(message, code="password-missing", hint=hint)
 
 
 def _tls_files(
@@ -336,7 +367,8 @@ def _tls_files(
             CERTIFICATE_FILE: given.certificate.encode(),
             KEY_FILE: unlocked(given.key, given.passphrase or spec.settings.get(KEY_PASSPHRASE)),
         }
-    if {CA_FILE, KEY_FILE if CERTIFICATE_FILE in stored else AUTHORITY_KEY_FILE} <= stored.keys():
+    needed_key = KEY_FILE if CERTIFICATE_FILE in stored else AUTHORITY_KEY_FILE
+    if CA_FILE in stored and needed_key in stored:
         return {name: content for name, content in stored.items() if name.endswith((".crt", ".key"))}
     if exists:
         raise UsageError(
@@ -358,7 +390,8 @@ async def open_deployment(record: Record, runtime: Runtime, access: Access) -> M
     connections are encrypted is known from the record. For a cluster without a password, a password counts only if the
     caller also names its user: one from the environment is usually that of another cluster.
     """
-    login, stored = access.credentials, await runtime.stored_secrets(record.name)
+    login = access.credentials
+    stored = await runtime.stored_secrets(record.name)
     user = record.spec.get("user")
     if user is None and login.user is None:
         # Servers without a password refuse any.
