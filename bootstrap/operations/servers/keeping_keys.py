@@ -26,11 +26,14 @@ OUTRANK_SECONDS = 30.0
 
 SAVE_SECONDS = 60.0
 
+_SAVE_POLL_SECONDS = 0.2
+
 
 async def read_claims(runtime: Runtime, cluster: str, names: Iterable[str]) -> dict[str, Claim]:
     """Return what stopped nodes remember of their slots. Nodes without a readable `nodes.conf` are left out."""
-    found = await _read(runtime, cluster, names, NODES_FILE)
-    return {name: claim for name, content in found.items() if (claim := read_claim(content)) is not None}
+    files = await _read_file(runtime, cluster, names, NODES_FILE)
+    claims = {name: read_claim(content) for name, content in files.items()}
+    return {name: claim for name, claim in claims.items() if claim is not None}
 
 
 async def outrank(
@@ -42,8 +45,12 @@ async def outrank(
     """
     steps: Sequence[BumpEpoch] = ()
     with anyio.move_on_after(OUTRANK_SECONDS):
-        while claims and (nodes := answering_nodes(await clients.poll_patiently())):
-            if not (steps := outranking(claims, layout or current_layout(nodes), nodes)):
+        while claims:
+            nodes = answering_nodes(await clients.poll_patiently())
+            if not nodes:
+                break
+            steps = outranking(claims, layout or current_layout(nodes), nodes)
+            if not steps:
                 return
             await run_steps(clients, reporter, steps)
             await anyio.sleep(poll_seconds(len(nodes)))
@@ -59,7 +66,7 @@ async def without_data(runtime: Runtime, record: Record, names: Iterable[str]) -
     settings = spec_of(record).settings
     if not saves_every_write(settings):
         return frozenset()
-    found = await _read(runtime, record.name, names, append_only_index(settings))
+    found = await _read_file(runtime, record.name, names, append_only_index(settings))
     return frozenset(name for name, content in found.items() if not content)
 
 
@@ -71,7 +78,8 @@ async def refuse_deleted_files(record: Record, clients: Clients) -> None:
     """
     gone = [node.name for node in record.nodes if record.folder and node.name in record.empty - record.running]
     answers, _ = await run_per_node(gone, lambda name: clients.run(name, ("CONFIG", "GET", "logfile")))
-    if lost := [name for name, [answer] in answers.items() if f"/{record.name}/{name}/" in str(answer)]:
+    lost = [name for name, [answer] in answers.items() if f"/{record.name}/{name}/" in str(answer)]
+    if lost:
         raise Conflict(
             f"the files of {listing(lost)} were deleted, so any change could lose the data",
             code="data-loss",
@@ -87,7 +95,7 @@ async def save_again(runtime: Runtime, record: Record, clients: Clients) -> None
         while left:
             # A server refuses this while it saves its data already.
             await run_per_node(left, lambda name: clients.run(name, ("BGREWRITEAOF",)))
-            await anyio.sleep(0.2)
+            await anyio.sleep(_SAVE_POLL_SECONDS)
             left = await without_data(runtime, record, left)
     if left:
         raise Conflict(
@@ -97,8 +105,8 @@ async def save_again(runtime: Runtime, record: Record, clients: Clients) -> None
         )
 
 
-async def _read(runtime: Runtime, cluster: str, names: Iterable[str], file: str) -> Mapping[str, bytes]:
+async def _read_file(runtime: Runtime, cluster: str, names: Iterable[str], file: str) -> Mapping[str, bytes]:
     found, errors = await run_per_node(names, lambda node: runtime.read(cluster, node, file))
-    for error in errors.values():
-        raise error
+    if errors:
+        raise next(iter(errors.values()))
     return found

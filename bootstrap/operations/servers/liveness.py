@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 
 import anyio
@@ -10,7 +10,7 @@ import anyio
 from valkey_bootstrap.concurrency import beside
 from valkey_bootstrap.errors import NodeFailed, PortTaken
 from valkey_bootstrap.planning.addressing import lost_address_hint
-from valkey_bootstrap.planning.plan import Plan
+from valkey_bootstrap.planning.plan import Plan, PlannedNode
 from valkey_bootstrap.planning.spec import DEFAULT_IMAGE
 from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.runtimes.base import Runtime
@@ -54,55 +54,68 @@ async def check_alive(plan: Plan, names: set[str], runtime: Runtime, *, fresh: b
             f"--replicas {plan.spec.replicas}`",
         )
     dead = [node for record in records for node in record.nodes if node.name in names - record.running]
-    if not dead:
-        return
+    if dead:
+        raise await _death_error(plan, dead, runtime, fresh=fresh)
+
+
+async def _death_error(
+    plan: Plan, dead: Sequence[PlannedNode], runtime: Runtime, *, fresh: bool
+) -> NodeFailed | PortTaken:
+    """Return the error for servers that have ended. The log of the first one decides the cause."""
     from valkey_bootstrap.doctor.rules.not_answering import cause_in_log
 
+    first, *others = dead
     logs = {node.name: await log_excerpt(runtime, plan.name, node.name) for node in dead}
-    cause, words = cause_in_log(logs[dead[0].name])
+    cause, explanation = cause_in_log(logs[first.name])
     if cause == "port-taken":
-        port = dead[0].port
-        raise PortTaken(
-            f"another process has taken port {port} of {dead[0].name}, or its bus port",
-            ports={port: "another process"},
+        return PortTaken(
+            f"another process has taken port {first.port} of {first.name}, or its bus port",
+            ports={first.port: "another process"},
         )
-    others = f"; {plural(len(dead) - 1, 'more server')} stopped, too" if len(dead) > 1 else ""
+    about_others = ""
+    if others:
+        about_others = f"; {plural(len(others), 'more server')} stopped, too"
     if not any(logs.values()):
-        raise NodeFailed(
-            f"{dead[0].name} disappeared without a log{others}",
+        return NodeFailed(
+            f"{first.name} disappeared without a log{about_others}",
             code="server-gone",
             nodes=dict.fromkeys(logs, "disappeared"),
             hint="if it was removed by hand, run the same command again",
         )
-    raise NodeFailed(
-        f"{dead[0].name} stopped unexpectedly" + ("" if cause == "died" else f": {words}") + others,
-        code=f"server-{cause}",
-        nodes=logs,
-        hint=_death_hint(cause, plan, fresh=fresh),
+    message = f"{first.name} stopped unexpectedly"
+    if cause != "died":
+        message += f": {explanation}"
+    return NodeFailed(
+        message + about_others, code=f"server-{cause}", nodes=logs, hint=_death_hint(cause, plan, fresh=fresh)
     )
 
 
 def _death_hint(cause: str, plan: Plan, *, fresh: bool) -> str:
-    in_containers = plan.network is not None
-    if cause == "no-tls":
-        local = "install a server with TLS, such as Debian's, and give its path with --server"
-        return f"use an image with TLS: --image {DEFAULT_IMAGE}" if in_containers else local
     if cause == "no-address":
+        if fresh:
+            return "give --bind an address of this machine"
         # An existing cluster cannot get another address.
-        return "give --bind an address of this machine" if fresh else lost_address_hint(str(plan.spec.bind))
-    if cause == "module":
-        where = "in the image" if in_containers else "on this machine"
-        return f"give --module the path of an executable file {where} that was built for this server"
-    if cause == "bad-setting":
-        other = "--image" if in_containers else "--server"
-        return f"correct the setting that --set or --config gives, or choose another server with {other}"
-    if cause in ("disk-full", "nodes-conf-unsaved"):
-        how = "`docker system df` shows what uses it" if in_containers else "or choose another folder with --state-root"
-        return f"free some disk space; {how}"
-    return {
+        return lost_address_hint(str(plan.spec.bind))
+    if plan.network is not None:
+        use_tls = f"use an image with TLS: --image {DEFAULT_IMAGE}"
+        module_place = "in the image"
+        server_flag = "--image"
+        free_space = "free some disk space; `docker system df` shows what uses it"
+    else:
+        use_tls = "install a server with TLS, such as Debian's, and give its path with --server"
+        module_place = "on this machine"
+        server_flag = "--server"
+        free_space = "free some disk space; or choose another folder with --state-root"
+    hints = {
+        "no-tls": use_tls,
+        "module": f"give --module the path of an executable file {module_place} that was built for this server",
+        "bad-setting": f"correct the setting that --set or --config gives, or choose another server with {server_flag}",
+        "disk-full": free_space,
+        "nodes-conf-unsaved": free_space,
         "acl-file": "correct the file of --acl-file: each line begins with `user NAME`, and comments are not allowed",
         "died": "the log above says why",
-    }.get(cause, "")
+    }
+    return hints.get(cause, "")
 
 
 async def log_excerpt(runtime: Runtime, cluster: str, node: str) -> str:

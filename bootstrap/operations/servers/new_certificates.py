@@ -28,7 +28,8 @@ async def renew(formation: Formation, record: Record, runtime: Runtime, secrets:
 
     Servers that cannot be told to load their certificate are stopped, unless they would lose their keys.
     """
-    plan, access = formation.plan, formation.access
+    plan = formation.plan
+    access = formation.access
     wanted = {name: certificate_files(name, secrets) for name in sorted(record.running)}
     renewed = {name: files for name, files in wanted.items() if files != certificate_files(name, stored)}
     if not renewed:

@@ -28,7 +28,7 @@ from valkey_bootstrap.reconcile.loop import poll_seconds, run_steps
 from valkey_bootstrap.reconcile.nodes import ServerError, Unreachable
 from valkey_bootstrap.reconcile.rules.next_steps import Goal, next_steps, silent_copies, successors
 from valkey_bootstrap.reconcile.rules.placeholder import first_nodes_file
-from valkey_bootstrap.reconcile.rules.returning import kept_elsewhere
+from valkey_bootstrap.reconcile.rules.returning import Claim, kept_elsewhere
 from valkey_bootstrap.reconcile.rules.views import Views, answering_nodes
 from valkey_bootstrap.runtimes.base import Record, Runtime
 
@@ -38,6 +38,17 @@ Files = Callable[[PlannedNode], Mapping[str, bytes]]
 LISTEN_SECONDS = 10.0
 """How long a server that already runs may refuse connections, and still count as starting."""
 
+_PING_SECONDS = 0.02
+"""The pause before a starting server is asked again."""
+
+_LIVENESS_SECONDS = 0.1
+"""The time between two checks whether a starting server has died."""
+
+_PORT_RETRY_SECONDS = 0.5
+"""The pause before a server is started again, if its port will be free soon."""
+
+_NODE_ID_BYTES = 20
+
 
 def first_files(node: PlannedNode) -> dict[str, bytes]:
     """Return the `nodes.conf` with which a new primary is ready at once. A replica gets no file.
@@ -46,7 +57,8 @@ def first_files(node: PlannedNode) -> dict[str, bytes]:
     """
     if node.primary is not None:
         return {}
-    return {NODES_FILE: first_nodes_file(secrets.token_hex(20), node.addresses.control, node.addresses.bus_port)}
+    node_id = secrets.token_hex(_NODE_ID_BYTES)
+    return {NODES_FILE: first_nodes_file(node_id, node.addresses.control, node.addresses.bus_port)}
 
 
 async def start_nodes(
@@ -62,38 +74,71 @@ async def start_nodes(
 
     Paused servers are resumed. `disposable` says that the data will be deleted anyway, so that none has to be kept.
     """
-    plan, clients, keep = formation.plan, formation.clients, not (formation.fresh or disposable)
+    plan = formation.plan
+    keep_keys = not (formation.fresh or disposable)
+
+    def is_chosen(name: str) -> bool:
+        return only is None or name in only
+
     if not formation.fresh:
-        for name, server in (await runtime.inspect(plan.name)).items():
-            if server.state == "paused" and (only is None or name in only):
-                await runtime.control(plan.name, name, "resume")
-        await _await_listening(formation, [name for name in record.running if only is None or name in only])
+        await _resume_paused(runtime, plan.name, is_chosen)
+        await _await_listening(formation, [name for name in record.running if is_chosen(name)])
     if not disposable:
-        await refuse_deleted_files(record, clients)
-    idle = [node for node in (*plan.primaries, *plan.replicas) if node.name not in record.running]
-    idle = [node for node in idle if only is None or node.name in only]
+        await refuse_deleted_files(record, formation.clients)
+    primaries_first = (*plan.primaries, *plan.replicas)
+    idle = [node for node in primaries_first if is_chosen(node.name) and node.name not in record.running]
     if not idle:
         return 0
-    others = [node for node in idle if not (keep and node.name in record.empty)]
-    if keep:
-        gone = await without_data(runtime, record, [node.name for node in others])
-        others = [node for node in others if node.name not in gone]
-        claims = await read_claims(runtime, plan.name, [node.name for node in others])
-        await outrank(claims.values(), clients.only(record.running), formation.reporter)
-    what = plural(len(idle), "container" if plan.network else "server")
-    with formation.reporter.phase("start", f"Starting {what}", f"Started {what}", total=len(idle)) as phase:
-        start = _Start(formation, others, runtime, phase, files)
-        if keep and not saves_every_write(plan.spec.settings):
-            # These servers may come back without their last writes, or without any keys. Replicas that went on running
-            # have them, unless they were never in sync.
-            views = answering_nodes(await clients.only(record.running).poll_patiently())
-            replicas = {name: view for name, view in views.items() if view.myself.role == "replica"}
-            behind = {name for name, view in replicas.items() if not view.synced or view.offset <= 1}
-            await _keep_last_copies(formation, record, others, record.running - behind)
+
+    # Servers that have lost their data start last, when other nodes have taken over from them.
+    starting_first = idle
+    if keep_keys:
+        starting_first = await _with_data_files(runtime, record, idle)
+        await _outrank_returning(formation, runtime, [node.name for node in starting_first], record.running)
+    servers = plural(len(idle), "container" if plan.network else "server")
+    with formation.reporter.phase("start", f"Starting {servers}", f"Started {servers}", total=len(idle)) as phase:
+        start = _Start(formation, starting_first, runtime, phase, files)
+        if keep_keys and not saves_every_write(plan.spec.settings):
+            await _keep_unsaved_writes(formation, record, starting_first)
         damaged = await _start_readable(start)
-        if lost := [node for node in idle if node not in others or node.name in damaged]:
+        lost = [node for node in idle if node not in starting_first or node.name in damaged]
+        if lost:
             await _start_without_data(replace(start, nodes=lost), record, damaged)
     return len(idle)
+
+
+async def _resume_paused(runtime: Runtime, cluster: str, is_chosen: Callable[[str], bool]) -> None:
+    servers = await runtime.inspect(cluster)
+    for name, server in servers.items():
+        if server.state == "paused" and is_chosen(name):
+            await runtime.control(cluster, name, "resume")
+
+
+async def _with_data_files(runtime: Runtime, record: Record, nodes: Sequence[PlannedNode]) -> list[PlannedNode]:
+    """Return those of the nodes whose data files are not gone."""
+    not_empty = [node for node in nodes if node.name not in record.empty]
+    gone = await without_data(runtime, record, [node.name for node in not_empty])
+    return [node for node in not_empty if node.name not in gone]
+
+
+async def _outrank_returning(
+    formation: Formation, runtime: Runtime, returning: Collection[str], running: Collection[str]
+) -> dict[str, Claim]:
+    """Keep returning nodes from taking back slots that running nodes own now. Return what the returning ones claim."""
+    claims = await read_claims(runtime, formation.plan.name, returning)
+    await outrank(claims.values(), formation.clients.only(running), formation.reporter)
+    return claims
+
+
+async def _keep_unsaved_writes(formation: Formation, record: Record, returning: Sequence[PlannedNode]) -> None:
+    """Let running replicas take over from servers that may come back without their last writes, or without any keys.
+
+    Replicas that went on running have these keys, unless they were never in sync.
+    """
+    views = answering_nodes(await formation.clients.only(record.running).poll_patiently())
+    replicas = {name: view for name, view in views.items() if view.myself.role == "replica"}
+    behind = {name for name, view in replicas.items() if not view.synced or view.offset <= 1}
+    await _keep_last_copies(formation, record, returning, record.running - behind)
 
 
 async def _await_listening(formation: Formation, running: Collection[str]) -> None:
@@ -106,7 +151,7 @@ async def _await_listening(formation: Formation, running: Collection[str]) -> No
         if starting:
             formation.reporter.emit("note.made", message=f"waiting for {listing(starting, 3)} to accept connections")
         while starting:
-            await anyio.sleep(0.02)
+            await anyio.sleep(_PING_SECONDS)
             starting = await _refusing_connections(formation.clients, starting)
 
 
@@ -119,12 +164,16 @@ async def _start_readable(start: _Start) -> dict[str, str]:
     """Start servers. Return those that cannot read their data files, with the end of their logs."""
     from valkey_bootstrap.doctor.rules.not_answering import cause_in_log
 
+    def shows_damage(log: str) -> bool:
+        cause, _ = cause_in_log(log)
+        return cause == "append-only"
+
     damaged: dict[str, str] = {}
     while True:
         try:
             await _start_and_await(replace(start, nodes=[node for node in start.nodes if node.name not in damaged]))
         except NodeFailed as error:
-            found = {name: log for name, log in error.nodes.items() if cause_in_log(log)[0] == "append-only"}
+            found = {name: log for name, log in error.nodes.items() if shows_damage(log)}
             if not found:
                 raise
             damaged |= found
@@ -134,13 +183,12 @@ async def _start_readable(start: _Start) -> dict[str, str]:
 
 async def _start_without_data(start: _Start, record: Record, damaged: Mapping[str, str]) -> None:
     """Start servers whose data files are gone or damaged, once other nodes have their keys. They become replicas."""
-    formation, runtime = start.formation, start.runtime
-    plan, names = formation.plan, {node.name for node in start.nodes}
-    nodes = answering_nodes(
-        await _keep_last_copies(formation, record, start.nodes, {node.name for node in plan.nodes} - names)
-    )
-    claims = await read_claims(runtime, plan.name, names)
-    await outrank(claims.values(), formation.clients.only(nodes), formation.reporter)
+    formation = start.formation
+    plan = formation.plan
+    names = {node.name for node in start.nodes}
+    others = {node.name for node in plan.nodes} - names
+    nodes = answering_nodes(await _keep_last_copies(formation, record, start.nodes, others))
+    claims = await _outrank_returning(formation, start.runtime, names, nodes)
     for name in sorted(names & claims.keys()):
         if kept_elsewhere(claims[name], nodes):
             continue
@@ -156,7 +204,7 @@ async def _start_without_data(start: _Start, record: Record, damaged: Mapping[st
         formation.reporter.warn(f"the data files of {name} were deleted, and no other node has its keys: they are gone")
     for name in damaged:
         formation.reporter.warn(f"{name} is filled from another node: its own data files are damaged, and are kept")
-        await runtime.put(plan.name, name, empty_data_files(plan.spec.settings))
+        await start.runtime.put(plan.name, name, empty_data_files(plan.spec.settings))
     await _start_and_await(start)
 
 
@@ -169,13 +217,15 @@ async def _keep_last_copies(
     """
     plan = formation.plan
     views = await promote_last_copies(formation.clients.only(others), lost, formation.reporter)
-    if silent := silent_copies(lost, [node for node in plan.nodes if node.name in others], views):
+    silent = silent_copies(lost, [node for node in plan.nodes if node.name in others], views)
+    if silent:
         hint = f"start all servers together: `valkey-bootstrap start {plan.name}`"
         if record.running.issuperset(silent):
             hint = f"see why: `valkey-bootstrap doctor {plan.name}`"
+        owners = listing([node.name for node in lost], 3)
+        verb = "does" if len(silent) == 1 else "do"
         raise Conflict(
-            f"{listing(silent, 3)} may have the last copy of the keys of {listing([node.name for node in lost], 3)}, "
-            f"but {'does' if len(silent) == 1 else 'do'} not answer",
+            f"{listing(silent, 3)} may have the last copy of the keys of {owners}, but {verb} not answer",
             code="data-loss",
             hint=hint,
         )
@@ -184,12 +234,15 @@ async def _keep_last_copies(
 
 async def promote_last_copies(clients: Clients, lost: Sequence[PlannedNode], reporter: Reporter) -> Views:
     """Let replicas take over from stopped primaries whose data is lost or given up. Return the last views."""
-    while steps := successors(lost, views := await clients.poll_patiently()):
+    while True:
+        views = await clients.poll_patiently()
+        steps = successors(lost, views)
+        if not steps:
+            return views
         for name, step in steps.items():
             reporter.warn(f"{step.node} took over from {name}, with the last copy of the keys")
         await run_steps(clients, reporter, tuple(steps.values()))
         await anyio.sleep(poll_seconds(len(clients.names)))
-    return views
 
 
 @dataclass(frozen=True, slots=True)
@@ -205,16 +258,22 @@ class _Start:
 
 async def _start_and_await(start: _Start) -> None:
     """Start all servers side by side. Each one is asked as soon as it has started, without waiting for the others."""
-    plan, clients, reporter = start.formation.plan, start.formation.clients, start.formation.reporter
-    runtime, deadline, fresh = start.runtime, start.formation.deadline, start.formation.fresh
-    waiting = {node.name: node for node in start.nodes}
+    formation = start.formation
+    plan = formation.plan
+    deadline = formation.deadline
+    waiting = [node.name for node in start.nodes]
     started: set[str] = set()
     all_answered = anyio.Event()
 
-    async def bring_up(node: PlannedNode) -> None:
+    def report_progress(reason: str = "") -> None:
+        start.phase.progress(len(start.nodes) - len(waiting), reason)
+
+    async def start_server(node: PlannedNode) -> None:
         while True:
             try:
-                await runtime.start(plan.name, node, start.files(node), first=first_files(node) if fresh else {})
+                files = start.files(node)
+                first = first_files(node) if formation.fresh else {}
+                await start.runtime.start(plan.name, node, files, first=first)
                 break
             except PortTaken as error:
                 if lasting_holders(error.ports):
@@ -222,41 +281,52 @@ async def _start_and_await(start: _Start) -> None:
                 # This may take a minute, which is the whole default timeout.
                 deadline.begin_again()
                 scope.deadline = deadline.at
-                start.phase.progress(len(start.nodes) - len(waiting), f"{error.message}, for a minute at most")
-                await anyio.sleep(0.5)
+                report_progress(f"{error.message}, for a minute at most")
+                await anyio.sleep(_PORT_RETRY_SECONDS)
         started.add(node.name)
-        reporter.emit("node.started", node=node.name, address=str(node.addresses.control), role=node.role)
-        while not await _answers(clients, node.name):
-            await anyio.sleep(0.02)
-        del waiting[node.name]
+        formation.reporter.emit("node.started", node=node.name, address=str(node.addresses.control), role=node.role)
+
+    async def await_answer(node: PlannedNode) -> None:
+        while not await _answers(formation.clients, node.name):
+            await anyio.sleep(_PING_SECONDS)
+        waiting.remove(node.name)
         if not waiting:
             all_answered.set()
-        reporter.emit("node.answered", node=node.name, address=str(node.addresses.control))
-        start.phase.progress(len(start.nodes) - len(waiting))
-        if fresh:
-            await _begin(start.formation, node)
+        formation.reporter.emit("node.answered", node=node.name, address=str(node.addresses.control))
+        report_progress()
 
-    async def watch() -> None:
+    async def bring_up(node: PlannedNode) -> None:
+        await start_server(node)
+        await await_answer(node)
+        if formation.fresh:
+            await _take_first_steps(formation, node)
+
+    async def watch_for_deaths() -> None:
         while waiting:
-            with anyio.move_on_after(0.1):
+            with anyio.move_on_after(_LIVENESS_SECONDS):
                 await all_answered.wait()
-            await check_alive(plan, started & set(waiting), runtime, fresh=fresh)
+            await check_alive(plan, started & set(waiting), start.runtime, fresh=formation.fresh)
 
     with anyio.move_on_after(deadline.at - anyio.current_time()) as scope:
-        await together([*(partial(bring_up, node) for node in start.nodes), watch])
+        await together([*(partial(bring_up, node) for node in start.nodes), watch_for_deaths])
     if scope.cancelled_caught:
-        late = dict.fromkeys(waiting, "does not answer")
-        raise NotConverged(
-            f"{plural(len(late), 'server')} did not answer within {deadline.seconds:g} s",
-            code="no-answer",
-            nodes={name: await log_excerpt(runtime, plan.name, name) or text for name, text in late.items()},
-            hint="allow more time with --timeout",
-        )
+        raise await _no_answer(start, waiting)
     # Another server may have taken a port first, and have answered there. Then the planned server has died.
-    await check_alive(plan, {node.name for node in start.nodes}, runtime, fresh=fresh)
+    await check_alive(plan, {node.name for node in start.nodes}, start.runtime, fresh=formation.fresh)
 
 
-async def _begin(formation: Formation, node: PlannedNode) -> None:
+async def _no_answer(start: _Start, late: Sequence[str]) -> NotConverged:
+    """Return the error for servers that did not answer before the deadline. It shows the ends of their logs."""
+    logs = {name: await log_excerpt(start.runtime, start.formation.plan.name, name) for name in late}
+    return NotConverged(
+        f"{plural(len(late), 'server')} did not answer within {start.formation.deadline.seconds:g} s",
+        code="no-answer",
+        nodes={name: log or "does not answer" for name, log in logs.items()},
+        hint="allow more time with --timeout",
+    )
+
+
+async def _take_first_steps(formation: Formation, node: PlannedNode) -> None:
     """Give a server of a new cluster its config epoch and slots at once, before the other servers answer.
 
     This must not wait: after its node timeout, a new primary notices that the placeholder does not answer, and does not
@@ -275,7 +345,7 @@ async def _begin(formation: Formation, node: PlannedNode) -> None:
 
 async def _answers(clients: Clients, name: str) -> bool:
     try:
-        reply = (await clients.run(name, ("PING",)))[0]
+        [reply] = await clients.run(name, ("PING",))
     except Unreachable as error:
         if error.code == "login-failed":
             # The server has just started with the stored password. Only an ACL file can have another one.
@@ -300,6 +370,9 @@ async def start_existing(
     secrets = await load_secrets(plan, runtime, formation.access, running, starting=names - record.running)
 
     def files(node: PlannedNode) -> Mapping[str, bytes]:
-        return {**server_files(node, plan.spec.user, secrets), **(first_files(node) if disposable else {})}
+        own = dict(server_files(node, plan.spec.user, secrets))
+        if disposable:
+            own |= first_files(node)
+        return own
 
     return await start_nodes(formation, record, runtime, files, only=names, disposable=disposable)

@@ -25,7 +25,10 @@ async def stop_servers(runtime: Runtime, cluster: str, running: Sequence[str]) -
 
 async def delete_nodes(runtime: Runtime, cluster: str, nodes: Sequence[str]) -> None:
     """Delete the servers of some nodes with their data."""
-    if nodes and (left := await runtime.remove(cluster, nodes)):
+    if not nodes:
+        return
+    left = await runtime.remove(cluster, nodes)
+    if left:
         raise NodeFailed(
             f"{listing(left)} could not be removed",
             code="not-removed",

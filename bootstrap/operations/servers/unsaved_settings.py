@@ -23,6 +23,8 @@ from valkey_bootstrap.reconcile.tuning import read_settings
 WRITE_SECONDS = 300.0
 """Seconds that a server may take to write all of its keys to disk."""
 
+_WRITE_POLL_SECONDS = 0.05
+
 
 async def present_settings(cluster: Managed, clients: Clients, also: Iterable[str] = ()) -> dict[str, dict[str, str]]:
     """Return each node's values of the configured settings, and of all others that differ from the server's defaults.
@@ -30,7 +32,8 @@ async def present_settings(cluster: Managed, clients: Clients, also: Iterable[st
     No command tells these defaults. But `CONFIG REWRITE` writes what differs from them into the configuration file,
     which is put back afterwards. Nodes that do not answer, or refuse that, are left out.
     """
-    runtime, configured = cluster.runtime, {*DEFAULT_SETTINGS, *cluster.spec.settings, *also}
+    runtime = cluster.runtime
+    configured = {*DEFAULT_SETTINGS, *cluster.spec.settings, *also}
 
     async def read(name: str) -> dict[str, str]:
         values = await read_settings(name, clients, configured) or {}
@@ -69,16 +72,17 @@ async def _hides_its_state(name: str, clients: Clients) -> bool:
 
 async def warn_of_lost_settings(change: Change[Managed], stopping: Clients, replaced: Collection[str] = ()) -> None:
     """Name what servers lose when they stop, without the settings that are `replaced` anyway."""
-    cluster, reporter = change.cluster, change.reporter
-    found = await set_by_hand(cluster, change.state, stopping)
-    if outdated := [name for name, values in found.items() if values.get("appendonly") == "no"]:
+    found = await set_by_hand(change.cluster, change.state, stopping)
+    not_appending = [name for name, values in found.items() if values.get("appendonly") == "no"]
+    if not_appending:
         # These servers would start with the keys that they had when it was switched off.
-        await switch_on_appending(stopping.only(outdated))
-    if lost := {key: value for values in found.values() for key, value in values.items() if key not in replaced}:
+        await switch_on_appending(stopping.only(not_appending))
+    lost = {key: value for values in found.values() for key, value in values.items() if key not in replaced}
+    if lost:
         was, it = ("was", "it") if len(lost) == 1 else ("were", "them")
-        reporter.warn(
+        change.reporter.warn(
             f"{listing(list(lost))} {was} set by hand on {listing(list(found), 3)}, and will be lost; "
-            f"to keep {it}: `{set_command(cluster.name, lost)}`"
+            f"to keep {it}: `{set_command(change.cluster.name, lost)}`"
         )
 
 
@@ -91,7 +95,7 @@ async def switch_on_appending(clients: Clients) -> None:
         while left:
             replies = await clients.run_checked({name: [("INFO", "persistence")] for name in left})
             left = [name for name, (reply,) in replies.items() if not done.items() <= parse_info(reply).items()]
-            await anyio.sleep(0.05 if left else 0)
+            await anyio.sleep(_WRITE_POLL_SECONDS if left else 0)
     if left:
         raise Conflict(
             f"{listing(left)} did not write an append-only file within {WRITE_SECONDS:g} s",
