@@ -13,7 +13,7 @@ from valkey_bootstrap.errors import RuntimeUnavailable
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.observe.status import Status, make_status, observed_state, with_stopped
 from valkey_bootstrap.operations.state.fault_kinds import effect_of
-from valkey_bootstrap.planning.addressing import Address
+from valkey_bootstrap.planning.addressing import EVERYWHERE, LOOPBACK, Address
 from valkey_bootstrap.planning.placement import Place
 from valkey_bootstrap.planning.plan import FORMAT_VERSION, Node
 from valkey_bootstrap.planning.text import plural
@@ -22,6 +22,9 @@ from valkey_bootstrap.reconcile.rules.views import answering_nodes
 from valkey_bootstrap.runtimes.base import Vantage
 from valkey_bootstrap.runtimes.dialling import LocalVantage
 from valkey_bootstrap.runtimes.stored_state import InjectedFault
+
+_ALL_INTERFACES = (EVERYWHERE, "::", "")
+"""The hosts of a port that is published on every address of this machine."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,11 +137,14 @@ async def with_engine_facts(known: Evidence) -> tuple[Evidence, Sequence[Vantage
         found = await EngineRuntime().containers_at({name: where.control for name, where in known.nodes.items()})
         why_not = "they do not run in containers on this machine"
     except RuntimeUnavailable as error:
-        found, why_not = {}, error.message
+        found = {}
+        why_not = error.message
     servers = {name: server for name, (server, _) in found.items()}
     inside = (vantage for _, vantage in found.values() if vantage is not None)
     local = all(where.control.loopback for where in known.nodes.values())
-    untried = () if servers or local else (f"from inside the nodes' network: {why_not}",)
+    untried: tuple[str, ...] = ()
+    if not servers and not local:
+        untried = (f"from inside the nodes' network: {why_not}",)
     return replace(known, servers=servers, untried=untried), [LocalVantage(among_servers=not servers), *inside]
 
 
@@ -148,19 +154,31 @@ def remap(nodes: Sequence[Node], evidence: Evidence) -> dict[Address, Address]:
     Announced addresses without such an alternative are left out.
     """
     reached = {(dial.node, dial.address) for dial in evidence.dials if not dial.source and dial.outcome == "open"}
-    found: dict[Address, Address] = {}
+    answering = answering_nodes(evidence.views)
+    answered_at = {node.name: node.addresses.control for node in nodes if node.name in answering}
+    reached.update(answered_at.items())
+    alternatives: dict[Address, Address] = {}
     for dial in evidence.dials:
         if dial.source or dial.port != "data" or dial.outcome == "open":
             continue
-        node = next(
-            (each for each in nodes if each.name == dial.node and each.name in answering_nodes(evidence.views)), None
-        )
-        server = evidence.servers.get(dial.node)
-        ways = [place for places in server.published.values() for place in places] if server is not None else []
-        ways += [node.addresses.control] if node is not None else []
-        for way in ways:
-            here = Address("127.0.0.1" if way.host in ("0.0.0.0", "::", "") else way.host, way.port)  # noqa: S104
-            works = (dial.node, here) in reached or (node is not None and here == node.addresses.control)
-            if here != dial.address and works:
-                found.setdefault(dial.address, here)
-    return found
+        candidates = _published_addresses(evidence, dial.node)
+        if dial.node in answered_at:
+            candidates.append(answered_at[dial.node])
+        for candidate in map(_from_this_machine, candidates):
+            if candidate != dial.address and (dial.node, candidate) in reached:
+                alternatives.setdefault(dial.address, candidate)
+    return alternatives
+
+
+def _published_addresses(evidence: Evidence, node: str) -> list[Address]:
+    server = evidence.servers.get(node)
+    if server is None:
+        return []
+    return [address for addresses in server.published.values() for address in addresses]
+
+
+def _from_this_machine(address: Address) -> Address:
+    """Return the address that a client on this machine dials to reach a listening socket."""
+    if address.host in _ALL_INTERFACES:
+        return Address(LOOPBACK, address.port)
+    return address

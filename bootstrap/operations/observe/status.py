@@ -41,6 +41,9 @@ MOVE_SECONDS = 1.0
 STOPPED = "stopped"
 """The health of a node whose server does not run."""
 
+_SHORT_ID_LENGTH = 8
+"""How much of its id stands for a node whose name is not known."""
+
 
 @dataclass(frozen=True, slots=True)
 class NodeStatus:
@@ -126,18 +129,26 @@ class Status(LoginFields):
 
     def as_dict(self) -> dict[str, Any]:
         """Return the JSON form: that of a plan, with ``id`` and ``health`` for each node and for the cluster."""
-        login = self.credentials
+        credentials = self.credentials
+        login = None
+        if credentials.user:
+            login = {"user": credentials.user, "password_file": credentials.password_file or None}
+        tls = None
+        if credentials.tls:
+            tls = {"ca_file": credentials.ca_file or None}
         return {
             "format_version": FORMAT_VERSION,
             "name": self.name,
             "runtime": self.runtime,
             "health": "ok" if self.healthy else "not ok",
             "serving": not self.unserved,
-            "login": {"user": login.user, "password_file": login.password_file or None} if login.user else None,
-            "tls": {"ca_file": login.ca_file or None} if login.tls else None,
+            "login": login,
+            "tls": tls,
             "unfinished": self.unfinished or None,
             "faults": list(self.faults),
-            "doubts": [{"node": d.node or None, "kind": d.kind, "text": d.text} for d in self.agreement.doubts],
+            "doubts": [
+                {"node": doubt.node or None, "kind": doubt.kind, "text": doubt.text} for doubt in self.agreement.doubts
+            ],
             "warnings": [str(gap) for gap in self.gaps],
             "nodes": [node.as_dict() for node in self.nodes],
         }
@@ -255,7 +266,7 @@ def make_status(
     return Status(
         name=deployment.name,
         runtime=deployment.runtime.kind if deployment.runtime else "none",
-        nodes=describe_nodes(deployment, views, _health(agreement)),
+        nodes=describe_nodes(deployment, views, _health_by_node(agreement)),
         agreement=agreement,
         credentials=replace(deployment.access.credentials, password=None),
         unfinished=_unfinished(deployment.name, state),
@@ -271,15 +282,15 @@ def describe_nodes(
 ) -> tuple[NodeStatus, ...]:
     """Return the id, the role and the slots of each node, as it or the others report them. `health` is by node."""
     nodes = answering_nodes(views)
-    names = {view.id: name for name, view in nodes.items()}
+    names_by_id = {view.id: name for name, view in nodes.items()}
     for node in deployment.nodes:
         if node.name in nodes:
             continue
         peer = _known_by_others(node, nodes)
         if peer is not None:
-            names.setdefault(peer.id, node.name)
+            names_by_id.setdefault(peer.id, node.name)
     health = health or {}
-    return tuple(_row(node, nodes, names, health.get(node.name, "ok")) for node in deployment.nodes)
+    return tuple(_node_status(node, nodes, names_by_id, health.get(node.name, "ok")) for node in deployment.nodes)
 
 
 def _unfinished(name: str, state: ClusterState) -> str:
@@ -294,12 +305,17 @@ def _unfinished(name: str, state: ClusterState) -> str:
 
 def _successors(deployment: Deployment, nodes: Mapping[str, NodeView]) -> Iterator[tuple[str, str]]:
     """Yield each planned primary that does not answer, with the node that has its slots now."""
-    for node in deployment.record.nodes if isinstance(deployment, Managed) else ():
-        if node.name not in nodes:
-            yield from ((node.name, name) for name, view in nodes.items() if common(view.myself.slots, node.slots))
+    if not isinstance(deployment, Managed):
+        return
+    for planned in deployment.record.nodes:
+        if planned.name in nodes:
+            continue
+        for name, view in nodes.items():
+            if common(view.myself.slots, planned.slots):
+                yield planned.name, name
 
 
-def _health(agreement: Agreement) -> dict[str, str]:
+def _health_by_node(agreement: Agreement) -> dict[str, str]:
     """Node name -> what is wrong with it. A report that a node is failing counts for that node, not for its author."""
     reports: dict[str, list[str]] = {}
     for doubt in agreement.of("flag"):
@@ -309,21 +325,27 @@ def _health(agreement: Agreement) -> dict[str, str]:
     return Agreement(None, (*others, *flags)).by_node()
 
 
-def _row(node: Node, nodes: dict[str, NodeView], names: dict[str, str], health: str) -> NodeStatus:
-    view = nodes.get(node.name)
-    peer = view.myself if view is not None else _known_by_others(node, nodes)
-    return NodeStatus(
+def _node_status(node: Node, nodes: dict[str, NodeView], names_by_id: dict[str, str], health: str) -> NodeStatus:
+    unknown = NodeStatus(
         name=node.name,
         index=node.index,
         host=node.host,
         zone=node.zone,
         addresses=node.addresses,
-        id=peer.id if peer else "",
-        role=peer.role if peer else None,
-        slots=peer.slots if peer else (),
-        primary=names.get(peer.primary, peer.primary[:8]) if peer and peer.primary else None,
+        id="",
+        role=None,
+        slots=(),
+        primary=None,
         health=health,
     )
+    view = nodes.get(node.name)
+    peer = view.myself if view is not None else _known_by_others(node, nodes)
+    if peer is None:
+        return unknown
+    primary = None
+    if peer.primary:
+        primary = names_by_id.get(peer.primary, peer.primary[:_SHORT_ID_LENGTH])
+    return replace(unknown, id=peer.id, role=peer.role, slots=peer.slots, primary=primary)
 
 
 def _known_by_others(node: Node, nodes: dict[str, NodeView]) -> Peer | None:

@@ -79,7 +79,9 @@ class Inquiry:
 
     async def _with_containers(self) -> tuple[Evidence, Sequence[Vantage]]:
         """Return what is known, and the places to dial from. External servers may run in containers of this machine."""
-        return (self._known(), self.vantages) if self.managed else await with_engine_facts(self._known())
+        if self.managed:
+            return self._known(), self.vantages
+        return await with_engine_facts(self._known())
 
     def _error(self, evidence: Evidence, findings: Sequence[Finding], seconds: float) -> NotConverged:
         causes: dict[str, str] = {}
@@ -94,7 +96,8 @@ class Inquiry:
 
 async def lasting_findings(deployment: Deployment, clients: Clients) -> Sequence[Finding]:
     """Look at an existing cluster until causes are certain that waiting cannot cure, and return them."""
-    _, found = await await_lasting(clients, *await with_runtime_facts(deployment, known_of(deployment)))
+    known, vantages = await with_runtime_facts(deployment, known_of(deployment))
+    _, found = await await_lasting(clients, known, vantages)
     return found
 
 
@@ -102,8 +105,12 @@ async def wait_for_permanent_failure(deployment: Deployment, clients: Clients, w
     """Return the error for an existing cluster, which begins with `what`, as soon as waiting cannot cure a cause."""
     found = await lasting_findings(deployment, clients)
     causes = {finding.node or "cluster": finding.text for finding in found}
-    words = listing([f"{node}: {cause}" for node, cause in causes.items()], 3, separator="; ")
-    return NotConverged(f"{what}: {words}", hint=found[0].repair, nodes=causes)
+    return NotConverged(f"{what}: {_first_causes(causes)}", hint=found[0].repair, nodes=causes)
+
+
+def _first_causes(causes: Mapping[str, str]) -> str:
+    """Return the first few causes, each after the name of its node, for the message of an error."""
+    return listing([f"{node}: {cause}" for node, cause in causes.items()], 3, separator="; ")
 
 
 async def await_lasting(
@@ -114,17 +121,22 @@ async def await_lasting(
     Without a suspicion, the pauses between the looks get longer: most of these causes are there from the beginning.
     """
     quick = [each for each in vantages if not each.slow]
-    times: Counter[tuple[str, str]] = Counter()
-    pause = look_seconds(len(clients.names))
+    looks_in_a_row: Counter[tuple[str, str]] = Counter()  # by node and cause
+    first_pause = look_seconds(len(clients.names))
+    pause = first_pause
     while True:
         began = anyio.current_time()
         known = replace(known, before=known.views or await clients.poll())
         known = await gather(clients, known, quick, Reporter(known.cluster))
         found = {(each.node, each.cause): each for each in lasting(known, diagnose(known))}
-        times = Counter({key: times[key] + 1 for key in found})
-        if certain := [found[key] for key, number in times.items() if number >= LOOKS]:
+        looks_in_a_row = Counter({key: looks_in_a_row[key] + 1 for key in found})
+        certain = [finding for key, finding in found.items() if looks_in_a_row[key] >= LOOKS]
+        if certain:
             return known, certain
-        pause = look_seconds(len(clients.names)) / 2 if found else 2 * pause
+        if found:
+            pause = first_pause / 2
+        else:
+            pause *= 2
         # A look takes a second if an address does not answer.
         await anyio.sleep(max(0, began + pause - anyio.current_time()))
 
@@ -150,12 +162,13 @@ def not_converged(plan: Plan, views: Views, *, seconds: float, causes: Mapping[s
     agreement = replace(agreement, doubts=tuple(doubt for doubt in agreement.doubts if doubt.kind != "forbidden"))
     nodes = agreement.by_node()
     for node, cause in causes.items():
-        known = nodes.get(node, "")
-        nodes[node] = known if cause in known else f"{cause}; {known}" if known else cause
-    # The message has only the first causes. `nodes` has all of them.
-    what = listing([f"{node}: {cause}" for node, cause in causes.items()], 3, separator="; ")
+        lacking = nodes.get(node, "")
+        if not lacking:
+            nodes[node] = cause
+        elif cause not in lacking:
+            nodes[node] = f"{cause}; {lacking}"
     # The cluster may have become ready while the evidence was gathered.
-    what = what or summarize(agreement, len(plan.nodes)) or "it took a little longer"
+    what = _first_causes(causes) or summarize(agreement, len(plan.nodes)) or "it took a little longer"
     outcome = f"was not ready after {seconds:g} s" if seconds else "cannot become ready"
     hint = hint or "allow more time with --timeout"
     return NotConverged(f'"{plan.name}" {outcome}: {what}', hint=hint, nodes=nodes)

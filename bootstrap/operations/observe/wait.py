@@ -26,6 +26,9 @@ if TYPE_CHECKING:
 
 SLOWEST_POLL = 0.5
 
+_USUAL_NODES = 6
+"""The size of a cluster that the pauses are chosen for, if the caller expects no number of nodes."""
+
 
 async def wait_healthy(
     find: Callable[[], Awaitable[Deployment]],
@@ -46,7 +49,7 @@ async def wait_healthy(
     async def watch() -> None:
         # Servers that are down, or may not replicate, do not matter if only clients have to be served.
         if not serving:
-            await suspicion.look_for_causes(find, pause=look_seconds(nodes or 6))
+            await suspicion.look_for_causes(find, pause=look_seconds(nodes or _USUAL_NODES))
 
     with anyio.move_on_after(timeout):
         async with beside(watch):
@@ -57,9 +60,8 @@ async def wait_healthy(
                         return last.status
                     if last.refusal is not None:
                         suspicion.warn(last.refusal.message, last.refusal.hint)
-                    healthy = [node for node in last.status.nodes if node.name not in last.nodes] if last.status else []
-                    phase.progress(len(healthy), last.missing)
-                    await anyio.sleep(min(SLOWEST_POLL, 2 * poll_seconds(nodes or 6)))
+                    phase.progress(last.healthy_nodes, last.missing)
+                    await anyio.sleep(min(SLOWEST_POLL, 2 * poll_seconds(nodes or _USUAL_NODES)))
     raise last.refusal or _timed_out(last, suspicion.findings, timeout=timeout, serving=serving)
 
 
@@ -69,11 +71,11 @@ class _Suspicion:
 
     reporter: Reporter
     findings: Sequence[Finding] = ()  # those that were found last
-    _told: set[str] = field(default_factory=set)
+    _warned_of: set[str] = field(default_factory=set)
 
     def warn(self, cause: str, repair: str) -> None:
-        if cause not in self._told:
-            self._told.add(cause)
+        if cause not in self._warned_of:
+            self._warned_of.add(cause)
             self.reporter.warn("; ".join(filter(None, (f"waiting alone will probably not help: {cause}", repair))))
 
     async def look_for_causes(self, find: Callable[[], Awaitable[Deployment]], *, pause: float) -> NoReturn:
@@ -93,7 +95,9 @@ class _Suspicion:
 
 
 def _cause(finding: Finding) -> str:
-    return f"{finding.node}: {finding.text}" if finding.node else finding.text
+    if finding.node:
+        return f"{finding.node}: {finding.text}"
+    return finding.text
 
 
 def _timed_out(last: _Poll, findings: Sequence[Finding], *, timeout: float, serving: bool) -> NotConverged:
@@ -126,12 +130,21 @@ class _Poll:
     doctor: str = ""  # the command that finds the causes
     refusal: Unreachable | None = None  # of servers that run, but cannot be used: a wrong password, no cluster mode
 
+    @property
+    def healthy_nodes(self) -> int:
+        """The number of nodes that lack nothing."""
+        if self.status is None:
+            return 0
+        return len([node for node in self.status.nodes if node.name not in self.nodes])
+
 
 async def _poll(find: Callable[[], Awaitable[Deployment]], nodes: int | None, *, serving: bool) -> _Poll:
     try:
         deployment = await find()
     except Unreachable as error:
-        return _Poll(error.message, refusal=None if error.code == "unreachable" else error)
+        if error.code == "unreachable":
+            return _Poll(error.message)
+        return _Poll(error.message, refusal=error)
     state = await read_state(deployment)
     async with deployment.clients() as clients:
         views = await clients.poll()
@@ -140,7 +153,9 @@ async def _poll(find: Callable[[], Awaitable[Deployment]], nodes: int | None, *,
         # The status tolerates replicas that still copy data or that clients are not told of yet.
         status = make_status(deployment, state, views)
         strict = agree(views, deployment.announced)
-        looks_ready = not status.unserved if serving else status.healthy and strict.healthy
+        looks_healthy = status.healthy and strict.healthy
+        looks_serving = not status.unserved
+        looks_ready = looks_serving if serving else looks_healthy
         if looks_ready:
             refusals = await refused_writes(clients, views, deployment.watcher)
             status = make_status(deployment, state, views, refusals)
@@ -150,7 +165,10 @@ async def _poll(find: Callable[[], Awaitable[Deployment]], nodes: int | None, *,
     lacking = []
     if nodes not in (None, found):
         lacking.append(f"{found} of {nodes} nodes found")
-    lacking.append(status.unserved if serving else summarize(agreement, found))
+    if serving:
+        lacking.append(status.unserved)
+    else:
+        lacking.append(summarize(agreement, found))
     missing = "; ".join(filter(None, lacking))
     if not missing and state.stored.loading is not None:
         missing = "its data is not loaded completely"

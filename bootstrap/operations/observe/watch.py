@@ -5,9 +5,9 @@ from __future__ import annotations
 import re
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import NoReturn
 
@@ -23,8 +23,9 @@ from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.nodes import Reply
 from valkey_bootstrap.reconcile.probe import refused_writes
+from valkey_bootstrap.reconcile.rules.commands import Command
 from valkey_bootstrap.reconcile.rules.history import History, Incident
-from valkey_bootstrap.reconcile.rules.migrations import moves_ranges, read_migrations
+from valkey_bootstrap.reconcile.rules.migrations import Migration, moves_ranges, read_migrations
 from valkey_bootstrap.reconcile.rules.open_slots import openings
 from valkey_bootstrap.reconcile.rules.views import NodeView, View, answering_nodes, parse_info
 
@@ -34,6 +35,11 @@ LOOKUP_SECONDS = 2.0
 
 RATE_SECONDS = 1.0
 """The time over which commands are counted, and between two tests whether primaries take writes."""
+
+_PAUSE_ROUND_TRIPS = 10
+"""The pause between two polls lasts at least this many round trips."""
+
+_COMMAND_STATISTIC = re.compile(r"cmdstat_(?P<command>[^|:]+).*?:calls=(?P<calls>\d+)")
 
 _HOUSEKEEPING = frozenset({"auth", "client", "cluster", "config", "function", "info", "ping", "replconf"})
 """Commands that are not counted, since nodes and this tool send them to an idle cluster, too."""
@@ -100,56 +106,108 @@ class _Watcher:
             await anyio.sleep(2 * PAUSE_SECONDS)
 
     async def poll_answering(self, report: Callable[[Sample], None]) -> NoReturn:
-        counted_at, counts, before = 0.0, dict[str, int](), dict[str, View]()
-        rates: dict[str, float] = {}
+        rates = _CommandRates()
         refusals: dict[str, str] = {}
+        before: dict[str, View] = {}
         while True:
-            began, answering = time.time(), self.clients.only(answering_nodes(self.views))
+            began = time.time()
+            answering = self.clients.only(answering_nodes(self.views))
             self.views |= await answering.poll()
-            views, nodes = {**self.views}, answering_nodes(self.views)
+            views = dict(self.views)
+            nodes = answering_nodes(views)
             infos, moving = await _read_work(answering.only(nodes), nodes)
             status = make_status(self.cluster, self.state, views, refusals, before)
-            if (now := anyio.current_time()) - counted_at >= RATE_SECONDS:
-                calls = {name: _calls(info) for name, info in infos.items()}
-                rates = {name: max(0, n - counts.get(name, n)) / (now - counted_at) for name, n in calls.items()}
+            now = anyio.current_time()
+            if now - rates.counted_at >= RATE_SECONDS:
+                rates.measure(infos, now)
                 refusals = await refused_writes(answering, views, self.cluster.watcher)
                 # That was one command for each primary.
-                counts = {name: n + bool(nodes[name].myself.slots) for name, n in calls.items()}
-                counted_at, before = now, views
+                rates.leave_out_own_command(name for name in infos if nodes[name].myself.slots)
+                before = views
             self.history.add(began, views, serving=not status.unserved)
-            loads = {name: _load(nodes[name], info, rates.get(name, 0), nodes) for name, info in infos.items()}
+            loads = {
+                name: _load(nodes[name], info, rates.per_second.get(name, 0), nodes) for name, info in infos.items()
+            }
             versions = frozenset(str(ServerInfo(view.flavor, view.version, "")) for view in nodes.values())
             report(Sample(status, versions, loads, moving, self.history.incidents))
-            await anyio.sleep(max(PAUSE_SECONDS, 10 * answering.round_trip))
+            await anyio.sleep(max(PAUSE_SECONDS, _PAUSE_ROUND_TRIPS * answering.round_trip))
+
+
+@dataclass(slots=True)
+class _CommandRates:
+    """How many commands each node has run per second, between the last two measurements."""
+
+    counted_at: float = 0.0
+    totals: dict[str, int] = field(default_factory=dict)
+    per_second: dict[str, float] = field(default_factory=dict)
+
+    def measure(self, infos: Mapping[str, Mapping[str, str]], now: float) -> None:
+        totals = {name: _count_commands(info) for name, info in infos.items()}
+        seconds = now - self.counted_at
+        self.per_second = {
+            name: max(0, total - self.totals.get(name, total)) / seconds for name, total in totals.items()
+        }
+        self.totals = totals
+        self.counted_at = now
+
+    def leave_out_own_command(self, names: Iterable[str]) -> None:
+        """Keep one command that this tool has sent to each of these nodes out of the next measurement."""
+        for name in names:
+            self.totals[name] += 1
 
 
 async def _read_work(
     clients: Clients, nodes: Mapping[str, NodeView]
 ) -> tuple[dict[str, Mapping[str, str]], Counter[tuple[str, str]]]:
     """Return each node's figures about memory and commands, and the slots that move."""
-    commands = ("INFO", "memory", "commandstats"), ("CLUSTER", "GETSLOTMIGRATIONS")
 
     def ask(name: str) -> Awaitable[Sequence[Reply]]:
-        return clients.run(name, *commands[: 1 + moves_ranges(nodes[name].flavor, nodes[name].version)])
+        commands: list[Command] = [("INFO", "memory", "commandstats")]
+        if moves_ranges(nodes[name].flavor, nodes[name].version):
+            commands.append(("CLUSTER", "GETSLOTMIGRATIONS"))
+        return clients.run(name, *commands)
 
     replies, _ = await run_per_node(clients.names, ask)
-    names = {view.id: name for name, view in nodes.items()}
-    moving = Counter((one.node, names.get(one.other, "?")) for one in openings(nodes) if one.direction == "migrating")
-    for name, (_, *jobs) in replies.items():
-        for job in read_migrations(jobs[0]) if jobs and isinstance(jobs[0], list) else ():
+    infos: dict[str, Mapping[str, str]] = {}
+    migrations: dict[str, Sequence[Migration]] = {}
+    for name, (info, *more) in replies.items():
+        infos[name] = parse_info(str(info))
+        if more and isinstance(more[0], list):
+            migrations[name] = read_migrations(more[0])
+    return infos, _count_moving_slots(nodes, migrations)
+
+
+def _count_moving_slots(
+    nodes: Mapping[str, NodeView], migrations: Mapping[str, Sequence[Migration]]
+) -> Counter[tuple[str, str]]:
+    """Return source and target -> the number of slots that move, one by one or in ranges. `migrations` are by node."""
+    names_by_id = {view.id: name for name, view in nodes.items()}
+    moving: Counter[tuple[str, str]] = Counter()
+    for opening in openings(nodes):
+        if opening.direction == "migrating":
+            moving[opening.node, names_by_id.get(opening.other, "?")] += 1
+    for name, jobs in migrations.items():
+        for job in jobs:
             if job.source == nodes[name].id and not job.ended:
-                moving[name, names.get(job.target, "?")] += len(expand(job.slots))
-    return {name: parse_info(str(found[0])) for name, found in replies.items()}, moving
+                moving[name, names_by_id.get(job.target, "?")] += len(expand(job.slots))
+    return moving
 
 
-def _calls(info: Mapping[str, str]) -> int:
+def _count_commands(info: Mapping[str, str]) -> int:
     """Return how many commands a server has run. It lists them as ``cmdstat_client|list:calls=3,usec=...``."""
-    found = (re.match(r"cmdstat_([^|:]+).*?:calls=(\d+)", f"{key}:{value}") for key, value in info.items())
-    return sum(int(match[2]) for match in found if match and match[1] not in _HOUSEKEEPING)
+    matches = (_COMMAND_STATISTIC.match(f"{key}:{value}") for key, value in info.items())
+    return sum(int(match["calls"]) for match in matches if match and match["command"] not in _HOUSEKEEPING)
 
 
 def _load(view: NodeView, info: Mapping[str, str], rate: float, nodes: Mapping[str, NodeView]) -> Load:
-    lag = next(
-        (max(0, other.offset - view.offset) for other in nodes.values() if other.id == view.myself.primary), None
+    primary = next((other for other in nodes.values() if other.id == view.myself.primary), None)
+    lag = None
+    if primary is not None:
+        lag = max(0, primary.offset - view.offset)
+    return Load(
+        commands_per_second=rate,
+        memory=int(info.get("used_memory", 0)),
+        limit=int(info.get("maxmemory", 0)),
+        keys=sum(view.keys.values()),
+        lag=lag,
     )
-    return Load(rate, int(info.get("used_memory", 0)), int(info.get("maxmemory", 0)), sum(view.keys.values()), lag)
