@@ -52,13 +52,16 @@ class Created:
 
 def announce_plan(plan: Plan, reporter: Reporter, *, exists: bool) -> None:
     """Report the plan: its numbers of nodes, the choices that were made for the caller, and the warnings."""
+    server = str(plan.server)
+    if plan.network:
+        server = f"{plan.server.path} ({plan.server})"
     reporter.emit(
         "plan.made",
         nodes=len(plan.nodes),
         primaries=len(plan.primaries),
         replicas=len(plan.replicas),
         runtime=plan.runtime,
-        server=f"{plan.server.path} ({plan.server})" if plan.network else str(plan.server),
+        server=server,
         summary=plan.arithmetic,
         exists=exists,
     )

@@ -30,13 +30,16 @@ from valkey_bootstrap.reconcile.rules.shards import with_present_slots
 from valkey_bootstrap.reconcile.rules.views import LATE, NodeView, Silent, Views, answering_nodes
 from valkey_bootstrap.runtimes.dialling import LocalVantage, resolve
 
+_APPEAR_POLL_SECONDS = 0.25
+
 
 def plan_form(targets: Sequence[ServerAddress], replicas: int | None) -> Plan:
     """Plan the cluster by the addresses alone, without asking any server. `form --dry-run` prints this plan."""
-    members = [(external_addresses(t.address, t.address.host), t.place) for t in targets]
+    members = [(external_addresses(target.address, target.address.host), target.place) for target in targets]
     assumed = ServerInfo("valkey", ASSUMED_SERVER, "")
     plan = plan_members(members, replicas, assumed, shard_of=_shard_of(targets))
-    return replace(plan, assumptions=("every server is empty and in cluster mode; none was asked", *_machines(targets)))
+    assumptions = ("every server is empty and in cluster mode; none was asked", *_assumptions_about_machines(targets))
+    return replace(plan, assumptions=assumptions)
 
 
 async def form(
@@ -53,7 +56,8 @@ async def form(
     If an earlier call for the same servers was interrupted, this call continues its work. `wait` lets servers that
     are not there yet appear until the deadline.
     """
-    if problems := ClusterSpec(nodes=len(targets), replicas=replicas).problems():
+    problems = ClusterSpec(nodes=len(targets), replicas=replicas).problems()
+    if problems:
         raise SpecError(problems)
     running_loop()
     deadline = Deadline.after(timeout)
@@ -65,24 +69,28 @@ async def form(
         with reporter.phase("survey", "Asking the servers", "Asked the servers", total=len(addresses)):
             plan, exists = await _survey(targets, clients, replicas, deadline, access)
         announce_plan(plan, reporter, exists=exists)
-        if not exists and (text := _only_here(plan)):
-            reporter.warn(text)
+        loopback_warning = _loopback_warning(plan)
+        if loopback_warning and not exists:
+            reporter.warn(loopback_warning)
         by_shards = bool(_shard_of(targets))
-        for assumption in () if by_shards else _machines(targets):
-            reporter.emit("note.made", message=assumption)
+        if not by_shards:
+            for assumption in _assumptions_about_machines(targets):
+                reporter.emit("note.made", message=assumption)
         if by_shards and exists:
             await copy_users(clients, reporter)
         formation = Formation(
             plan, clients, access, reporter, deadline, (LocalVantage(),), managed=False, by_shards=by_shards
         )
         views, formed = await form_and_prove(formation, _command(targets, plan))
-    nodes = tuple(Node(n.name, n.index, n.host, n.zone, n.addresses) for n in plan.nodes)
+    nodes = tuple(Node(node.name, node.index, node.host, node.zone, node.addresses) for node in plan.nodes)
     deployment = deployment_of_others(reporter.cluster, access, nodes)
-    if bare := [shard.primary for shard in plan.layout.shards if not shard.slots]:
-        reporter.warn(f"no slots yet for {listing(bare)}; to move some there, run {deployment.command('rebalance')}")
+    without_slots = [shard.primary for shard in plan.layout.shards if not shard.slots]
+    if without_slots:
+        rebalance = deployment.command("rebalance")
+        reporter.warn(f"no slots yet for {listing(without_slots)}; to move some there, run {rebalance}")
     seconds = reporter.elapsed
     reporter.emit("cluster.ready", seconds=round(seconds, 3), created=formed, **FLOOR)
-    return Created(deployment, plan, views, formed, formed, seconds, reporter.timeline)
+    return Created(deployment, plan, views, made=formed, changed=formed, seconds=seconds, timeline=reporter.timeline)
 
 
 def _shard_of(targets: Sequence[ServerAddress]) -> list[int]:
@@ -91,8 +99,14 @@ def _shard_of(targets: Sequence[ServerAddress]) -> list[int]:
 
 def _command(targets: Sequence[ServerAddress], plan: Plan) -> str:
     """Return the command line that forms the same cluster."""
-    shards = [",".join(str(each) for each in targets if each.shard == n) for n in dict.fromkeys(_shard_of(targets))]
-    words = [f"--shard={shard}" for shard in shards] or [*map(str, targets), "--replicas", str(plan.spec.replicas)]
+    shards: dict[int, list[str]] = {}
+    for target in targets:
+        if target.shard is not None:
+            shards.setdefault(target.shard, []).append(str(target))
+    if shards:
+        words = [f"--shard={','.join(servers)}" for servers in shards.values()]
+    else:
+        words = [*map(str, targets), "--replicas", str(plan.spec.replicas)]
     return shlex.join(["valkey-bootstrap", "form", *words])
 
 
@@ -107,8 +121,9 @@ async def _await_servers(clients: Clients, reporter: Reporter, deadline: Deadlin
                 absent = {name: view.reason for name, view in silent.items() if view.code in ("unreachable", *LATE)}
                 if not absent:
                     return
-                phase.progress(total - len(absent), " ".join(next(iter(absent.items()))))
-                await anyio.sleep(0.25)
+                name, reason = next(iter(absent.items()))
+                phase.progress(total - len(absent), f"{name} {reason}")
+                await anyio.sleep(_APPEAR_POLL_SECONDS)
         raise NodeFailed(
             f"{listing(list(absent), 3)} did not appear within {deadline.seconds:g} s",
             code="unreachable",
@@ -127,11 +142,15 @@ async def _survey(
     with anyio.move_on_after(deadline.at - anyio.current_time()):
         views = await until_loaded(clients, views)
     shard_of = _shard_of(targets)
-    plan = plan_members(_members(targets, ips, views), replicas, _oldest(views), name="cluster", shard_of=shard_of)
-    plan = with_present_slots(plan, views) if shard_of else plan
+    plan = plan_members(
+        _members(targets, ips, views), replicas, _oldest_server(views), name="cluster", shard_of=shard_of
+    )
+    if shard_of:
+        plan = with_present_slots(plan, views)
     refused = [fault for fault in admit(plan, views, managed=False, by_shards=bool(shard_of)) if fault.node in ips]
     confirmed = await without_forwarded(refused, plan.nodes, views, access.connect)
-    if faults := (*_given_twice(targets), *unresolved, *confirmed):
+    faults = (*_given_twice(targets), *unresolved, *confirmed)
+    if faults:
         order = list(names)
         error = refusal(sorted(faults, key=lambda fault: order.index(fault.node)))
         if {fault.kind for fault in faults} == {"port"}:
@@ -143,7 +162,7 @@ async def _survey(
     return plan, not all(view.blank for view in answering_nodes(views).values())
 
 
-def _machines(targets: Sequence[ServerAddress]) -> tuple[str, ...]:
+def _assumptions_about_machines(targets: Sequence[ServerAddress]) -> tuple[str, ...]:
     """Return the assumption about the servers' machines as a sentence, or nothing if none had to be assumed."""
     undeclared = sorted({target.address.host for target in targets if not target.machine})
     if len(undeclared) < 2:
@@ -153,10 +172,11 @@ def _machines(targets: Sequence[ServerAddress]) -> tuple[str, ...]:
     )
 
 
-def _only_here(plan: Plan) -> str:
+def _loopback_warning(plan: Plan) -> str:
     """Return a warning if a host name leads to a loopback address, as on Debian the machine's own name does, or ""."""
     for node in plan.nodes:
-        given, found = node.addresses.host, node.addresses.meet
+        given = node.addresses.host
+        found = node.addresses.meet
         if found.loopback and not given.loopback:
             where = f"{given.host} is {found.host} on this machine"
             return f"{where}, so clients on other machines cannot use the cluster; to change that, give its IP address"
@@ -183,15 +203,19 @@ def _members(
     for target in targets:
         name = str(target.address)
         view = views[name]
-        zone = target.zone or (view.zone if isinstance(view, NodeView) else "")
-        bus_port = view.myself.bus_port if isinstance(view, NodeView) and view.cluster_mode else 0
+        zone = target.zone
+        bus_port = 0
+        if isinstance(view, NodeView):
+            zone = zone or view.zone
+            if view.cluster_mode:
+                bus_port = view.myself.bus_port
         addresses = external_addresses(target.address, ips.get(name, ""), bus_port)
         members.append((addresses, replace(target.place, zone=zone)))
     return members
 
 
-def _oldest(views: Views) -> ServerInfo:
-    servers = [ServerInfo(v.flavor, v.version, "") for v in views.values() if isinstance(v, NodeView)]
+def _oldest_server(views: Views) -> ServerInfo:
+    servers = [ServerInfo(view.flavor, view.version, "") for view in views.values() if isinstance(view, NodeView)]
     return min(servers, key=lambda server: server.version, default=ServerInfo("valkey", ASSUMED_SERVER, ""))
 
 

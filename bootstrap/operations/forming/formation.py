@@ -6,7 +6,7 @@ import shlex
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import anyio
 
@@ -41,6 +41,9 @@ from valkey_bootstrap.runtimes.base import Vantage
 
 if TYPE_CHECKING:
     from valkey_bootstrap.operations.observe.timeout_causes import Inquiry
+
+_COUNT_REPLICAS_SECONDS = 1
+"""How long a primary may need after its start to count its replicas (`min-replicas-to-write`)."""
 
 
 @dataclass(slots=True)
@@ -110,35 +113,57 @@ async def form_and_prove(formation: Formation, command: str = "") -> tuple[Views
 
 async def _form(formation: Formation, command: str) -> tuple[Views, bool]:
     """Do what `form_and_prove` does, without its deadline. Slots may still be half moved afterwards."""
-    plan, clients, reporter = formation.plan, formation.clients, formation.reporter
-    connect = formation.access.connect
-    views = await _loaded(clients, reporter)
+    views = await _poll_when_loaded(formation.clients, formation.reporter)
+    await _refuse_unfit_servers(formation, views)
+    opening = in_use if _serves(views) else while_forming
+    window = await _window(formation, command, opening)
+    if not formation.fresh and _is_complete(formation.plan, views):
+        return await _verify_complete(formation, window), False
+    return await _complete_and_prove(formation, window, views), True
+
+
+async def _refuse_unfit_servers(formation: Formation, views: Views) -> None:
+    plan = formation.plan
     suspected = admit(plan, views, managed=formation.managed, by_shards=formation.by_shards)
-    if faults := await without_forwarded(suspected, plan.nodes, views, connect):
+    faults = await without_forwarded(suspected, plan.nodes, views, formation.access.connect)
+    if faults:
         raise refusal(faults, plan.name if formation.managed else "")
-    window = await _window(formation, command, in_use if _serves(views) else while_forming)
-    if not formation.fresh and _complete(plan, views):
-        # An interrupted command may have left the temporary settings for forming a cluster.
-        await restore(window, clients, reporter)
-        views = await prove(plan, clients, connect, reporter, Proof(exact=False, write=False))
-        await _check_writes(formation, views)
-        return views, False
-    nodes, holders = answering_nodes(views), await read_holders(clients, views)
-    if any(view.keys for view in nodes.values()) and (lost := expand(unowned_slots(nodes)) - holders.keys()):
-        reporter.warn(f"no server has keys of {slots_text(lost)}, which had no owner: they are empty now")
+
+
+async def _verify_complete(formation: Formation, window: Window) -> Views:
+    """Prove a cluster that is complete already, without writing a key. Return the last views."""
+    # An interrupted command may have left the temporary settings for forming a cluster.
+    await restore(window, formation.clients, formation.reporter)
+    proof = Proof(exact=False, write=False)
+    views = await prove(formation.plan, formation.clients, formation.access.connect, formation.reporter, proof)
+    await _check_writes(formation, views)
+    return views
+
+
+async def _complete_and_prove(formation: Formation, window: Window, views: Views) -> Views:
+    """Give the nodes what they lack, and prove the cluster. Return the last views."""
+    clients = formation.clients
+    reporter = formation.reporter
+    nodes = answering_nodes(views)
+    holders = await read_holders(clients, views)
+    has_keys = any(view.keys for view in nodes.values())
+    if has_keys:
+        lost = expand(unowned_slots(nodes)) - holders.keys()
+        if lost:
+            reporter.warn(f"no server has keys of {slots_text(lost)}, which had no owner: they are empty now")
     # A new cluster must have exactly the planned shards. In an existing one, nodes and slots may have moved.
     # A cluster that holds keys is in use, so the proof does not write to it.
     proof = Proof(
         exact=formation.fresh or all(view.blank for view in nodes.values()),
-        write=not any(view.keys for view in nodes.values()),
+        write=not has_keys,
         moving=True,
         holders=holders,
     )
     async with fast_window(window, clients, reporter) as tempo:
-        views = await prove(plan, clients, connect, reporter, proof, tempo)
+        views = await prove(formation.plan, clients, formation.access.connect, reporter, proof, tempo)
     if not proof.write:
         await _check_writes(formation, views)
-    return views, True
+    return views
 
 
 async def _window(formation: Formation, command: str, opening: Opening) -> Window:
@@ -161,19 +186,20 @@ async def _finish_moves(formation: Formation, views: Views, command: str) -> Vie
     """Finish slot moves that were interrupted. Return the views of the last poll."""
     from valkey_bootstrap.reconcile.move_slots import settle
 
-    plan, clients, reporter = formation.plan, formation.clients, formation.reporter
-    cluster = Deployment(plan.name, None, formation.access, plan.nodes)
+    clients = formation.clients
+    reporter = formation.reporter
+    cluster = Deployment(formation.plan.name, None, formation.access, formation.plan.nodes)
     with reporter.phase("settle", "Finishing interrupted moves", "Finished interrupted moves") as phase:
         window = await _window(formation, command, in_use)
         async with patient_window(window, clients, reporter, views):
-            while agree(views).of("open") and await settle(
-                cluster, clients, views, phase, timeout=formation.deadline.seconds
-            ):
+            while agree(views).of("open"):
+                if not await settle(cluster, clients, views, phase, timeout=formation.deadline.seconds):
+                    break
                 views = await clients.poll()
     return views
 
 
-async def _loaded(clients: Clients, reporter: Reporter) -> Views:
+async def _poll_when_loaded(clients: Clients, reporter: Reporter) -> Views:
     """Poll all nodes. If some of them still load their data, wait for them."""
     views = await clients.poll_patiently()
     if only_loading(views):
@@ -192,22 +218,31 @@ async def until_loaded(clients: Clients, views: Views) -> Views:
 
 async def _check_writes(formation: Formation, views: Views) -> None:
     """Raise `NodeFailed` if primaries refuse writes. Nothing is written, so this also suits a cluster in use."""
-    watcher = "" if formation.managed else formation.access.credentials.username or ""
+    watcher = ""
+    if not formation.managed:
+        watcher = formation.access.credentials.username or ""
     tries = 1
-    while refused := await refused_writes(formation.clients, views, watcher):
+    while True:
+        refused = await refused_writes(formation.clients, views, watcher)
+        if not refused:
+            return
         if tries == TRIES:
-            node, reason = next(iter(refused.items()))
-            login = () if formation.managed else formation.access.credentials.flags
-            doctor = shlex.join(["valkey-bootstrap", "doctor", formation.reporter.cluster, *login])
-            raise NodeFailed(
-                f"all servers run, but {node} refuses writes: {reason}",
-                code="proof-failed",
-                nodes={name: f"refuses writes: {text}" for name, text in refused.items()},
-                hint=f"see how to repair it: `{doctor}`",
-            )
-        # A primary may need a second after its start to count its replicas (`min-replicas-to-write`).
-        await anyio.sleep(1)
+            raise _writes_refused(formation, refused)
+        await anyio.sleep(_COUNT_REPLICAS_SECONDS)
         tries += 1
+
+
+def _writes_refused(formation: Formation, refused: Mapping[str, str]) -> NodeFailed:
+    node, reason = next(iter(refused.items()))
+    doctor = ["valkey-bootstrap", "doctor", formation.reporter.cluster]
+    if not formation.managed:
+        doctor += formation.access.credentials.flags
+    return NodeFailed(
+        f"all servers run, but {node} refuses writes: {reason}",
+        code="proof-failed",
+        nodes={name: f"refuses writes: {text}" for name, text in refused.items()},
+        hint=f"see how to repair it: `{shlex.join(doctor)}`",
+    )
 
 
 def _serves(views: Views) -> bool:
@@ -217,7 +252,7 @@ def _serves(views: Views) -> bool:
     )
 
 
-def _complete(plan: Plan, views: Views) -> bool:
+def _is_complete(plan: Plan, views: Views) -> bool:
     """Return whether the cluster is healthy, and each of its nodes has slots or a primary."""
     found = agree(views, plan.announced)
     return found.healthy and found.layout is not None and all(shard.slots for shard in found.layout.shards)
@@ -240,54 +275,86 @@ async def _deadline(formation: Formation) -> AsyncIterator[None]:
 
 def refusal(faults: Sequence[Fault], cluster: str = "") -> Conflict | NodeFailed:
     """Return one error that lists all faults of all nodes. `cluster` is "" for external servers."""
-    nodes: dict[str, str] = {}
+    texts: dict[str, list[str]] = {}
     for fault in faults:
-        nodes[fault.node] = f"{nodes[fault.node]}; {fault.text}" if fault.node in nodes else fault.text
-    node, text = next(iter(nodes.items()))
-    message = f"{node} {text}" if len(nodes) == 1 else f"{len(nodes)} servers cannot be used"
+        texts.setdefault(fault.node, []).append(fault.text)
+    nodes = {node: "; ".join(own) for node, own in texts.items()}
+    if len(nodes) == 1:
+        [(node, text)] = nodes.items()
+        message = f"{node} {text}"
+    else:
+        message = f"{len(nodes)} servers cannot be used"
     # The fault whose kind comes first in `_REFUSALS` decides the code and the hint. Nodes that could not be asked come
     # first, because the other faults may disappear once these nodes answer.
     kind = min((fault.kind for fault in faults), key=list(_REFUSALS).index)
-    code, hint = _REFUSALS[kind]
-    if kind in ("login", "unreachable") and cluster:
-        named = dict.fromkeys(f"--node {fault.node}" for fault in faults if fault.kind == kind)
-        restored = "a restart restores users and passwords unless `ACL SAVE` stored others"
-        why = "restart what hangs" if kind == "unreachable" else restored
-        hint = f"{why}: `valkey-bootstrap restart {cluster} {' '.join(named)}`"
-    if code in ("not-empty", "other-shards"):
+    affected = list(dict.fromkeys(fault.node for fault in faults if fault.kind == kind))
+    code = _REFUSALS[kind].code
+    hint = _refusal_hint(kind, affected, cluster)
+    if kind in ("unreachable", "login", "protected"):
+        return NodeFailed(message, code=code, nodes=nodes, hint=hint)
+    return Conflict(message, code=code, nodes=nodes, hint=hint)
+
+
+def _refusal_hint(kind: FaultKind, affected: Sequence[str], cluster: str) -> str:
+    """Return the hint for the nodes that have a fault of this kind. `cluster` is "" for external servers."""
+    usual = _REFUSALS[kind]
+    if not cluster:
         # External servers are named by their addresses, which `status` takes.
-        first = next(fault.node for fault in faults if fault.kind == kind)
-        hint = f"see what is wrong: `valkey-bootstrap doctor {cluster}`" if cluster else hint.format(node=first)
-    error = NodeFailed if kind in ("unreachable", "login", "protected") else Conflict
-    return error(message, code=code, nodes=nodes, hint=hint)
+        return usual.hint.format(node=affected[0])
+    node_flags = " ".join(f"--node {node}" for node in affected)
+    restart = f"`valkey-bootstrap restart {cluster} {node_flags}`"
+    if kind == "unreachable":
+        return f"restart what hangs: {restart}"
+    if kind == "login":
+        return f"a restart restores users and passwords unless `ACL SAVE` stored others: {restart}"
+    if usual.code in ("not-empty", "other-shards"):
+        return f"see what is wrong: `valkey-bootstrap doctor {cluster}`"
+    return usual.hint
+
+
+class _Refusal(NamedTuple):
+    """The code and the hint of an error. In the hint, ``{node}`` stands for the first server that has the fault."""
+
+    code: str
+    hint: str
 
 
 _OTHER_CLUSTER = (
     "see its cluster: `valkey-bootstrap status {node}`; to use the server for another one, reset it first with "
     "`CLUSTER RESET`, which can delete its data"
 )
-_REFUSALS: Mapping[FaultKind, tuple[str, str]] = {
-    "login": ("login-failed", "give the password with --password-file or VALKEY_BOOTSTRAP_PASSWORD"),
-    "protected": (
-        "protected-mode",
-        "start them with a password, and give it with --password-file; or in a safe network with `protected-mode no`",
+_REFUSALS: Mapping[FaultKind, _Refusal] = {
+    "login": _Refusal(code="login-failed", hint="give the password with --password-file or VALKEY_BOOTSTRAP_PASSWORD"),
+    "protected": _Refusal(
+        code="protected-mode",
+        hint="start them with a password, and give it with --password-file; "
+        "or in a safe network with `protected-mode no`",
     ),
-    "unreachable": ("unreachable", "start the servers, or correct the addresses"),
-    "mode": ("no-cluster-mode", "start the servers with `cluster-enabled yes`"),
-    "version": ("server-too-old", "use Valkey 7.2 or newer, or Redis 7.0"),
-    "copy": ("same-node-id", "stop these servers, delete the `nodes.conf` in the folder of each, and start them again"),
-    "twice": ("same-node-twice", "give every server once"),
-    "loopback": (
-        "loopback-address",
-        "give an address at which the other nodes reach it; `ip -4 address` lists the addresses of this machine",
+    "unreachable": _Refusal(code="unreachable", hint="start the servers, or correct the addresses"),
+    "mode": _Refusal(code="no-cluster-mode", hint="start the servers with `cluster-enabled yes`"),
+    "version": _Refusal(code="server-too-old", hint="use Valkey 7.2 or newer, or Redis 7.0"),
+    "copy": _Refusal(
+        code="same-node-id",
+        hint="stop these servers, delete the `nodes.conf` in the folder of each, and start them again",
     ),
-    "port": (
-        "announced-port-differs",
-        "give the address and port at which the other nodes reach it, or announce a port that is forwarded to it",
+    "twice": _Refusal(code="same-node-twice", hint="give every server once"),
+    "loopback": _Refusal(
+        code="loopback-address",
+        hint="give an address at which the other nodes reach it; `ip -4 address` lists the addresses of this machine",
     ),
-    "shard": ("other-shards", "name the shards as they are: `valkey-bootstrap status {node}` shows them"),
-    "keys": ("not-empty", "use empty servers; to see what these belong to: `valkey-bootstrap status {node}`"),
-    "functions": ("not-empty", "use empty servers; `FUNCTION FLUSH` deletes functions that are not needed any more"),
-    "slots": ("not-empty", _OTHER_CLUSTER),
-    "peers": ("not-empty", _OTHER_CLUSTER),
+    "port": _Refusal(
+        code="announced-port-differs",
+        hint="give the address and port at which the other nodes reach it, or announce a port that is forwarded to it",
+    ),
+    "shard": _Refusal(
+        code="other-shards", hint="name the shards as they are: `valkey-bootstrap status {node}` shows them"
+    ),
+    "keys": _Refusal(
+        code="not-empty", hint="use empty servers; to see what these belong to: `valkey-bootstrap status {node}`"
+    ),
+    "functions": _Refusal(
+        code="not-empty", hint="use empty servers; `FUNCTION FLUSH` deletes functions that are not needed any more"
+    ),
+    "slots": _Refusal(code="not-empty", hint=_OTHER_CLUSTER),
+    "peers": _Refusal(code="not-empty", hint=_OTHER_CLUSTER),
 }

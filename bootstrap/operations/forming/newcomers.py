@@ -58,8 +58,8 @@ async def _set_users(clients: Clients, newcomers: Sequence[str], users: Sequence
         if isinstance(known, ServerError):
             refused[name] = str(known)
             return
-        names = {line.split(" ", 2)[1] for line in known}
-        commands = [user_command(line, known=line.split(" ", 2)[1] in names) for line in users if line not in known]
+        known_names = set(map(_user_name, known))
+        commands = [user_command(line, known=_user_name(line) in known_names) for line in users if line not in known]
         if not commands:
             return
         # Otherwise a server with an ACL file would lose these users at its next start. Other servers refuse ACL SAVE.
@@ -72,6 +72,11 @@ async def _set_users(clients: Clients, newcomers: Sequence[str], users: Sequence
     if errors:
         raise next(iter(errors.values()))
     return refused
+
+
+def _user_name(line: str) -> str:
+    """Return the name in a line of ACL LIST: ``user NAME RULE...``."""
+    return line.split(" ", 2)[1]
 
 
 def library_codes(reply: Reply) -> list[str]:
@@ -100,6 +105,11 @@ def user_command(line: str, *, known: bool) -> Command:
             words[-1] += f" {word}"
         else:
             words.append(word)
-        depth += word.startswith("(") - word.endswith(")")
-    # Only existing users are reset. In Redis 7.0, a reset adds a flag that new users do not have.
-    return ("ACL", "SETUSER", name, *(["reset"] if known else []), *words)
+        if word.startswith("("):
+            depth += 1
+        if word.endswith(")"):
+            depth -= 1
+    if known:
+        # Only existing users are reset. In Redis 7.0, a reset adds a flag that new users do not have.
+        return ("ACL", "SETUSER", name, "reset", *words)
+    return ("ACL", "SETUSER", name, *words)

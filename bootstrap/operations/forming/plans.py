@@ -5,7 +5,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Mapping
 from dataclasses import replace
-from typing import Unpack
+from typing import Any, Unpack
 
 from valkey_bootstrap.concurrency import in_thread
 from valkey_bootstrap.errors import Conflict
@@ -53,8 +53,9 @@ async def plan_again(cluster: Managed, reporter: Reporter) -> Plan:
 
 async def plan_with(cluster: Managed, **changes: Unpack[SpecFields]) -> Plan:
     """Return the plan of an existing cluster, with other values in its specification."""
-    spec, record = replace(cluster.spec, **changes), cluster.record
-    return build_plan(spec, await survey(spec, cluster.runtime, record), kept=record.kept)
+    spec = replace(cluster.spec, **changes)
+    site = await survey(spec, cluster.runtime, cluster.record)
+    return build_plan(spec, site, kept=cluster.record.kept)
 
 
 async def survey(spec: ClusterSpec, runtime: Runtime, record: Record | None) -> Site:
@@ -73,31 +74,52 @@ def refuse_differences(spec: ClusterSpec, record: Record, given: frozenset[str] 
         return
     words = "; ".join(_difference(SPEC_FLAGS[name], old, new) for name, (old, new) in found.items())
     hint = f"start it as it is: `valkey-bootstrap start {record.name}`; or create another one with --name"
-    if found.keys() <= {"nodes", "replicas"}:
-        nodes = spec.nodes if "nodes" in found else len(record.nodes)
-        # `scale` alone would keep the number of replicas, which may be another one than a new cluster would have.
-        shape = f"--nodes {nodes} --replicas {spec.replicas_each}"
-        hint = f"change it: `valkey-bootstrap scale {record.name} {shape}`; or {hint}"
-    elif found.keys() == {"settings"} and spec.settings:
-        hint = f"change it: `{set_command(record.name, spec.settings)}`; or {hint}"
-    elif (name := next(iter(found))) in ("image", "server") and len(found) == 1:
-        hint = f"change it: `valkey-bootstrap upgrade {record.name} --{name} {shlex.quote(found[name][1])}`; or {hint}"
+    command = _command_that_changes(spec, record, found)
+    if command:
+        hint = f"change it: `{command}`; or {hint}"
     raise Conflict(f'the cluster "{record.name}" exists, but {words}', code="spec-differs", hint=hint)
+
+
+def _command_that_changes(spec: ClusterSpec, record: Record, differing: Mapping[str, tuple[Any, Any]]) -> str:
+    """Return the command that gives an existing cluster the requested values, or "" if no single command does."""
+    fields = set(differing)
+    if fields <= {"nodes", "replicas"}:
+        nodes = spec.nodes if "nodes" in fields else len(record.nodes)
+        # `scale` alone would keep the number of replicas, which may be another one than a new cluster would have.
+        return f"valkey-bootstrap scale {record.name} --nodes {nodes} --replicas {spec.replicas_each}"
+    if fields == {"settings"} and spec.settings:
+        return set_command(record.name, spec.settings)
+    if fields in ({"image"}, {"server"}):
+        (field,) = fields
+        _, requested = differing[field]
+        return f"valkey-bootstrap upgrade {record.name} --{field} {shlex.quote(requested)}"
+    return ""
 
 
 def _difference(flag: str, old: object, new: object) -> str:
     """Return how an existing cluster differs in one option, for example ``with --nodes 6, not 5``."""
     if isinstance(old, bool):
-        return f"{'with' if old != (flag == SPEC_FLAGS['publish']) else 'without'} {flag}"
-    has, wanted = _value(old), _value(new)
+        flag_was_given = old
+        if flag == SPEC_FLAGS["publish"]:
+            # This flag switches its field off.
+            flag_was_given = not old
+        if flag_was_given:
+            return f"with {flag}"
+        return f"without {flag}"
+    has = _as_text(old)
+    wanted = _as_text(new)
     if not has:
         return f"without {flag} {wanted}"
-    return f"with {flag} {has}" + (f", not {wanted}" if wanted else "")
+    if not wanted:
+        return f"with {flag} {has}"
+    return f"with {flag} {has}, not {wanted}"
 
 
-def _value(value: object) -> str:
+def _as_text(value: object) -> str:
+    if value is None:
+        return ""
     if isinstance(value, dict):
         return ", ".join(f"{key}={text}" for key, text in value.items())
     if isinstance(value, list):
         return ",".join(map(str, value))
-    return "" if value is None else str(value)
+    return str(value)
