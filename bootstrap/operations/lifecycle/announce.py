@@ -46,7 +46,9 @@ async def announce(
     reporter = Reporter(cluster.name, observer)
     async with changing(managed(cluster), Intent("announce"), reporter) as change, change.cluster.clients() as clients:
         deployment = change.cluster
-        runtime, record, spec = deployment.runtime, deployment.record, deployment.spec
+        runtime = deployment.runtime
+        record = deployment.record
+        spec = deployment.spec
         replace(spec, announce_host=host, bind=LOOPBACK).check()
         site = await runtime.survey(record)
         _check_ports(record, ports, site.server)
@@ -85,10 +87,11 @@ def _check_ports(record: Record, ports: Sequence[int], server: ServerInfo) -> No
             hint=f"the nodes use the ports {' '.join(map(str, own))}: give the published port of each, in this order",
         )
     if list(ports) != own and not server.has(client_port_setting(tls=False)):
+        port_range = f"{own[0]}-{own[-1]}"
         raise UsageError(
             f"{server} cannot send clients to other ports than its own: that needs Valkey 9.0",
             code="announce-impossible",
-            hint=f"publish the same ports as inside: `docker run -p {own[0]}-{own[-1]}:{own[0]}-{own[-1]}`",
+            hint=f"publish the same ports as inside: `docker run -p {port_range}:{port_range}`",
         )
 
 
@@ -111,8 +114,7 @@ async def _announce(plan: Plan, clients: Clients, reporter: Reporter, timeout: f
     commands = {}
     for node in plan.nodes:
         assert node.addresses.announced is not None, "it was just decided for all nodes"
-        port = node.port
-        settings = client_settings(node.addresses.announced, port, plan.server, tls=plan.spec.tls)
+        settings = client_settings(node.addresses.announced, node.port, plan.server, tls=plan.spec.tls)
         commands[node.name] = [config_set(settings)]
     agreement = Agreement(None, ())
     with anyio.move_on_after(timeout):

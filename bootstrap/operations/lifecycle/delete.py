@@ -35,7 +35,8 @@ async def delete_orphan(runtime: Runtime, name: str) -> bool:
 async def delete_claimed(runtime: Runtime, name: str) -> bool:
     """Do the work of `delete`, while the caller holds the claim on the cluster's name."""
     existed = bool(await runtime.inventory(name))
-    if left := await runtime.remove(name):
+    left = await runtime.remove(name)
+    if left:
         raise NodeFailed(
             f'parts of "{name}" could not be removed: {listing(left)}',
             code="left-behind",
@@ -51,7 +52,8 @@ async def delete_own(deployment: Deployment, *, until: float = 0.0) -> bool:
     another operation on the cluster, see `claim_in_turn`.
     """
     cluster = managed(deployment, "delete them")
-    runtime, name = cluster.runtime, cluster.name
+    runtime = cluster.runtime
+    name = cluster.name
     async with claim_in_turn(runtime, name, until=until):
         if any(record.created_at != cluster.record.created_at for record in await runtime.inventory(name)):
             return False
@@ -81,4 +83,5 @@ async def delete_named(name: str, inventory: Inventory) -> bool:
     if inventory.found:
         return await delete(only(inventory.found, name).runtime, name)
     raise_first(inventory.errors)
-    return any([await delete(runtime, name) for runtime in inventory.answered])
+    existed = [await delete(runtime, name) for runtime in inventory.answered]
+    return any(existed)

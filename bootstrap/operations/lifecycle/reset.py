@@ -6,7 +6,7 @@ time are not reset.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
@@ -87,9 +87,9 @@ async def _restore_nodes(cluster: Managed, plan: Plan | None, reporter: Reporter
     """Record the planned nodes again, and remove added ones. What `set` and `upgrade` have changed stays."""
     if plan is None:
         return cluster, await plan_again(cluster, reporter)
-    if (plan.spec.settings, plan.spec.user, plan.server.path) != _configuration(cluster):
-        first = replace(cluster, record=replace(cluster.record, nodes=plan.nodes))
-        plan = await plan_with(first, nodes=len(plan.nodes), replicas=plan.spec.replicas)
+    if not _is_configured_as_planned(cluster, plan):
+        with_planned_nodes = replace(cluster, record=replace(cluster.record, nodes=plan.nodes))
+        plan = await plan_with(with_planned_nodes, nodes=len(plan.nodes), replicas=plan.spec.replicas)
         plan = await prepared(plan, cluster.runtime)
     if await _undo_changes(plan, cluster.record, cluster.runtime):
         cluster = await cluster.refreshed()
@@ -109,13 +109,18 @@ async def _empty_and_repair(
             with suppress(NodeFailed):
                 await _empty(plan, clients, views)
                 return
-    views = await _Repair(Formation.of(cluster, plan, clients, reporter, deadline), cluster.runtime).run()
+    formation = Formation.of(cluster, plan, clients, reporter, deadline)
+    views = await _Repair(formation, cluster.runtime).run()
     await _empty(plan, clients, views)
 
 
-def _configuration(cluster: Managed) -> tuple[Mapping[str, str], str | None, str]:
+def _is_configured_as_planned(cluster: Managed, plan: Plan) -> bool:
     spec = cluster.spec
-    return spec.settings, spec.user, cluster.record.server_path
+    return (
+        spec.settings == plan.spec.settings
+        and spec.user == plan.spec.user
+        and cluster.record.server_path == plan.server.path
+    )
 
 
 async def _undo_changes(plan: Plan, record: Record, runtime: Runtime) -> bool:
@@ -127,7 +132,8 @@ async def _undo_changes(plan: Plan, record: Record, runtime: Runtime) -> bool:
     if record.underway is None and members(record.nodes) == members(plan.nodes):
         return False
     planned = {(node.name, node.port) for node in plan.nodes}
-    await delete_nodes(runtime, plan.name, [n.name for n in record.nodes if (n.name, n.port) not in planned])
+    added = [node.name for node in record.nodes if (node.name, node.port) not in planned]
+    await delete_nodes(runtime, plan.name, added)
     await runtime.amend(plan)
     return True
 
@@ -160,30 +166,45 @@ class _Repair:
 
         Failovers are enough if all servers run and only roles have changed. Otherwise the cluster is formed again.
         """
-        plan, clients = self.formation.plan, self.formation.clients
         started = await start_existing(self.formation, self.runtime, disposable=True)
+        views = await self._end_scripts()
+        hanging = _hanging(views)
+        if hanging:
+            # Clients may be paused, or the script has written: then no command ends it.
+            await run_per_node(hanging, lambda name: self.runtime.control(self.formation.plan.name, name, "kill"))
+            started += await start_existing(self.formation, self.runtime, disposable=True)
+        if not started:
+            restored = await self._restore_roles(views)
+            if restored is not None:
+                return restored
+        return await self._form_again()
+
+    async def _end_scripts(self) -> Views:
+        """End the scripts that keep servers busy, and return the views of the last poll."""
+        clients = self.formation.clients
         views = await clients.poll_patiently()
         busy = [name for name, view in views.items() if isinstance(view, Silent) and view.code == "busy"]
-        if busy:
-            # The client of the script gets an error. If the server were killed, the client would send the script again.
-            await run_per_node(busy, lambda name: clients.run(name, ("SCRIPT", "KILL"), ("FUNCTION", "KILL")))
-            views = await clients.poll_patiently()
-        if hanging := _hanging(views):
-            # Clients may be paused, or the script has written: then no command ends it.
-            await run_per_node(hanging, lambda name: self.runtime.control(plan.name, name, "kill"))
-            started += await start_existing(self.formation, self.runtime, disposable=True)
-        if not started and (restored := await self._restore_roles(views)) is not None:
-            return restored
-        # Form the cluster again. This always works, and is no slower than repairing lost nodes, slots or epochs.
-        await run_per_node(clients.names, lambda name: hide(self.formation, name))
+        if not busy:
+            return views
+        # The client of the script gets an error. If the server were killed, the client would send the script again.
+        await run_per_node(busy, lambda name: clients.run(name, ("SCRIPT", "KILL"), ("FUNCTION", "KILL")))
+        return await clients.poll_patiently()
+
+    async def _form_again(self) -> Views:
+        """Form a new cluster of the same servers, and return the views of the last poll.
+
+        This always works, and is no slower than repairing lost nodes, slots or epochs.
+        """
+        await run_per_node(self.formation.clients.names, lambda name: hide(self.formation, name))
         while True:
-            last = anyio.current_time() > self.formation.deadline.at
+            last_try = anyio.current_time() > self.formation.deadline.at
             try:
-                if await self._start_over() or last:
+                all_alone = await self._start_over()
+                if all_alone or last_try:
                     break
             except NodeFailed as error:
                 # A replica with keys has taken over meanwhile, so that it is a primary now.
-                if last or "containing keys" not in "".join(error.nodes.values()):
+                if last_try or "containing keys" not in "".join(error.nodes.values()):
                     raise
         views, _ = await form_and_prove(self.formation)
         return views
@@ -194,10 +215,10 @@ class _Repair:
         They are not reset at the same moment. One that is late may meet one that is done, which then keeps the old id
         as an owner of slots for ever. Servers send MEET by themselves to a node that has not connected for some time.
         """
-        plan, clients, reporter = self.formation.plan, self.formation.clients, self.formation.reporter
+        clients = self.formation.clients
         # Primaries are emptied first, because a primary with keys refuses CLUSTER RESET. A replica drops its keys.
         await run_per_node(clients.names, self._clear)
-        await run_steps(clients, reporter, start_over(plan.nodes))
+        await run_steps(clients, self.formation.reporter, start_over(self.formation.plan.nodes))
         # A server may accept a connection while it answers the first poll, and read its MEET only afterwards.
         await clients.poll()
         return all(view.alone for view in answering_nodes(await clients.poll_patiently()).values())
@@ -207,7 +228,8 @@ class _Repair:
         node = next(node for node in self.formation.plan.nodes if node.name == name)
         # With this setting, a primary refuses writes until its replicas are in sync. They may just have been started.
         key = "min-replicas-to-write"
-        allow, restore = (("CONFIG", "SET", key, value) for value in ("0", node.setting(key, "0")))
+        allow = ("CONFIG", "SET", key, "0")
+        restore = ("CONFIG", "SET", key, node.setting(key, "0"))
         await self.formation.clients.run(name, allow, *_ON_PRIMARIES, ("FLUSHALL", "SYNC"), restore)
 
     async def _restore_roles(self, views: Views) -> Views | None:
@@ -216,7 +238,8 @@ class _Repair:
         The result is None if slots have moved or have no owner, or if nodes do not agree. Then it is faster to form the
         cluster again.
         """
-        plan, clients, reporter = self.formation.plan, self.formation.clients, self.formation.reporter
+        formation = self.formation
+        plan = formation.plan
         current = current_layout(answering_nodes(views))
         if current.slots < plan.layout.slots or moves_between(current, plan.layout):
             return None
@@ -232,7 +255,9 @@ class _Repair:
             async def move(_moves: Sequence[SlotMove]) -> None:
                 scope.cancel()
 
-            loop = Loop(clients, reporter, _tell_nothing, plan.announced, move=move, progressed=progressed)
+            loop = Loop(
+                formation.clients, formation.reporter, _tell_nothing, plan.announced, move=move, progressed=progressed
+            )
             return await loop.run(Goal(plan.nodes, plan.layout))
         return None
 
@@ -243,15 +268,15 @@ def _tell_nothing(*_look: object) -> None:
 
 async def _empty(plan: Plan, clients: Clients, views: Views) -> None:
     """Delete all keys, functions and scripts, also on the replicas."""
-    primaries = {shard.primary: len(shard.replicas) for shard in plan.layout.shards}
+    replica_counts = {shard.primary: len(shard.replicas) for shard in plan.layout.shards}
     commands: dict[str, list[Command]] = {}
     for name in clients.names:
-        replicas = primaries.get(name)
-        commands[name] = list(_EVERYWHERE if replicas is None else (*_ON_PRIMARIES, *_flushes(views[name])))
-        if replicas:
-            commands[name].append(("WAIT", str(replicas), str(FOLLOW_MILLISECONDS)))
+        if name in replica_counts:
+            commands[name] = _commands_for_primary(views[name], replica_counts[name])
+        else:
+            commands[name] = list(_EVERYWHERE)
     replies = await clients.run_checked(commands)
-    late = _late_replicas(primaries, replies)
+    late = _late_replicas(replica_counts, replies)
     if late:
         raise NodeFailed(
             f"replicas did not delete their keys within {FOLLOW_MILLISECONDS / 1000:g} s", code="replicas-late",
@@ -259,19 +284,26 @@ async def _empty(plan: Plan, clients: Clients, views: Views) -> None:
         )  # fmt: skip
 
 
-def _flushes(view: View) -> Iterator[Command]:
+def _commands_for_primary(view: View, replicas: int) -> list[Command]:
+    """Return the commands that empty a primary, and wait for its replicas."""
+    databases = {"db0"}
+    if isinstance(view, NodeView):
+        databases.update(view.keys)
+    commands = list(_ON_PRIMARIES)
     # Flush each database by itself. Where snapshots are configured, FLUSHALL writes one to disk before it answers.
-    databases = {"db0", *(view.keys if isinstance(view, NodeView) else ())}
     for database in sorted(databases):
-        yield ("SELECT", database.removeprefix("db"))
-        yield ("FLUSHDB", "SYNC")
-    yield ("SELECT", "0")
+        commands.append(("SELECT", database.removeprefix("db")))
+        commands.append(("FLUSHDB", "SYNC"))
+    commands.append(("SELECT", "0"))
+    if replicas:
+        commands.append(("WAIT", str(replicas), str(FOLLOW_MILLISECONDS)))
+    return commands
 
 
-def _late_replicas(primaries: Mapping[str, int], replies: Mapping[str, object]) -> dict[str, str]:
+def _late_replicas(replica_counts: Mapping[str, int], replies: Mapping[str, object]) -> dict[str, str]:
     """Return the primaries that have late replicas, each with the number of replicas that were in time."""
     found = {}
-    for name, replicas in primaries.items():
+    for name, replicas in replica_counts.items():
         answers = replies[name]
         assert isinstance(answers, (list, tuple))
         if replicas and not isinstance(answers[-1], ServerError) and answers[-1] < replicas:

@@ -77,7 +77,10 @@ async def _undo(runtime: Runtime, name: str, reporter: Reporter, error: BaseExce
     left = await runtime.remove(name)
     if isinstance(error, BootstrapError) and _ON_THE_CLUSTER.search(error.hint):
         # The hint names a command for the cluster, which is gone now.
-        error.hint = f"see the logs of its servers in {logs}" if logs else "add --retain to keep the servers"
+        if logs:
+            error.hint = f"see the logs of its servers in {logs}"
+        else:
+            error.hint = "add --retain to keep the servers"
     reporter.mention("rollback.finished", left=tuple(left), logs=logs)
 
 

@@ -37,14 +37,16 @@ async def start(deployment: Deployment, observer: Observer | None, *, timeout: f
 
     This also completes a creation that was interrupted, since the record has the requested specification.
     """
-    runtime, name = managed(deployment).runtime, deployment.name
+    runtime = managed(deployment).runtime
+    name = deployment.name
     async with runtime.claim(name):
         cluster = await managed(deployment).refreshed()
         access = cluster.access
         options = CreateOptions(timeout, login=own_login(cluster.spec.user, access), given=NOTHING_GIVEN, row="start")
         created = await create_claimed(ClusterSpec(name=name), access, runtime, Reporter(name, observer), options)
+        record = await existing_record(name, runtime)
         # The caller may use another login than the cluster's own.
-        return replace(created, deployment=await open_deployment(await existing_record(name, runtime), runtime, access))
+        return replace(created, deployment=await open_deployment(record, runtime, access))
 
 
 async def start_some(
@@ -66,17 +68,20 @@ async def start_some(
 
 async def _join(formation: Formation, names: Collection[str], running: Collection[str]) -> None:
     """Bring started nodes back into their cluster, of which other nodes may be stopped."""
-    plan, reporter, deadline = formation.plan, formation.reporter, formation.deadline
+    plan = formation.plan
+    reporter = formation.reporter
+    deadline = formation.deadline
     members = [node for node in plan.nodes if node.name in running]
     goal = Goal(members, absent=[node for node in plan.nodes if node not in members])
-    joined, clients = anyio.CancelScope(), formation.clients.only(running)
+    clients = formation.clients.only(running)
+    joined = anyio.CancelScope()
 
-    def tell(agreement: Agreement, todo: Next, _steps: Sequence[Step]) -> None:
+    def stop_when_joined(agreement: Agreement, todo: Next, _steps: Sequence[Step]) -> None:
         # Other nodes may have problems that no command solves.
-        if not todo.steps and not _lacking(agreement, names, loop.last):
+        if not todo.steps and not _still_joining(agreement, names, loop.last):
             joined.cancel()
 
-    loop = Loop(clients, reporter, tell, plan.announced)
+    loop = Loop(clients, reporter, stop_when_joined, plan.announced)
     with reporter.phase("join", "Joining", "Joined the cluster"):
         with anyio.move_on_after(deadline.at - anyio.current_time()):
             async with fast_window(own_window(plan, in_use), clients, reporter):
@@ -87,7 +92,7 @@ async def _join(formation: Formation, names: Collection[str], running: Collectio
         raise not_in_time(f"`valkey-bootstrap doctor {plan.name}`", text, loop, goal)
 
 
-def _lacking(agreement: Agreement, names: Collection[str], views: Views) -> bool:
+def _still_joining(agreement: Agreement, names: Collection[str], views: Views) -> bool:
     """Return whether the started nodes are not part of the cluster yet.
 
     They and the other nodes must know each other and their roles. If each slot has an owner that runs, the cluster must

@@ -18,8 +18,10 @@ async def stop(cluster: Deployment, refs: Sequence[str | int], reporter: Reporte
     """Stop the running servers of a cluster, or those of `refs`, and return their names."""
     async with changing(managed(cluster), Intent("stop"), reporter) as change:
         deployment = change.cluster
-        runtime, record = deployment.runtime, deployment.record
-        chosen = {(await find_node(deployment, ref)).name for ref in refs} or {node.name for node in deployment.nodes}
+        runtime = deployment.runtime
+        record = deployment.record
+        named = [await find_node(deployment, ref) for ref in refs]
+        chosen = {node.name for node in named or deployment.nodes}
         running = [name for name in deployment.addresses if name in chosen & record.running]
         async with deployment.clients() as clients:
             await save_again(runtime, record, clients)
