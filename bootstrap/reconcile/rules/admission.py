@@ -11,7 +11,7 @@ from valkey_bootstrap.planning.plan import Plan, PlannedNode
 from valkey_bootstrap.planning.site import OLDEST
 from valkey_bootstrap.planning.slots import expand, format_ranges, is_partition, merge
 from valkey_bootstrap.planning.text import listing, plural
-from valkey_bootstrap.reconcile.rules.agreement import FORBIDDEN_STATE, agree, same_numbers
+from valkey_bootstrap.reconcile.rules.agreement import FORBIDDEN_STATE, Agreement, agree, same_numbers
 from valkey_bootstrap.reconcile.rules.placeholder import PLACEHOLDER
 from valkey_bootstrap.reconcile.rules.shards import regrouped
 from valkey_bootstrap.reconcile.rules.views import HIDDEN, NodeView, Peer, Silent, SilentCode, Views, answering_nodes
@@ -48,20 +48,34 @@ def admit(plan: Plan, views: Views, *, managed: bool, by_shards: bool = False) -
     if not managed:
         hidden = [name for name, view in answering_nodes(views).items() if view.state == HIDDEN]
         faults += (Fault(name, "login", FORBIDDEN_STATE) for name in hidden)
-    found = agree(views)
-    settled = found.layout and not faults and not found.of("unknown", "stranger", "coverage")
-    if settled and found.layout and same_numbers(found.layout, plan.layout):
+    agreement = agree(views)
+    if not faults and _has_planned_numbers(agreement, plan):
         return ()
     faults += at_loopback(plan.nodes, plan.nodes)
-    if not managed and not found.of("identity"):
+    if not managed and not agreement.of("identity"):
         faults += behind_other_ports(plan.nodes, views)
-    whole = found.only("hidden") and found.layout and all(shard.slots for shard in found.layout.shards)
-    usable, theirs = answering_nodes(views), (by_shards or not whole) and one_cluster(views, growing=by_shards)
+    usable = answering_nodes(views)
+    may_continue = (by_shards or not _is_whole(agreement)) and one_cluster(views, growing=by_shards)
     for node in plan.nodes:
         if node.name in usable:
-            faults += _not_empty(node, views, managed=managed or (theirs and not usable[node.name].blank))
+            is_member = may_continue and not usable[node.name].blank
+            faults += _not_empty(node, views, managed=managed or is_member)
             faults += _foreign_peers(node, plan.nodes, views, managed=managed)
     return tuple(faults)
+
+
+def _has_planned_numbers(agreement: Agreement, plan: Plan) -> bool:
+    """Return whether the servers already form a cluster with the planned numbers of primaries and replicas."""
+    if not agreement.layout or agreement.of("unknown", "stranger", "coverage"):
+        return False
+    return same_numbers(agreement.layout, plan.layout)
+
+
+def _is_whole(agreement: Agreement) -> bool:
+    """Return whether the servers form a healthy cluster in which every primary has slots."""
+    if not agreement.layout or not agreement.only("hidden"):
+        return False
+    return all(shard.slots for shard in agreement.layout.shards)
 
 
 def one_cluster(views: Views, *, growing: bool = False) -> bool:
@@ -94,8 +108,13 @@ def behind_other_ports(servers: Sequence[PlannedNode], views: Views) -> Iterator
     single node has no others.
     """
     nodes = answering_nodes(views)
-    for server in servers if len(views) > 1 else ():
-        if server.name in nodes and (port := nodes[server.name].myself.address.port) != server.addresses.meet.port:
+    if len(views) <= 1:
+        return
+    for server in servers:
+        if server.name not in nodes:
+            continue
+        port = nodes[server.name].myself.address.port
+        if port != server.addresses.meet.port:
             yield Fault(server.name, "port", f"sends other nodes and clients to port {port}, which does not lead to it")
 
 
@@ -129,9 +148,11 @@ def unfit(
     have been interrupted while it added the server.
     """
     names = {node.name for node in newcomers}
-    there = {name: view for name, view in views.items() if name in names}
-    faults = [*_unusable(there), *_twice(views)]
-    for name, view in answering_nodes(there).items():
+    new_views = {name: view for name, view in views.items() if name in names}
+    new_nodes = answering_nodes(new_views)
+    new_ids = {view.id for view in new_nodes.values()}
+    faults = [*_unusable(new_views), *_twice(views)]
+    for name, view in new_nodes.items():
         if view.id in members:
             # This server is a member that was given by another address: `_twice` reports it.
             continue
@@ -139,10 +160,11 @@ def unfit(
             faults.append(_holds_keys(name, view))
         if view.myself.slots:
             faults.append(Fault(name, "slots", f"owns slots {format_ranges(view.myself.slots)}"))
-        if foreign := [library for library in view.functions if library not in functions]:
+        foreign = [library for library in view.functions if library not in functions]
+        if foreign:
             faults.append(Fault(name, "functions", f"has function libraries: {listing(foreign)}"))
         known = [peer for peer in view.peers.values() if peer.id not in {view.id, *members} and not peer.handshake]
-        if known and not {peer.id for peer in known} <= {each.id for each in answering_nodes(there).values()}:
+        if any(peer.id not in new_ids for peer in known):
             faults.append(_in_other_cluster(name, known))
     return tuple(faults)
 
@@ -163,11 +185,13 @@ def _unusable(views: Views) -> Iterator[Fault]:
 
 
 def _twice(views: Views) -> Iterator[Fault]:
-    first: dict[str, str] = {}
-    for name, view in answering_nodes(views).items():
-        if (other := first.setdefault(view.id, name)) == name:
+    nodes = answering_nodes(views)
+    first_with_id: dict[str, str] = {}
+    for name, view in nodes.items():
+        other = first_with_id.setdefault(view.id, name)
+        if other == name:
             continue
-        if view.run == answering_nodes(views)[other].run:
+        if view.run == nodes[other].run:
             yield Fault(name, "twice", f"is the same server as {other} (node id {view.id[:8]})")
         else:
             yield Fault(name, "copy", f"has the same node id as {other}, since its `nodes.conf` is a copy")
@@ -177,27 +201,30 @@ def _not_empty(node: PlannedNode, views: Views, *, managed: bool) -> Iterator[Fa
     view = answering_nodes(views)[node.name]
     if view.keys and (not managed or view.blank or PLACEHOLDER in view.peers):
         yield _holds_keys(node.name, view)
-    if view.functions and not managed:
+    if managed:
+        return
+    if view.functions:
         yield Fault(node.name, "functions", f"has function libraries: {listing(view.functions)}")
-    if not managed and (foreign := expand(view.myself.slots) - expand(node.slots)):
+    foreign = expand(view.myself.slots) - expand(node.slots)
+    if foreign:
         yield Fault(node.name, "slots", f"already owns slots {format_ranges(merge(foreign))}")
 
 
 def _foreign_peers(node: PlannedNode, target: Sequence[PlannedNode], views: Views, *, managed: bool) -> Iterator[Fault]:
-    members = {each.id for each in answering_nodes(views).values()}
+    nodes = answering_nodes(views)
+    expected_ids = {view.id for view in nodes.values()} | {PLACEHOLDER}
     ports = {each.addresses.meet.port for each in target}
     # A peer at one of these ports is most likely a planned node that did not answer. That is a fault of its own.
-    unseen = {each.addresses.meet.port for each in target if each.name not in answering_nodes(views)}
+    unseen = {each.addresses.meet.port for each in target if each.name not in nodes}
 
     def lost(peer: Peer) -> bool:
         # Whether the peer is a planned node under the id that it had before it lost its data. Among external servers
         # the peer must also be dead: a live one at a planned port may belong to another cluster.
         return (managed and peer.address.port in ports) or bool(peer.faults and peer.address.port in {*ports, 0})
 
-    peers = [
-        peer for peer in answering_nodes(views)[node.name].peers.values() if peer.id not in {*members, PLACEHOLDER}
-    ]
-    if strangers := [peer for peer in peers if not (peer.handshake or lost(peer) or peer.address.port in unseen)]:
+    peers = [peer for peer in nodes[node.name].peers.values() if peer.id not in expected_ids]
+    strangers = [peer for peer in peers if not (peer.handshake or lost(peer) or peer.address.port in unseen)]
+    if strangers:
         yield _in_other_cluster(node.name, strangers)
 
 

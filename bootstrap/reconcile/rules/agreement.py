@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import Literal
+from typing import Literal, NamedTuple
 
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.layout import Layout, Shard
@@ -26,6 +26,9 @@ DoubtKind = Literal[
 ]  # fmt: skip
 
 FORBIDDEN_STATE = "does not allow the user to run `CLUSTER INFO`"
+
+SUMMARY_PARTS = 3
+"""The most reasons that `summarize` puts into its line."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,7 +117,10 @@ def met_at_loopback(nodes: Mapping[str, NodeView]) -> dict[str, Address]:
     found = {}
     for name, view in nodes.items():
         own = view.listed.get(view.id)
-        if own is not None and own.loopback and (known := announced_address(name, nodes)) and not known.loopback:
+        if own is None or not own.loopback:
+            continue
+        known = announced_address(name, nodes)
+        if known and not known.loopback:
             found[name] = known
     return found
 
@@ -132,12 +138,18 @@ def conforms(layout: Layout, target: Layout) -> tuple[str, ...]:
 
 def same_numbers(layout: Layout, target: Layout) -> bool:
     """Return whether two layouts have equally many slots, primaries with slots, and replicas of these."""
+    return _numbers(layout) == _numbers(target)
 
-    def numbers(each: Layout) -> tuple[int, int, int]:
-        replicas = _shape(each)
-        return each.slots, replicas.total(), sum(replicas.elements())
 
-    return numbers(layout) == numbers(target)
+class _Numbers(NamedTuple):
+    slots: int
+    primaries: int
+    replicas: int
+
+
+def _numbers(layout: Layout) -> _Numbers:
+    shape = _shape(layout)
+    return _Numbers(layout.slots, primaries=shape.total(), replicas=sum(shape.elements()))
 
 
 def rearranged(layout: Layout, target: Layout) -> str:
@@ -152,7 +164,8 @@ def rearranged(layout: Layout, target: Layout) -> str:
         return ""
     bare = [shard.primary for shard in layout.shards if shard.slots and not shard.replicas]
     if bare and 0 not in planned:
-        return f"{listing(bare)} {'has' if len(bare) == 1 else 'have'} no replica"
+        verb = "has" if len(bare) == 1 else "have"
+        return f"{listing(bare)} {verb} no replica"
     return f"the cluster has {_shape_text(now)} instead of {_shape_text(planned)}"
 
 
@@ -165,26 +178,50 @@ def taken_over(layout: Layout, target: Layout) -> dict[str, str]:
 
 def summarize(agreement: Agreement, total: int) -> str:
     """Describe what is still missing, in one short line for users."""
-    parts = []
-    if silent := agreement.of("silent", "mode"):
-        parts.append(f"{listing([doubt.node for doubt in silent], 3)} not answering")
-    if unknown := {doubt.node for doubt in agreement.of("unknown", "link", "identity")}:
-        parts.append(f"{total - len(unknown)}/{total} nodes know all {total}")
-    if flagged := [doubt for doubt in agreement.told if doubt.kind in ("flag", "stranger")]:
-        parts.append(str(flagged[0]))
-    if belief := {doubt.about for doubt in agreement.of("belief")}:
-        parts.append(f"role of {listing(sorted(belief), 3)} not yet known to all nodes")
-    if state := agreement.of("state"):
-        parts.append(f"{total - len(state)}/{total} nodes say ok")
-    if replication := agreement.of("replication"):
-        parts.append(f"{listing([doubt.node for doubt in replication], 3)} link down")
-    if hidden := {doubt.about for doubt in agreement.of("hidden")}:
-        parts.append(f"{listing(sorted(hidden), 3)} not yet in CLUSTER SLOTS")
-    if misled := agreement.of("address"):
-        parts.append(str(misled[0]))
-    if other := agreement.of("coverage", "open", "refusal", "forbidden"):
-        parts.append(str(other[0]))
-    return "; ".join(parts[:3])
+    parts = [*_membership_summary(agreement, total), *_readiness_summary(agreement, total)]
+    return "; ".join(parts[:SUMMARY_PARTS])
+
+
+def _membership_summary(agreement: Agreement, total: int) -> Iterator[str]:
+    """Describe the nodes that do not answer, or that are wrong about other nodes."""
+    silent = [doubt.node for doubt in agreement.of("silent", "mode")]
+    if silent:
+        yield f"{listing(silent, 3)} not answering"
+
+    unconnected = {doubt.node for doubt in agreement.of("unknown", "link", "identity")}
+    if unconnected:
+        yield f"{total - len(unconnected)}/{total} nodes know all {total}"
+
+    flagged = [doubt for doubt in agreement.told if doubt.kind in ("flag", "stranger")]
+    if flagged:
+        yield str(flagged[0])
+
+    misjudged = {doubt.about for doubt in agreement.of("belief")}
+    if misjudged:
+        yield f"role of {listing(sorted(misjudged), 3)} not yet known to all nodes"
+
+
+def _readiness_summary(agreement: Agreement, total: int) -> Iterator[str]:
+    """Describe what keeps clients from using the cluster."""
+    not_ok = agreement.of("state")
+    if not_ok:
+        yield f"{total - len(not_ok)}/{total} nodes say ok"
+
+    unsynced = [doubt.node for doubt in agreement.of("replication")]
+    if unsynced:
+        yield f"{listing(unsynced, 3)} link down"
+
+    hidden = {doubt.about for doubt in agreement.of("hidden")}
+    if hidden:
+        yield f"{listing(sorted(hidden), 3)} not yet in CLUSTER SLOTS"
+
+    misled = agreement.of("address")
+    if misled:
+        yield str(misled[0])
+
+    others = agreement.of("coverage", "open", "refusal", "forbidden")
+    if others:
+        yield str(others[0])
 
 
 def _absent(views: Views) -> Iterator[Doubt]:
@@ -196,18 +233,21 @@ def _absent(views: Views) -> Iterator[Doubt]:
 
 
 def _identity(nodes: Mapping[str, NodeView]) -> Iterator[Doubt]:
-    first: dict[str, str] = {}
+    first_with_id: dict[str, str] = {}
     for name, view in nodes.items():
-        if (other := first.setdefault(view.id, name)) != name:
+        other = first_with_id.setdefault(view.id, name)
+        if other != name:
             yield Doubt(name, "identity", f"has the same node id as {other}", other)
 
 
 def _membership(name: str, view: NodeView, names: Mapping[str, str], *, complete: bool) -> Iterator[Doubt]:
     settled = {peer.id for peer in view.peers.values() if not peer.handshake}
-    if missing := [other for node_id, other in names.items() if node_id not in settled]:
+    missing = [other for node_id, other in names.items() if node_id not in settled]
+    if missing:
         yield Doubt(name, "unknown", f"does not know {listing(missing)}", missing[0])
     # Two nodes that meet each other at the same time have two entries for one handshake.
-    for peer in {peer.address: peer for peer in view.peers.values() if peer.handshake}.values():
+    handshakes = {peer.address: peer for peer in view.peers.values() if peer.handshake}
+    for peer in handshakes.values():
         yield Doubt(name, "link", f"is in handshake with {peer.address}", peer=peer)
     for peer in view.peers.values():
         known_as = names.get(peer.id)
@@ -281,7 +321,8 @@ def coverage(nodes: Mapping[str, NodeView], before: Mapping[str, NodeView] | Non
         return
     for (one, other), slots in claimed_twice(nodes, before).items():
         yield Doubt("", "coverage", f"{one} and {other} both claim {slots_text(slots)}")
-    if missing := unowned(nodes, before):
+    missing = unowned(nodes, before)
+    if missing:
         yield Doubt("", "coverage", f"no primary has {slots_text(missing)}")
 
 
@@ -292,26 +333,28 @@ def unowned(nodes: Mapping[str, NodeView], before: Mapping[str, NodeView] | None
     """
     if not nodes:
         return frozenset()
-    missing = frozenset(range(SLOTS)) - expand({pair for view in nodes.values() for pair in view.myself.slots})
-    return missing & unowned(before) if before else missing
+    claimed = expand({pair for view in nodes.values() for pair in view.myself.slots})
+    missing = frozenset(range(SLOTS)) - claimed
+    if before:
+        return missing & unowned(before)
+    return missing
 
 
 def claimed_twice(
     nodes: Mapping[str, NodeView], before: Mapping[str, NodeView] | None = None
 ) -> dict[tuple[str, str], frozenset[int]]:
     """Return the slots that two nodes claim, by the names of both. See `unowned` for the arguments."""
-    earlier = claimed_twice(before) if before else None
     owners: dict[int, str] = {}
     found: dict[tuple[str, str], set[int]] = {}
     for name, view in nodes.items():
         for slot in expand(view.myself.slots):
-            if (other := owners.setdefault(slot, name)) != name:
+            other = owners.setdefault(slot, name)
+            if other != name:
                 found.setdefault((other, name), set()).add(slot)
-    lasting = {
-        pair: frozenset(slots if earlier is None else slots & earlier.get(pair, frozenset()))
-        for pair, slots in found.items()
-    }
-    return {pair: slots for pair, slots in lasting.items() if slots}
+    if before:
+        earlier = claimed_twice(before)
+        found = {pair: slots & earlier.get(pair, frozenset()) for pair, slots in found.items()}
+    return {pair: frozenset(slots) for pair, slots in found.items() if slots}
 
 
 def _layout(nodes: Mapping[str, NodeView], names: Mapping[str, str]) -> Layout | None:
@@ -324,16 +367,22 @@ def _layout(nodes: Mapping[str, NodeView], names: Mapping[str, str]) -> Layout |
 
 def _role_text(peer: Peer, names: Mapping[str, str]) -> str:
     if peer.role == "replica":
-        return f"a replica of {names.get(peer.primary or '', (peer.primary or 'no node')[:8])}"
-    return f"a primary of {format_ranges(peer.slots)}" if peer.slots else "an empty primary"
+        short_id = (peer.primary or "no node")[:8]
+        primary = names.get(peer.primary or "", short_id)
+        return f"a replica of {primary}"
+    if peer.slots:
+        return f"a primary of {format_ranges(peer.slots)}"
+    return "an empty primary"
 
 
 def _shard_text(shard: Shard | None) -> str:
     if shard is None:
         return "a replica"
     slots = f"slots {format_ranges(shard.slots)}" if shard.slots else "no slots"
+    if not shard.replicas:
+        return f"{slots} and no replicas"
     word = "replica" if len(shard.replicas) == 1 else "replicas"
-    return f"{slots} and {f'{word} {listing(shard.replicas)}' if shard.replicas else 'no replicas'}"
+    return f"{slots} and {word} {listing(shard.replicas)}"
 
 
 def _shape(layout: Layout) -> Counter[int]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
@@ -67,4 +68,7 @@ def slots_in_job(slots: int, owned: int, data: int) -> int:
         owned: how many slots the source owns. Its data is assumed to be spread over them evenly.
         data: the bytes of memory that the source uses; 0 if that is not known.
     """
-    return max(1, min(slots, max(JOB_BYTES * owned // max(1, data), -(-owned // MOST_JOBS))))
+    by_size = JOB_BYTES * owned // max(1, data)
+    by_number_of_jobs = math.ceil(owned / MOST_JOBS)
+    wanted = max(by_size, by_number_of_jobs)
+    return max(1, min(slots, wanted))

@@ -99,7 +99,8 @@ class Failover(Step):
     words = "CLUSTER FAILOVER"
 
     def __init__(self, node: str, *, forced: bool = False) -> None:
-        super().__init__(node, *(("FORCE",) if forced else ()))
+        options = ("FORCE",) if forced else ()
+        super().__init__(node, *options)
 
 
 class TakeOver(Step):

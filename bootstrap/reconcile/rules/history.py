@@ -26,6 +26,15 @@ class Incident:
 
 
 @dataclass(slots=True)
+class _Move:
+    """The slots that have moved between two nodes so far, and when the last of them arrived."""
+
+    incident: Incident
+    last_at: float
+    slots: int = 0
+
+
+@dataclass(slots=True)
 class History:
     """Collects the incidents that a series of polls shows, the oldest first."""
 
@@ -34,7 +43,7 @@ class History:
     _last: dict[str, NodeView] = field(default_factory=dict)
     _silent: dict[str, Incident] = field(default_factory=dict)
     _owners: dict[int, str] = field(default_factory=dict)
-    _moves: dict[tuple[str, str], tuple[Incident, int, float]] = field(default_factory=dict)
+    _moves: dict[tuple[str, str], _Move] = field(default_factory=dict)  # by source and target
     _unserved_since: float | None = None
 
     def add(self, at: float, views: Views, *, serving: bool) -> None:
@@ -64,7 +73,8 @@ class History:
                 if name in self._last and name not in self._silent:
                     self._silent[name] = self._tell(at, f"{name} stopped answering")
             elif name in self._silent:
-                self._tell(at, f"{name} answers again after {at - self._silent.pop(name).at:.1f} s")
+                silence = self._silent.pop(name)
+                self._tell(at, f"{name} answers again after {at - silence.at:.1f} s")
             elif name not in self._last:
                 self._tell(at, f"{name} has started")
             elif nodes[name].run != self._last[name].run:
@@ -78,18 +88,30 @@ class History:
             self._unserved_since = None
 
     def _note_slots(self, at: float, name: str, nodes: Mapping[str, NodeView]) -> None:
-        # Only new ones count: the source of a move still claims slots for a moment that the target has already.
-        slots = expand(nodes[name].myself.slots) - expand(self._last[name].myself.slots if name in self._last else ())
+        before = self._last.get(name)
+        slots = expand(nodes[name].myself.slots)
+        if before is not None:
+            # Only new ones count: the source of a move still claims slots for a moment that the target has already.
+            slots -= expand(before.myself.slots)
         sources = Counter(self._owners.get(slot, name) for slot in slots)
         self._owners |= dict.fromkeys(slots, name)
-        for source in sorted(sources.keys() - {name}) if self._members is not None else ():
-            if name not in self._last or self._last[name].myself.role == "primary":
-                incident, moved, last = self._moves.get((source, name), (None, 0, 0.0))
-                if incident is None or at - last > ONE_MOVE_SECONDS:
-                    incident, moved = self._tell(at, ""), 0
-                incident.text = f"{plural(moved + sources[source], 'slot')} moved from {source} to {name}"
-                self._moves[source, name] = incident, moved + sources[source], at
+        is_first_poll = self._members is None
+        if is_first_poll:
+            return
+        for source in sorted(sources.keys() - {name}):
+            if before is None or before.myself.role == "primary":
+                self._note_move(at, source, name, sources[source])
             elif source in self._silent:
-                self._silent[source].text += f"; {name} took over after {at - self._silent[source].at:.1f} s"
+                silence = self._silent[source]
+                silence.text += f"; {name} took over after {at - silence.at:.1f} s"
             else:
                 self._tell(at, f"{source} handed over to {name}")
+
+    def _note_move(self, at: float, source: str, target: str, slots: int) -> None:
+        move = self._moves.get((source, target))
+        if move is None or at - move.last_at > ONE_MOVE_SECONDS:
+            move = _Move(self._tell(at, ""), at)
+            self._moves[source, target] = move
+        move.slots += slots
+        move.last_at = at
+        move.incident.text = f"{plural(move.slots, 'slot')} moved from {source} to {target}"

@@ -84,17 +84,26 @@ def holds_setslot(flavor: str, version: Version) -> bool:
 _REDIS_FORMATS = {(7, 0): 10, (7, 2): 11, (7, 4): 12, (8, 6): 13, (8, 8): 14}
 """The first version of Redis with each format."""
 
+_OLD_REDIS_FORMAT = 9
+
+_LAST_SHARED_FORMAT = 11
+"""The format of Valkey before 9.0 and of Redis 7.2. Later formats belong to only one of the two."""
+
+_VALKEY_9_FORMAT = 80
+
 
 def key_format(server: NodeView | ServerInfo) -> int:
     """Return the version of the format in which a server saves and sends keys (`RDB_VERSION` in rdb.h)."""
     if server.flavor == "valkey":
-        return 80 if server.version >= (9, 0, 0) else 11
-    return max((found for since, found in _REDIS_FORMATS.items() if server.version >= since), default=9)
+        return _VALKEY_9_FORMAT if server.version >= (9, 0, 0) else _LAST_SHARED_FORMAT
+    return max((found for since, found in _REDIS_FORMATS.items() if server.version >= since), default=_OLD_REDIS_FORMAT)
 
 
 def reads_format(server: NodeView | ServerInfo, written: int) -> bool:
     """Return whether a server understands a format. Valkey knows none that only Redis has (`rdbIsForeignVersion`)."""
-    return written <= key_format(server) and not (11 < written < 80 and server.flavor == "valkey")
+    if server.flavor == "valkey" and _LAST_SHARED_FORMAT < written < _VALKEY_9_FORMAT:
+        return False
+    return written <= key_format(server)
 
 
 def reads_keys_of(source: NodeView | ServerInfo, target: NodeView | ServerInfo) -> bool:
@@ -106,20 +115,27 @@ def lost_keys(source: str, target: str, nodes: Mapping[str, NodeView]) -> Confli
 
     A target that is not among the `nodes` is taken to be like the source.
     """
-    if others := listing(sorted(nodes[source].keys.keys() - {"db0"})):
+    others = listing(sorted(nodes[source].keys.keys() - {"db0"}))
+    if others:
         return Conflict(
             f"{source} has keys in {others}, but only keys in db0 can move to {target}",
             code="other-databases",
             hint=f"move the keys of {others} to db0, or delete them",
         )
     if nodes[source].keys and target in nodes and not reads_keys_of(nodes[source], nodes[target]):
-        own, needed = (f"{each.flavor} {each.version[0]}.{each.version[1]}" for each in (nodes[target], nodes[source]))
+        own = _release_text(nodes[target])
+        needed = _release_text(nodes[source])
         return Conflict(
             f"{target} runs {own}, which cannot read the keys of {source}: that runs {needed}",
             code="older-server",
             hint=f"run {target} with {needed} first",
         )
     return None
+
+
+def _release_text(view: NodeView) -> str:
+    major, minor, *_ = view.version
+    return f"{view.flavor} {major}.{minor}"
 
 
 def newest(jobs: Sequence[Migration], known: Collection[str], target: str) -> Migration | None:

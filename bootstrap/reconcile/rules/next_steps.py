@@ -100,7 +100,8 @@ def next_steps(goal: Goal, views: Views) -> Next:  # noqa: PLR0911 - one for eac
     members = {node.name: nodes[node.name] for node in goal.members if node.name in nodes}
 
     # Case 1: a member does not answer. It may already have the epoch or the slots that another node would get.
-    if silent := [node.name for node in goal.members if node.name not in members]:
+    silent = [node.name for node in goal.members if node.name not in members]
+    if silent:
         return Next(waiting_for=f"{silent[0]} does not answer")
 
     # A leaving node that still owns slots must know the new nodes, so that it can send them its keys.
@@ -110,7 +111,8 @@ def next_steps(goal: Goal, views: Views) -> Next:  # noqa: PLR0911 - one for eac
     slots = tuple(_free_slots(goal, layout, {node.name: nodes[node.name] for node in connected}, nodes))
 
     # Case 2: a node has no config epoch. Set one before the node meets another one, since it refuses that afterwards.
-    if epochs := tuple(_epochs(connected, nodes)):
+    epochs = tuple(_epochs(connected, nodes))
+    if epochs:
         started = [name for name, view in answers.items() if follows_placeholder(view)]
         # Only to new servers of this tool: other ones may have functions that this user is not allowed to list.
         writes = (FirstWrite(step.node) for step in slots if step.node in started)
@@ -118,12 +120,13 @@ def next_steps(goal: Goal, views: Views) -> Next:  # noqa: PLR0911 - one for eac
 
     # Case 3: two nodes do not know each other. Introduce them. The later cases need connected nodes, but `additions` do
     # not: they take no slots and no data from any node.
-    known, absent = still_known(goal.leaving, views), still_known(goal.absent, views)
+    leaving_ids = still_known(goal.leaving, views)
+    absent_ids = still_known(goal.absent, views)
     additions = (
         *slots,
         *_dropped_slots(goal, nodes),
         *_replications(layout, nodes, only_empty=True),
-        *_cleanups(goal, nodes, known | absent),
+        *_cleanups(goal, nodes, leaving_ids | absent_ids),
         *_nudges(members),
     )
     meetings = tuple(_meetings(connected, nodes))
@@ -132,25 +135,26 @@ def next_steps(goal: Goal, views: Views) -> Next:  # noqa: PLR0911 - one for eac
         return Next((*meetings, *additions), waiting_for=waiting_for)
 
     # Case 4: a replica should be a primary. Its primary hands over to it, or is dead. No slot has to move for that.
-    promotions, blocked = _promotions(layout, nodes, absent)
-    if additions or promotions:
-        return Next((*additions, *promotions))
+    promotions = _promotions(layout, nodes, absent_ids)
+    if additions or promotions.steps:
+        return Next((*additions, *promotions.steps))
 
     # Case 5: a leaving node died while it owned slots. No other node can get them before all nodes have forgotten it.
     dead = {name: lost for name, lost in lost_nodes(goal.leaving, views).items() if lost.slots}
     if dead:
         return _give_up(dead, goal, layout, members, nodes)
-    if blocked:
-        return Next(waiting_for=blocked)
+    if promotions.waiting_for:
+        return promotions
 
     # Case 6: slots belong to other primaries than in the goal.
-    if goal.layout is not None and (moves := moves_between(current_layout(nodes), layout)):
-        # A primary that gives its last slot away becomes a replica, which cannot get slots. So it gets slots first.
-        getting = {move.target for move in moves}
-        return Next(moves=tuple(move for move in moves if move.source not in getting) or moves[:1])
+    if goal.layout is not None:
+        moves = moves_between(current_layout(nodes), layout)
+        if moves:
+            return Next(moves=_first_moves(moves))
 
     # Case 7: a replica follows another primary than in the goal.
-    if changes := _replications(layout, nodes):
+    changes = _replications(layout, nodes)
+    if changes:
         return Next(changes)
 
     # Case 8: a node does not know its new role yet.
@@ -158,12 +162,16 @@ def next_steps(goal: Goal, views: Views) -> Next:  # noqa: PLR0911 - one for eac
         return Next(waiting_for="not every node has its new role yet")
 
     # Case 9: a node shows a replica as a primary, and will never learn better.
-    if leaders := dict.fromkeys(leader for _, _, leader in trapped_replicas(members)):
+    leaders = dict.fromkeys(trapped.leader for trapped in trapped_replicas(members))
+    if leaders:
         return Next(tuple(map(BumpEpoch, leaders)))
 
     # Case 10: the members forget the leaving nodes, if any. These own no slots, and have no replicas among the members.
     forgets = (
-        Forget(name, node_id) for name, view in members.items() for node_id in known.values() if node_id in view.peers
+        Forget(name, node_id)
+        for name, view in members.items()
+        for node_id in leaving_ids.values()
+        if node_id in view.peers
     )
     return Next(forgets=tuple(forgets))
 
@@ -174,9 +182,11 @@ def successors(empty: Sequence[PlannedNode], views: Views) -> dict[str, TakeOver
     Otherwise such a node would start empty at its old address. Its replicas would become empty, too, and the last copy
     of the keys would be lost.
     """
-    nodes, found = answering_nodes(views), {}
+    nodes = answering_nodes(views)
+    found = {}
     for name, lost in _unreplaced(empty, views).items():
-        if replicas := [each for each, view in nodes.items() if view.myself.primary == lost.id]:
+        replicas = [replica for replica, view in nodes.items() if view.myself.primary == lost.id]
+        if replicas:
             found[name] = TakeOver(best_copy(replicas, nodes))
     return found
 
@@ -188,10 +198,12 @@ def silent_copies(empty: Sequence[PlannedNode], others: Sequence[PlannedNode], v
     """
     nodes = answering_nodes(views)
     silent = [node for node in others if node.name not in nodes]
-    ids = {lost.id for lost in _unreplaced(empty, views).values()}
+    if not nodes:
+        # If no node answers, each of them may be a replica of the lost one.
+        return tuple(node.name for node in silent)
+    lost_ids = {lost.id for lost in _unreplaced(empty, views).values()}
     known = lost_nodes(silent, views)
-    # If no node answers, each of them may be a replica of the lost one.
-    return tuple(node.name for node in silent if not nodes or (node.name in known and known[node.name].primary in ids))
+    return tuple(node.name for node in silent if node.name in known and known[node.name].primary in lost_ids)
 
 
 def _unreplaced(empty: Sequence[PlannedNode], views: Views) -> dict[str, Lost]:
@@ -220,7 +232,17 @@ def confirmed(steps: Sequence[Step], doubtful: Collection[Step]) -> tuple[tuple[
     while a slot moves, it can seem that no node has it.
     """
     waiting = frozenset(step for step in steps if step.again)
-    return tuple(step for step in steps if step not in waiting or step in doubtful), waiting
+    to_run = tuple(step for step in steps if step not in waiting or step in doubtful)
+    return to_run, waiting
+
+
+def _first_moves(moves: tuple[SlotMove, ...]) -> tuple[SlotMove, ...]:
+    """Return the moves whose source gets no slots itself, or the first move if there are none.
+
+    A primary that gives its last slot away becomes a replica, which cannot get slots. So it gets slots first.
+    """
+    targets = {move.target for move in moves}
+    return tuple(move for move in moves if move.source not in targets) or moves[:1]
 
 
 def _free_slots(
@@ -236,11 +258,17 @@ def _free_slots(
         return
     # A leaving node may own slots, although the connected nodes do not know this yet.
     free = common(unowned_slots(connected), unclaimed_slots(nodes))
-    for shard in layout.shards if free else ():
-        mine = common(shard.slots, free)
-        if mine and nodes[shard.primary].myself.role == "primary":
-            low = any(view.keys for view in nodes.values()) and nodes[shard.primary].epoch < _highest_epoch(nodes)
-            yield BumpEpoch(shard.primary) if low else AddSlots(shard.primary, mine)
+    if not free:
+        return
+    has_keys = any(view.keys for view in nodes.values())
+    for shard in layout.shards:
+        slots = common(shard.slots, free)
+        if not slots or nodes[shard.primary].myself.role != "primary":
+            continue
+        if has_keys and nodes[shard.primary].epoch < _highest_epoch(nodes):
+            yield BumpEpoch(shard.primary)
+        else:
+            yield AddSlots(shard.primary, slots)
 
 
 def _highest_epoch(nodes: Mapping[str, NodeView]) -> int:
@@ -271,9 +299,16 @@ def _epochs(connected: Sequence[PlannedNode], nodes: Mapping[str, NodeView]) -> 
     used = {peer.epoch for view in views for peer in view.peers.values() if peer.id in ids}
     for node in lacking:
         # Where the planned epoch is in use, a low one is right: replicas need lower epochs than their primaries.
-        epoch = node.epoch if node.epoch not in used else next(n for n in range(1, len(used) + 2) if n not in used)
+        epoch = _lowest_free_epoch(used) if node.epoch in used else node.epoch
         used.add(epoch)
         yield SetEpoch(node.name, epoch)
+
+
+def _lowest_free_epoch(used: Collection[int]) -> int:
+    epoch = 1
+    while epoch in used:
+        epoch += 1
+    return epoch
 
 
 def _meetings(connected: Sequence[PlannedNode], nodes: Mapping[str, NodeView]) -> Iterator[Meet]:
@@ -319,10 +354,12 @@ def _all_connected(views: Sequence[NodeView]) -> bool:
 def _cleanups(goal: Goal, nodes: Mapping[str, NodeView], known: Mapping[str, str]) -> Iterator[Forget]:
     """Forget the ids that members had before they lost their data, once no node needs them any more."""
     ports = {port for node in goal.members for port in (node.addresses.meet.port, node.addresses.host.port)}
-    there = {node.name for node in goal.members} | (known.keys() & nodes.keys())
-    living = {nodes[name].id for name in there} | set(known.values())
+    present = {node.name for node in goal.members} | (known.keys() & nodes.keys())
+    living = {nodes[name].id for name in present} | set(known.values())
     for name, view in nodes.items():
-        for peer in view.peers.values() if name in there else ():
+        if name not in present:
+            continue
+        for peer in view.peers.values():
             if peer.id in living:
                 continue
             dead = "fail" in peer.flags or "noaddr" in peer.flags
@@ -341,10 +378,8 @@ def _nudges(members: Mapping[str, NodeView]) -> Iterator[Nudge]:
             yield Nudge(name)
 
 
-def _promotions(
-    layout: Layout, nodes: Mapping[str, NodeView], absent: Mapping[str, str]
-) -> tuple[tuple[Step, ...], str]:
-    """Return the steps that promote replicas that are primaries in the layout, and what is waited for.
+def _promotions(layout: Layout, nodes: Mapping[str, NodeView], absent: Mapping[str, str]) -> Next:
+    """Return the steps that promote replicas that are primaries in the layout, or what is waited for.
 
     The `successor` of a shard gets a failover. Any other replica is reset, and becomes a primary without slots.
     `absent` has the ids of the dead primaries from which replicas take over by force.
@@ -361,39 +396,42 @@ def _promotions(
         if primary in absent.values() and primary not in names:
             return _promotion_by_force(leader, primary, nodes)
         if primary in owners - names.keys():
-            return (), f"the primary of {leader} does not answer"
+            return Next(waiting_for=f"the primary of {leader} does not answer")
         followed = names.get(primary, "")
         if followed and nodes[followed].myself.role == "replica":
             # The two were polled at different moments of a failover. `leader` may be a primary with slots and keys now.
-            return (), f"{leader} follows {followed}, which is a replica itself"
+            return Next(waiting_for=f"{leader} follows {followed}, which is a replica itself")
         shard = shards.get(followed)
         if shard is None or not shard.slots or successor(shard, layout) != leader:
             resets.append(Reset(leader))
             continue
         # One failover at a time: elections at the same time compete for votes.
         if view.link == "up":
-            return (Failover(leader),), ""
-        return (), f"{leader} is not in sync with {followed} yet"
-    return tuple(resets), ""
+            return Next((Failover(leader),))
+        return Next(waiting_for=f"{leader} is not in sync with {followed} yet")
+    return Next(tuple(resets))
 
 
-def _promotion_by_force(replica: str, dead: str, nodes: Mapping[str, NodeView]) -> tuple[tuple[Step, ...], str]:
-    """Promote a replica of the primary with the id `dead`. Return what `_promotions` returns.
+def _promotion_by_force(replica: str, dead: str, nodes: Mapping[str, NodeView]) -> Next:
+    """Return the step that promotes a replica of the primary with the id `dead`, or what is waited for.
 
     The other primaries elect the replica. Only if no majority of them lives, it takes over without an election.
     """
     view = nodes[replica]
-    ids, theirs = {each.id for each in nodes.values()}, view.peers[dead].slots
+    ids = {each.id for each in nodes.values()}
+    dead_slots = view.peers[dead].slots
     # A node that joined later shows the dead primary without slots. So the new owner has to be seen.
     shown = [peer.slots for each in nodes.values() for peer in each.peers.values() if peer.id in ids]
-    if not theirs or any(common(theirs, slots) for slots in shown):
-        return (), f"another node took over from the primary of {replica}, which has not noticed yet"
+    if not dead_slots or any(common(dead_slots, slots) for slots in shown):
+        return Next(waiting_for=f"another node took over from the primary of {replica}, which has not noticed yet")
     if not all(each.peers[dead].faults for each in nodes.values() if dead in each.peers):
         # The primary may live, and only this tool cannot reach it. It would go on taking writes.
-        return (), f"not every node has noticed that the primary of {replica} is gone"
+        return Next(waiting_for=f"not every node has noticed that the primary of {replica} is gone")
     voters = {peer.id for peer in view.peers.values() if peer.slots}
     living = voters & ids
-    return (Failover(replica, forced=True) if 2 * len(living) > len(voters) else TakeOver(replica),), ""
+    if 2 * len(living) > len(voters):
+        return Next((Failover(replica, forced=True),))
+    return Next((TakeOver(replica),))
 
 
 def _give_up(
@@ -409,7 +447,8 @@ def _give_up(
     # A replica refuses to forget its primary. So members follow another primary first. Leaving replicas keep theirs.
     orphans = {name for name, view in members.items() if view.myself.primary in ids}
     changes = _replications(layout, nodes, given_up=ids)
-    if steps := tuple(step for step in changes if step.node in orphans or isinstance(step, BumpEpoch)):
+    steps = tuple(step for step in changes if step.node in orphans or isinstance(step, BumpEpoch))
+    if steps:
         return Next(steps)
     if orphans:
         return Next(waiting_for=f"{min(orphans)} still follows a node that is gone")
@@ -429,8 +468,11 @@ def _replications(
     ids = {view.id for view in nodes.values()}
     leaders = {name: shard.primary for shard in layout.shards for name in shard.replicas}
     for name in [name for name in nodes if name in leaders]:
-        view, leader = nodes[name], nodes[leaders[name]]
-        known, followed = view.peers.get(leader.id), view.peers.get(view.myself.primary or "")
+        view = nodes[name]
+        leader_name = leaders[name]
+        leader = nodes[leader_name]
+        known = view.peers.get(leader.id)
+        followed = view.peers.get(view.myself.primary or "")
         ready = known is not None and not known.handshake and known.role == leader.myself.role == "primary"
         if not ready or followed is known:
             continue
@@ -441,9 +483,9 @@ def _replications(
             last_copy = bool(followed.slots) and followed.id not in ids and followed.id not in given_up
             able = not (only_empty or last_copy)
         if able:
-            found.append(Replicate(name, leaders[name], leader.id))
+            found.append(Replicate(name, leader_name, leader.id))
             if view.myself.role == "primary" and view.epoch > leader.epoch:
-                overtaken[leaders[name]] = BumpEpoch(leaders[name])
+                overtaken[leader_name] = BumpEpoch(leader_name)
     # The other nodes know the replica's own epoch, and would ignore that it follows a primary with a lower one.
     return (*overtaken.values(), *(step for step in found if step.primary not in overtaken))
 
@@ -463,9 +505,10 @@ def may_part(goal: Goal, agreement: Agreement, views: Views) -> bool:
     The members must agree about everything else. But if a leaving node is lost, the cluster is not healthy before they
     forget it. Then the members only have to answer and to know each other.
     """
-    names = {node.name for node in goal.leaving}
+    leaving = {node.name for node in goal.leaving}
     # A primary that gave its last slot away follows the new owner. Nothing has to wait until it is in sync.
-    others = Agreement(agreement.layout, tuple(d for d in agreement.doubts if not names & {d.node, d.about}))
+    doubts = tuple(doubt for doubt in agreement.doubts if doubt.node not in leaving and doubt.about not in leaving)
+    others = Agreement(agreement.layout, doubts)
     if lost_nodes(goal.leaving, views):
         return not others.of("silent", "mode", "identity", "unknown")
     return may_move_slots(others)

@@ -29,7 +29,7 @@ from valkey_bootstrap.reconcile.rules.migrations import reads_keys_of
 from valkey_bootstrap.reconcile.rules.topology import unowned_slots
 from valkey_bootstrap.reconcile.rules.views import NodeView, Silent, Views, answering_nodes
 
-_OPEN = re.compile(r"\[([0-9]{1,5})-([<>])-([0-9a-f]{40})\]")
+_OPEN = re.compile(r"\[(?P<slot>[0-9]{1,5})-(?P<arrow>[<>])-(?P<other>[0-9a-f]{40})\]")
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,9 +107,9 @@ def read_opening(node: str, text: str) -> Opening:
         ValueError: the text is not in that form.
     """
     found = _OPEN.fullmatch(text)
-    if found is None or int(found[1]) >= SLOTS:
+    if found is None or int(found["slot"]) >= SLOTS:
         raise ValueError(f"not an open slot: {text[:80]!r}")
-    return Opening(int(found[1]), node, "migrating" if found[2] == ">" else "importing", found[3])
+    return Opening(int(found["slot"]), node, "migrating" if found["arrow"] == ">" else "importing", found["other"])
 
 
 def openings(views: Views) -> tuple[Opening, ...]:
@@ -120,10 +120,14 @@ def openings(views: Views) -> tuple[Opening, ...]:
     """
     nodes = answering_nodes(views)
     names = {view.id: name for name, view in nodes.items()}
-    found = [(name, text) for name, view in nodes.items() if view.link != "down" for text in view.myself.open_slots]
-    leaders = [names.get(nodes[name].myself.primary or nodes[name].id) for name, _ in found]
-    told = {(leader, text): None for leader, (_, text) in zip(leaders, found, strict=True) if leader}
-    return tuple(read_opening(name, text) for name, text in told)
+    reported: list[tuple[str, str]] = []
+    for view in nodes.values():
+        if view.link == "down":
+            continue
+        leader = names.get(view.myself.primary or view.id)
+        if leader:
+            reported += [(leader, text) for text in view.myself.open_slots]
+    return tuple(read_opening(leader, text) for leader, text in dict.fromkeys(reported))
 
 
 def to_count(views: Views) -> tuple[tuple[str, int], ...]:
@@ -177,18 +181,22 @@ def _repair_slot(situation: _Situation, found: list[Opening], keys: Keys) -> Ite
 
 def _inherit(situation: _Situation, found: list[Opening]) -> Repairing:
     """Decide about a slot whose owner is not among the nodes that answer."""
-    slot, node = found[0].slot, found[0].node
+    slot = found[0].slot
+    node = found[0].node
     if situation.silent or slot not in situation.unowned:
         why = f"has the half moved slot {slot}, but no node that answers owns it{situation.silence()}"
         return Stuck(slot, node, why, needs_silent=bool(situation.silent))
     target = next((each.node for each in found if each.direction == "importing"), None)
+    if target:
+        return Claim(slot, target)
     # Without a target, the owner died after the move, and the source has no key of the slot any more.
-    return Claim(slot, target) if target else Close(slot, node, node)
+    return Close(slot, node, node)
 
 
 def _end(situation: _Situation, leaving: Opening, found: list[Opening], keys: Keys) -> Repairing:
     """Decide about a slot that its owner is migrating."""
-    slot, owner = leaving.slot, leaving.node
+    slot = leaving.slot
+    owner = leaving.node
     target = situation.leader(leaving.other)
     if target == owner:
         # The target has become a replica of the source, so it has no key that the source lacks.
@@ -197,7 +205,9 @@ def _end(situation: _Situation, leaving: Opening, found: list[Opening], keys: Ke
         importing = any(each.node == target and each.direction == "importing" for each in found)
         # A target that is not importing redirects clients, so no new key was written there.
         able = importing and reads_keys_of(situation.nodes[owner], situation.nodes[target])
-        return Finish(slot, owner, target) if able or keys.get((target, slot)) else Close(slot, owner, owner)
+        if able or keys.get((target, slot)):
+            return Finish(slot, owner, target)
+        return Close(slot, owner, owner)
     if situation.silent:
         why = f"is moving slot {slot} to a node that does not answer{situation.silence()}"
         return Stuck(slot, owner, why, needs_silent=True)
@@ -241,8 +251,9 @@ class _Situation:
         The result is None if the node or its primary does not answer.
         """
         seen_ids: set[str] = set()
-        while (name := self._names.get(node_id)) is not None and node_id not in seen_ids:
+        while node_id in self._names and node_id not in seen_ids:
             seen_ids.add(node_id)
+            name = self._names[node_id]
             view: NodeView = self.nodes[name]
             if view.myself.role == "primary":
                 return name

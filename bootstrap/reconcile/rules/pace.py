@@ -81,7 +81,9 @@ def left_by_command(values: Mapping[str, str], originals: Mapping[str, str]) -> 
     Every command that sets temporary values also sets the ping interval. Redis 7.0 has no such setting.
     """
     ping = values.get("cluster-ping-interval")
-    return left_open(values, originals) if ping is None or ping in _SET["cluster-ping-interval"] else {}
+    if ping is not None and ping not in _SET["cluster-ping-interval"]:
+        return {}
+    return left_open(values, originals)
 
 
 def pace_for(nodes: int, *, pings: bool = True, containers: bool = False) -> Pace:
@@ -90,10 +92,14 @@ def pace_for(nodes: int, *, pings: bool = True, containers: bool = False) -> Pac
     Servers without `pings` lack `cluster-ping-interval`, as Redis 7.0 does. They ping after half the node timeout, so
     that the timeout decides both.
     """
-    if nodes > (BRISK_IN_CONTAINERS_UP_TO if containers or not pings else BRISK_UP_TO):
+    brisk_up_to = BRISK_IN_CONTAINERS_UP_TO if containers or not pings else BRISK_UP_TO
+    if nodes > brisk_up_to:
         return CALM
-    # With more nodes some answer late at times. The longer timeout keeps them from being flagged as failing.
-    return BRISK if nodes <= (BRISK_UP_TO / 2 if pings else BRISK_UP_TO / 4) else Pace(BRISK.ping, 2 * BRISK.timeout)
+    shortest_timeout_up_to = BRISK_UP_TO / 2 if pings else BRISK_UP_TO / 4
+    if nodes > shortest_timeout_up_to:
+        # With more nodes some answer late at times. The longer timeout keeps them from being flagged as failing.
+        return Pace(BRISK.ping, 2 * BRISK.timeout)
+    return BRISK
 
 
 def strained(agreement: Agreement, round_trip: float) -> bool:

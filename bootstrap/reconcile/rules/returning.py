@@ -32,7 +32,9 @@ def read_claim(nodes_file: bytes) -> Claim | None:
     for own in peers.values():
         if "myself" in own.flags:
             leader = peers.get(own.primary or own.id)
-            return Claim(leader.slots if leader else (), own.epoch if own.role == "primary" else 0)
+            slots = leader.slots if leader else ()
+            epoch = own.epoch if own.role == "primary" else 0
+            return Claim(slots, epoch)
     return None
 
 
@@ -53,8 +55,12 @@ def outranking(claims: Collection[Claim], layout: Layout, nodes: Mapping[str, No
         for shard in layout.shards
         if any(common(shard.slots, claim.slots) and nodes[shard.primary].epoch <= claim.epoch for claim in claims)
     ]
+    if not low:
+        return ()
     highest = max((peer.epoch for view in nodes.values() for peer in view.peers.values()), default=0)
     able = [name for name in low if nodes[name].epoch < highest]
+    if able:
+        return tuple(map(BumpEpoch, able))
     # A node that has the highest epoch cannot raise it. So another one has to exceed it first.
     others = sorted((name for name in nodes if name not in low), key=lambda name: nodes[name].myself.role)
-    return tuple(map(BumpEpoch, able or (others[:1] if low else ())))
+    return tuple(map(BumpEpoch, others[:1]))

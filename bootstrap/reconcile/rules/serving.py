@@ -17,8 +17,10 @@ def unserved(views: Views, refused: Mapping[str, str]) -> str:
     nodes = [view for view in answers.values() if view.myself.role == "primary" and view.state == "ok"]
     # One that has moved reports ok for a while, and sends clients to the old addresses of the others.
     serving = [view.myself for view in nodes if view.links or view.alone]
-    if free := gaps([pair for node in serving for pair in node.slots]):
+    free = gaps([pair for node in serving for pair in node.slots])
+    if free:
         return f"no primary accepts writes for {slots_text(expand(free))}"
-    if lost := [name for name in nameless(answers) if answers[name].myself.slots]:
+    lost = [name for name in nameless(answers) if answers[name].myself.slots]
+    if lost:
         return f"clients of {lost[0]} are sent to the host `{NO_NAME}`"
     return ""

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 
+from valkey_bootstrap.planning.layout import Shard
 from valkey_bootstrap.planning.plan import Plan
-from valkey_bootstrap.planning.slots import expand, gaps, union
-from valkey_bootstrap.reconcile.rules.views import Views, answering_nodes
+from valkey_bootstrap.planning.slots import SlotRange, expand, gaps, union
+from valkey_bootstrap.reconcile.rules.views import NodeView, Views, answering_nodes
 
 
 def with_present_slots(plan: Plan, views: Views) -> Plan:
@@ -15,16 +16,21 @@ def with_present_slots(plan: Plan, views: Views) -> Plan:
 
     Slots without an owner go to the first shard that has none: most likely it has lost them with its data.
     """
-    shown = {name: view.peers.get(view.myself.primary or view.id) for name, view in answering_nodes(views).items()}
-    present = {
-        shard.primary: union(pair for name in shard.nodes if (leader := shown.get(name)) for pair in leader.slots)
-        for shard in plan.layout.shards
-    }
+    nodes = answering_nodes(views)
+    present = {shard.primary: _present_slots(shard, nodes) for shard in plan.layout.shards}
     if all(expand(present[shard.primary]) <= expand(shard.slots) for shard in plan.layout.shards):
         return plan
-    if bare := next((name for name, slots in present.items() if not slots), None):
+    bare = next((name for name, slots in present.items() if not slots), None)
+    if bare:
         present[bare] = gaps(union(pair for slots in present.values() for pair in slots))
     return replace(plan, nodes=tuple(replace(node, slots=present.get(node.name, ())) for node in plan.nodes))
+
+
+def _present_slots(shard: Shard, nodes: Mapping[str, NodeView]) -> tuple[SlotRange, ...]:
+    """Return the slots that the nodes of a planned shard own, or show as those of their primary."""
+    views = [nodes[name] for name in shard.nodes if name in nodes]
+    leaders = [view.peers.get(view.myself.primary or view.id) for view in views]
+    return union(pair for leader in leaders if leader for pair in leader.slots)
 
 
 def regrouped(plan: Plan, views: Views) -> Iterator[tuple[str, str]]:
@@ -34,7 +40,9 @@ def regrouped(plan: Plan, views: Views) -> Iterator[tuple[str, str]]:
     for shard in plan.layout.shards:
         present = [name for name in shard.nodes if name in nodes]
         for name in present:
-            if (leader := names.get(nodes[name].myself.primary or "", name)) not in shard.nodes:
+            leader = names.get(nodes[name].myself.primary or "", name)
+            if leader not in shard.nodes:
                 yield name, f"is a replica of {leader}, which is in another --shard"
         owners = [name for name in present if nodes[name].myself.slots]
-        yield from ((name, f"has slots of its own, but is in one --shard with {owners[0]}") for name in owners[1:])
+        for name in owners[1:]:
+            yield name, f"has slots of its own, but is in one --shard with {owners[0]}"

@@ -22,17 +22,28 @@ class Lost(NamedTuple):
     primary: str | None
 
 
+class TrappedReplica(NamedTuple):
+    """A replica that another node shows as a primary for ever; see `trapped_replicas`."""
+
+    holder: str  # the node that shows it as a primary
+    replica: str
+    leader: str  # the replica's primary
+
+
 def current_layout(nodes: Mapping[str, NodeView], lost: Mapping[str, Lost] | None = None) -> Layout:
     """Return the topology, from what every node reports about itself. Replicas of unknown primaries are left out."""
-    names = {view.id: name for name, view in nodes.items()} | {each.id: name for name, each in (lost or {}).items()}
-    roles = {name: (view.myself.primary, view.myself.slots) for name, view in nodes.items()}
-    roles |= {name: (each.primary, each.slots) for name, each in (lost or {}).items()}
+    lost = lost or {}
+    names = {view.id: name for name, view in nodes.items()} | {node.id: name for name, node in lost.items()}
+    described: dict[str, Peer | Lost] = {name: view.myself for name, view in nodes.items()}
+    described.update(lost)
     replicas: dict[str, list[str]] = {}
-    for name, (primary, _) in roles.items():
-        if primary is not None and primary in names:
-            replicas.setdefault(names[primary], []).append(name)
+    for name, node in described.items():
+        if node.primary is not None and node.primary in names:
+            replicas.setdefault(names[node.primary], []).append(name)
     return make_layout(
-        Shard(name, slots, tuple(replicas.get(name, ()))) for name, (primary, slots) in roles.items() if primary is None
+        Shard(name, node.slots, tuple(replicas.get(name, ())))
+        for name, node in described.items()
+        if node.primary is None
     )
 
 
@@ -55,8 +66,9 @@ def kept_layout(
             slots[name] = union([*slots[name], *found])
     planned = {node.name: node for node in members}
     for node in members:
-        has_place = bool(slots[node.name]) if node.name in slots else not is_orphan(nodes[node.name], nodes)
-        if has_place:
+        owns_slots = bool(slots.get(node.name))
+        is_replica = node.name not in slots
+        if owns_slots or (is_replica and not is_orphan(nodes[node.name], nodes)):
             continue
         home = planned.get(node.primary or node.name, node)
         leader = next((name for name, view in nodes.items() if common(view.myself.slots, home.slots)), node.primary)
@@ -72,11 +84,14 @@ def _new_owners(
     """Return the nodes that should get the slots without an owner; see `kept_layout`."""
     free = unowned_slots(nodes)
     found: dict[str, list[SlotRange]] = {}
-    for slot in expand(free) & holders.keys() if holders else ():
-        found.setdefault(holders[slot], []).append((slot, slot))
+    if holders:
+        for slot in expand(free) & holders.keys():
+            found.setdefault(holders[slot], []).append((slot, slot))
     free = common(free, gaps((slot, slot) for slot in holders))
+    if not free:
+        return found
     names = {view.id: name for name, view in nodes.items()}
-    for node in members if free else ():
+    for node in members:
         leader = names.get(nodes[node.name].myself.primary or "", node.name)
         found.setdefault(leader, []).extend(common(node.slots, free))
     return found
@@ -89,22 +104,33 @@ def dropped_slots(nodes: Mapping[str, NodeView], holders: Mapping[int, str]) -> 
     command it has given the slot and its keys to another node, which is the only one that does not show that.
     """
     free = unclaimed_slots(nodes)
+    if not free:
+        return {}
     primaries = {view.id: name for name, view in nodes.items() if view.myself.role == "primary"}
-    shown: dict[int, Counter[str]] = {}
-    for view in nodes.values() if free else ():
-        for peer in view.peers.values():
-            for slot in expand(common(peer.slots, free)) if peer.slots else ():
-                shown.setdefault(slot, Counter())[peer.id] += 1
     found: dict[str, set[int]] = {}
-    for slot, owners in shown.items():
+    for slot, owners in _shown_owners(nodes, free).items():
         # The data of an owner that does not answer may come back.
         if owners.keys() <= primaries.keys():
-            found.setdefault(holders.get(slot, primaries[owners.most_common()[-1][0]]), set()).add(slot)
+            least_shown, _ = owners.most_common()[-1]
+            new_owner = holders.get(slot, primaries[least_shown])
+            found.setdefault(new_owner, set()).add(slot)
     return {name: frozenset(slots) for name, slots in found.items()}
 
 
-def trapped_replicas(nodes: Mapping[str, NodeView]) -> Iterator[tuple[str, str, str]]:
-    """Find replicas that another node shows as primaries for ever. Yield that node, the replica and its primary.
+def _shown_owners(nodes: Mapping[str, NodeView], slots: Sequence[SlotRange]) -> dict[int, Counter[str]]:
+    """Return how many nodes show which id as the owner of each of these slots."""
+    shown: dict[int, Counter[str]] = {}
+    for view in nodes.values():
+        for peer in view.peers.values():
+            if not peer.slots:
+                continue
+            for slot in expand(common(peer.slots, slots)):
+                shown.setdefault(slot, Counter())[peer.id] += 1
+    return shown
+
+
+def trapped_replicas(nodes: Mapping[str, NodeView]) -> Iterator[TrappedReplica]:
+    """Find replicas that another node shows as primaries for ever.
 
     That node has stored a higher config epoch for the replica than the replica's primary has. So it ignores what the
     replica reports about itself. See "Config epochs: the trap" in docs/architecture.md.
@@ -117,7 +143,7 @@ def trapped_replicas(nodes: Mapping[str, NodeView]) -> Iterator[tuple[str, str, 
         for holder, view in nodes.items():
             line = view.peers.get(own.id)
             if line and line.role == "primary" and line.epoch > nodes[leader].epoch:
-                yield holder, replica, leader
+                yield TrappedReplica(holder, replica, leader)
 
 
 def unclaimed_slots(nodes: Mapping[str, NodeView]) -> tuple[SlotRange, ...]:
@@ -152,8 +178,10 @@ def best_copy(replicas: Collection[str], nodes: Mapping[str, NodeView]) -> str:
 
 def members_of(leaving: Sequence[PlannedNode], views: Views) -> Views:
     """Return the views that must agree with each other: without leaving and absent nodes that are already out."""
-    known, nodes = still_known(leaving, views), answering_nodes(views)
-    answering, leaving_names = {view.id for view in nodes.values()}, {node.name for node in leaving}
+    known = still_known(leaving, views)
+    nodes = answering_nodes(views)
+    answering = {view.id for view in nodes.values()}
+    leaving_names = {node.name for node in leaving}
     staying = [view for name, view in nodes.items() if name not in leaving_names]
 
     def is_out(name: str) -> bool:
@@ -172,7 +200,8 @@ def members_of(leaving: Sequence[PlannedNode], views: Views) -> Views:
 
 def without(nodes: Sequence[PlannedNode], views: Views) -> Views:
     """Return the views without some nodes, and without what the others report about them."""
-    ids, names = set(still_known(nodes, views).values()), {node.name for node in nodes}
+    ids = set(still_known(nodes, views).values())
+    names = {node.name for node in nodes}
     return {name: _without_peers(view, ids) for name, view in views.items() if name not in names}
 
 
@@ -197,10 +226,12 @@ def still_known(leaving: Sequence[PlannedNode], views: Views) -> dict[str, str]:
     found = {}
     for node in leaving:
         # A node that answers is recognised by its id, any other one by its address.
-        if node.name in nodes and nodes[node.name].id in known:
+        if node.name not in nodes:
+            ids = [peer.id for peer in silent if is_at(peer, node.addresses)]
+            if ids:
+                found[node.name] = ids[0]
+        elif nodes[node.name].id in known:
             found[node.name] = nodes[node.name].id
-        elif node.name not in nodes and (ids := [peer.id for peer in silent if is_at(peer, node.addresses)]):
-            found[node.name] = ids[0]
     return found
 
 
@@ -222,13 +253,13 @@ def not_joined(nodes: Sequence[PlannedNode], views: Views) -> list[PlannedNode]:
 
     Such nodes may know each other: a command may have been killed while it introduced them.
     """
-    there = answering_nodes(views)
-    names = {view.id: name for name, view in there.items()}
-    if any(view.myself.slots for view in there.values()):
-        empty = {name for name, view in there.items() if view.myself.role == "primary" and not view.myself.slots}
+    running = answering_nodes(views)
+    names = {view.id: name for name, view in running.items()}
+    if any(view.myself.slots for view in running.values()):
+        empty = {name for name, view in running.items() if view.myself.role == "primary" and not view.myself.slots}
     else:
-        empty = {name for name, view in there.items() if view.blank}
-    apart = {node.name: node for node in nodes if node.name not in there or node.name in empty}
+        empty = {name for name, view in running.items() if view.blank}
+    apart = {node.name: node for node in nodes if node.name not in running or node.name in empty}
 
     def is_apart(peer: Peer) -> bool:
         if peer.id in names:
@@ -236,10 +267,10 @@ def not_joined(nodes: Sequence[PlannedNode], views: Views) -> list[PlannedNode]:
         return any(is_at(peer, node.addresses) for node in apart.values())
 
     def has_joined(node: PlannedNode) -> bool:
-        known_by_members = any(
-            _knows(view, node, views.get(node.name)) for name, view in there.items() if name not in apart
-        )
-        return known_by_members or (node.name in there and not all(map(is_apart, _known_peers(there[node.name]))))
+        members = (view for name, view in running.items() if name not in apart)
+        if any(_knows(member, node, views.get(node.name)) for member in members):
+            return True
+        return node.name in running and not all(map(is_apart, _known_peers(running[node.name])))
 
     # When a node has joined, the nodes that it knows have joined, too.
     while joined := [name for name, node in apart.items() if has_joined(node)]:

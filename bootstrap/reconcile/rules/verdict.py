@@ -34,13 +34,15 @@ def judge(
     shows them, too: otherwise the slots are moving.
     """
     agreement = agree(views, announced)
-    nodes, earlier, new = answering_nodes(views), answering_nodes(before or {}), copying(views)
+    new_replicas = copying(views)
     doubts = [
         doubt
         for doubt in agreement.doubts
-        if doubt.kind != "hidden" and not (doubt.kind == "replication" and doubt.node in new)
+        if doubt.kind != "hidden" and not (doubt.kind == "replication" and doubt.node in new_replicas)
     ]
     if before:
+        nodes = answering_nodes(views)
+        earlier = answering_nodes(before)
         doubts = [doubt for doubt in doubts if doubt.kind != "coverage" and _lasts(doubt, nodes, earlier)]
         doubts += coverage(nodes, earlier)
     doubts += (Doubt(name, "refusal", f"refuses writes: {reason}") for name, reason in (refusals or {}).items())
@@ -64,8 +66,10 @@ def _denied(doubt: Doubt, nodes: Mapping[str, NodeView]) -> frozenset[int | str]
     peer = nodes[doubt.node].peers.get(own.id)
     if peer is None:
         return frozenset()
-    role = {"role"} if (peer.role, peer.primary) != (own.role, own.primary) else set[str]()
-    return frozenset({*(expand(peer.slots) ^ expand(own.slots)), *role})
+    denied: set[int | str] = set(expand(peer.slots) ^ expand(own.slots))
+    if (peer.role, peer.primary) != (own.role, own.primary):
+        denied.add("role")
+    return frozenset(denied)
 
 
 def copying(views: Views) -> dict[str, str]:
@@ -77,8 +81,11 @@ def copying(views: Views) -> dict[str, str]:
     synced = Counter((view.myself.primary, view.myself.address.port) for view in nodes.values() if view.link == "up")
     found = {}
     for name, view in nodes.items():
-        primary, port = names.get(view.myself.primary or "", ""), view.myself.address.port
-        if view.link == "down" and primary and nodes[primary].attached.count(port) > synced[view.myself.primary, port]:
+        primary = names.get(view.myself.primary or "")
+        if view.link != "down" or not primary:
+            continue
+        port = view.myself.address.port
+        if nodes[primary].attached.count(port) > synced[view.myself.primary, port]:
             found[name] = primary
     return found
 
@@ -120,4 +127,5 @@ def missing_replicas(layout: Layout) -> Iterator[Gap]:
         richest = max(replicas.values(), key=len)
         spare = richest.pop() if len(richest) > 1 else ""
         yield Gap(primary, "has no replica, unlike other primaries", primary, spare)
-        replicas[primary] += [spare] if spare else []
+        if spare:
+            replicas[primary].append(spare)

@@ -163,12 +163,20 @@ def parse_nodes(text: str) -> dict[str, Peer]:
     return {peer.id: peer for peer in peers}
 
 
+# The positions of fields in a line of CLUSTER NODES. The slots follow after the fixed fields.
+_FLAGS_FIELD = 2
+_PING_FIELD = 4
+_PONG_FIELD = 5
+_EPOCH_FIELD = 6
+_FIXED_FIELDS = 8
+
+
 def _parse_peer(line: str) -> Peer:
     parts = line.split()
-    if len(parts) < 8:
+    if len(parts) < _FIXED_FIELDS:
         raise ValueError(f"CLUSTER NODES line with {len(parts)} fields: {line[:120]!r}")
     # Without the times of ping and pong, all other nodes of a settled cluster write the same line about a node.
-    return _make_peer((*parts[:4], *parts[6:]))
+    return _make_peer((*parts[:_PING_FIELD], *parts[_EPOCH_FIELD:]))
 
 
 @lru_cache(maxsize=4096)
@@ -200,12 +208,13 @@ def _address(host: str, port: int) -> Address:
 
 def parse_range(text: str) -> SlotRange:
     """Parse slots as servers write them: ``5`` or ``7-9``."""
-    first, _, last = text.partition("-")
-    bounds = int(first), int(last or first)
-    if not 0 <= bounds[0] <= bounds[1] < SLOTS:
+    first_text, _, last_text = text.partition("-")
+    first = int(first_text)
+    last = int(last_text or first_text)
+    if not 0 <= first <= last < SLOTS:
         # Refused here, before the range is expanded: one of 10**12 slots would take all memory.
         raise ValueError(f"no slots: {text[:40]!r}")
-    return bounds
+    return first, last
 
 
 def parse_listed(reply: object) -> dict[str, Address]:
@@ -222,23 +231,26 @@ def parse_listed(reply: object) -> dict[str, Address]:
         for node in entry[2:]:
             if not isinstance(node, list) or len(node) < 3 or not isinstance(node[1], int):
                 raise ValueError(f"CLUSTER SLOTS node {str(node)[:80]!r}")
+            host, port, node_id = node[0], node[1], node[2]
             # Equal ids share one string, since their number is the square of the number of nodes.
-            found[sys.intern(str(node[2]))] = _address(str(node[0] or ""), int(node[1]))
+            found[sys.intern(str(node_id))] = _address(str(host or ""), int(port))
     return found
 
 
 def parse_functions(reply: object) -> tuple[str, ...]:
     """Return the library names in a reply to FUNCTION LIST: flat name-value lists or maps. An error gives none."""
-    names = []
-    for library in reply if isinstance(reply, list) else []:
-        table = library if isinstance(library, dict) else _pairs(library)
-        names.append(str(table.get("library_name", "?")))
-    return tuple(names)
+    if not isinstance(reply, list):
+        return ()
+    return tuple(str(_as_map(library).get("library_name", "?")) for library in reply)
 
 
-def _pairs(flat: object) -> dict[str, object]:
-    items = list(flat) if isinstance(flat, list) else []
-    return {str(key): value for key, value in zip(items[::2], items[1::2], strict=False)}
+def _as_map(reply: object) -> Mapping[str, object]:
+    """Return a map as it is, and a flat list of names and values as a map. Any other reply gives an empty one."""
+    if isinstance(reply, dict):
+        return reply
+    if isinstance(reply, list):
+        return {str(key): value for key, value in zip(reply[::2], reply[1::2], strict=False)}
+    return {}
 
 
 def make_view(info: Mapping[str, str], state: str, nodes: str, slots: object, libraries: object) -> NodeView:
@@ -247,17 +259,23 @@ def make_view(info: Mapping[str, str], state: str, nodes: str, slots: object, li
     own = [peer.id for peer in peers.values() if "myself" in peer.flags]
     if len(own) != 1:
         raise ValueError(f"CLUSTER NODES has {len(own)} lines flagged myself")
+    own_id = own[0]
     if _heard_of_none(info, nodes):
         peers = {peer.id: replace(peer, connected="myself" in peer.flags) for peer in peers.values()}
-    offset = info.get("slave_repl_offset") if info.get("role") == "slave" else info.get("master_repl_offset")
+    if info.get("role") == "slave":
+        offset = info.get("slave_repl_offset")
+        link = info.get("master_link_status", "")
+    else:
+        offset = info.get("master_repl_offset")
+        link = ""
     return NodeView(
-        id=own[0],
+        id=own_id,
         flavor=flavor_of(info),
         version=version_of(info),
         state=state,
-        epoch=peers[own[0]].epoch,
+        epoch=peers[own_id].epoch,
         peers=peers,
-        link=info.get("master_link_status", "") if info.get("role") == "slave" else "",
+        link=link,
         offset=int(offset or 0),
         synced=info.get("master_link_down_since_seconds") != "-1",
         attached=tuple(sorted(_attached(info))),
@@ -283,15 +301,20 @@ def _heard_of_none(info: Mapping[str, str], nodes: str) -> bool:
     uptime = int(info.get("uptime_in_seconds", 0))
     if uptime < 2:
         return False
+    now_seconds = int(info.get("server_time_usec", 0)) // 10**6
+    latest_start_ms = (now_seconds - uptime + 1) * 1000
+    has_stored_pong = False
     # The nodes of a healthy cluster ping each other every second. So the first line usually decides.
-    loaded = (int(info.get("server_time_usec", 0)) // 10**6 - uptime + 1) * 1000
-    others = (fields for line in nodes.splitlines() if "myself" not in (fields := line.split())[2])
-    known = False
-    for pong in (int(fields[5]) for fields in others):
-        if pong > loaded:
+    for line in nodes.splitlines():
+        fields = line.split()
+        if "myself" in fields[_FLAGS_FIELD]:
+            continue
+        pong_ms = int(fields[_PONG_FIELD])
+        if pong_ms > latest_start_ms:
             return False
-        known = known or pong > 0
-    return known
+        if pong_ms > 0:
+            has_stored_pong = True
+    return has_stored_pong
 
 
 def flavor_of(info: Mapping[str, str]) -> Literal["valkey", "redis"]:
@@ -306,12 +329,15 @@ def version_of(info: Mapping[str, str]) -> Version:
 def _attached(info: Mapping[str, str]) -> Iterable[int]:
     """Return the ports in lines such as ``slave0:ip=127.0.0.1,port=7003,state=wait_bgsave``."""
     for name, value in info.items():
-        port = value.partition("port=")[2].partition(",")[0]
-        if name.startswith("slave") and name[5:].isdigit() and port.isdigit():
-            yield int(port)
+        if name.startswith("slave") and name.removeprefix("slave").isdigit():
+            _, _, from_port = value.partition("port=")
+            port, _, _ = from_port.partition(",")
+            if port.isdigit():
+                yield int(port)
 
 
 def _keyspace(info: Mapping[str, str]) -> Iterable[tuple[str, int]]:
     for name, value in info.items():
-        if name.startswith("db") and name[2:].isdigit() and value.startswith("keys="):
-            yield name, int(value.split(",")[0].removeprefix("keys="))
+        if name.startswith("db") and name.removeprefix("db").isdigit() and value.startswith("keys="):
+            keys, _, _ = value.removeprefix("keys=").partition(",")
+            yield name, int(keys)
