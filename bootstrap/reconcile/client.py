@@ -29,6 +29,7 @@ from valkey_bootstrap.reconcile.nodes import (
     RawCommand,
     Reply,
     ServerError,
+    StreamingClient,
     Unreachable,
     harmless_reply,
 )
@@ -50,6 +51,11 @@ _INCOMPLETE = object()
 
 _BUFFER = 1 << 20
 
+_REPLY_READ_BYTES = 1 << 16
+
+_SNAPSHOT_HEADER = re.compile(rb"\$(?:EOF:(?P<end_mark>.{40})|(?P<size>\d+))")
+"""The line before a snapshot. The end of the snapshot is known by a mark, or by the size."""
+
 _LOGIN_ERRORS = ("NOAUTH ", "WRONGPASS ")
 
 
@@ -70,7 +76,8 @@ class _Stream:
     """An open connection. It raises `OSError` if it is lost, and `hiredis.ProtocolError` if it gets no RESP."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self._reader, self.writer = reader, writer
+        self._reader = reader
+        self.writer = writer
         # hiredis takes any value for an error reply, although its types ask for an exception.
         as_value: Any = _server_error
         self._parser = hiredis.Reader(
@@ -88,48 +95,56 @@ class _Stream:
 
     async def line(self) -> bytes:
         """Return the next line that is not empty. A server sends empty ones while its replica has to wait."""
-        while (line := await self._reader.readline()) == b"\n":
-            pass
+        line = await self._reader.readline()
+        while line == b"\n":
+            line = await self._reader.readline()
         if not line:
             raise ConnectionError("connection closed by server")
         return line.rstrip()
 
     async def piece(self, seconds: float) -> bytes:
         with anyio.fail_after(seconds):
-            if not (data := await self._reader.read(_BUFFER)):
-                raise ConnectionError("connection closed by server")
+            return await self._read(_BUFFER)
+
+    async def _read(self, most_bytes: int) -> bytes:
+        data = await self._reader.read(most_bytes)
+        if not data:
+            raise ConnectionError("connection closed by server")
         return data
 
     async def receive(self, seconds: float | None, *, raw: bool = False) -> Reply:
+        decode = not raw
         # Most replies have arrived already. A time limit for each would take as long as parsing it, which matters when
         # a million keys move.
-        if (reply := self._parser.gets(not raw)) is _INCOMPLETE:
+        reply = self._parser.gets(decode)
+        if reply is _INCOMPLETE:
             with anyio.fail_after(seconds):
                 while reply is _INCOMPLETE:
-                    if not (data := await self._reader.read(65536)):
-                        raise ConnectionError("connection closed by server")
-                    self._parser.feed(data)
-                    reply = self._parser.gets(not raw)
+                    self._parser.feed(await self._read(_REPLY_READ_BYTES))
+                    reply = self._parser.gets(decode)
         self.last_reply = reply
         return reply
 
 
-class NodeConnection(NodeClient):
-    """Implements `NodeClient` for real servers."""
+class NodeConnection(NodeClient, StreamingClient):
+    """Implements `NodeClient` and `StreamingClient` for real servers."""
 
     def __init__(
         self, address: Address, credentials: Credentials, timeout: float, context: ssl.SSLContext | None = None
     ) -> None:
         self.address = address
-        self._credentials, self._timeout, self._context = credentials, timeout, context
+        self._credentials = credentials
+        self._timeout = timeout
+        self._context = context
         self._stream: _Stream | None = None
 
     async def run(self, *commands: Command) -> Sequence[Reply]:
         return [harmless_reply(reply) for reply in await self._exchange(commands, self._timeout)]
 
     async def run_raw(self, *commands: RawCommand, within: float | None = None) -> Sequence[Reply]:
+        seconds = self._timeout if within is None else within
         try:
-            with anyio.fail_after(self._timeout if within is None else within):
+            with anyio.fail_after(seconds):
                 return await self._exchange(commands, None, raw=True)
         except TimeoutError as error:
             raise self._no_answer() from error
@@ -147,8 +162,10 @@ class NodeConnection(NodeClient):
             self._stream.writer.transport.abort()
             self._stream = None
 
+    def streaming(self) -> StreamingClient:
+        return self
+
     async def run_packed(self, pieces: Iterable[bytes], count: int, *, within: float) -> Sequence[Reply]:
-        """Do what `run_raw` does for `count` commands that are encoded already, and need not be in memory at once."""
         async with self._opened(within) as stream:
             for piece in pieces:
                 await stream.write(piece, within)
@@ -157,34 +174,32 @@ class NodeConnection(NodeClient):
     async def snapshot(
         self, write: Callable[[bytes], Awaitable[None]], begun: Callable[[], None], seconds: float
     ) -> None:
-        """Receive the server's data as an RDB file, as a replica would. `begun` is called at the moment it shows."""
         (info,) = await self.run(("INFO", "server"))
         version = parse_info(str(info)).get("valkey_version", "")
         # Without `eof` the server would write the file to its own disk. Without its version, it would send an older
         # format, and break off at a value that this format lacks. Servers that do not know an option refuse it.
         await self.run(("REPLCONF", "capa", "eof"), ("REPLCONF", "rdb-only", "1"), ("REPLCONF", "version", version))
         async with self._opened(seconds) as stream:
-            await stream.send([("PSYNC", "?", "-1")], seconds)
-            with anyio.fail_after(seconds):
-                answer = await stream.line()
-            if answer.startswith(b"+"):
-                begun()
-                # A server that writes the file to its disk first announces it only afterwards.
-                with anyio.fail_after(max(seconds, SAVE_SECONDS)):
-                    answer = await stream.line()
-            if not (announced := re.fullmatch(rb"\$(?:EOF:(.{40})|(\d+))", answer)):
-                reason = harmless(answer.decode(errors="replace").removeprefix("-"))
-                hint = "the user needs the permissions +psync and +replconf, and a replica its primary"
-                raise Unreachable(f"{self.address} sends no snapshot: {reason}", code="refused", hint=hint)
-            # The end is known by a mark, or by the size.
-            mark, left, last = announced[1] or b"", int(announced[2] or 0), b""
-            while left > 0 or last != mark:
-                data = await stream.piece(seconds)
-                data, left = last + data, left - len(data)
-                cut = max(0, len(data) - len(mark))
-                last = data[cut:]
-                await write(data[:cut])
+            header = await self._request_snapshot(stream, begun, seconds)
+            await _receive_snapshot(stream, header, write, seconds)
         await self.aclose()
+
+    async def _request_snapshot(self, stream: _Stream, begun: Callable[[], None], seconds: float) -> re.Match[bytes]:
+        """Ask for a snapshot, and return the `_SNAPSHOT_HEADER` that announces it."""
+        await stream.send([("PSYNC", "?", "-1")], seconds)
+        with anyio.fail_after(seconds):
+            answer = await stream.line()
+        if answer.startswith(b"+"):
+            begun()
+            # A server that writes the file to its disk first announces it only afterwards.
+            with anyio.fail_after(max(seconds, SAVE_SECONDS)):
+                answer = await stream.line()
+        header = _SNAPSHOT_HEADER.fullmatch(answer)
+        if header is None:
+            reason = harmless(answer.decode(errors="replace").removeprefix("-"))
+            hint = "the user needs the permissions +psync and +replconf, and a replica its primary"
+            raise Unreachable(f"{self.address} sends no snapshot: {reason}", code="refused", hint=hint)
+        return header
 
     async def _exchange(
         self, commands: Sequence[RawCommand], seconds: float | None, *, raw: bool = False, unanswered: int = 0
@@ -196,7 +211,8 @@ class NodeConnection(NodeClient):
             await stream.send(commands, seconds)
             replies = []
             for _ in range(len(commands) - unanswered):
-                replies.append(reply := await stream.receive(seconds, raw=raw))
+                reply = await stream.receive(seconds, raw=raw)
+                replies.append(reply)
                 if isinstance(reply, ServerError) and reply.text.startswith(_LOGIN_ERRORS):
                     raise self._login_refused(reply)
         return replies
@@ -214,7 +230,8 @@ class NodeConnection(NodeClient):
                 raise await self._why_late(connected=lost is not None) from error
             # Host names and ports that cannot exist raise the last two.
             if isinstance(error, OSError | hiredis.ProtocolError | UnicodeError | OverflowError):
-                raise self._why_lost(error, lost.last_reply if lost else None) from error
+                last_reply = lost.last_reply if lost else None
+                raise self._why_lost(error, last_reply) from error
             raise
 
     async def _connect(self, seconds: float | None) -> _Stream:
@@ -222,21 +239,30 @@ class NodeConnection(NodeClient):
             opened = await asyncio.open_connection(
                 self.address.host, self.address.port, ssl=self._context, limit=_BUFFER
             )
-            self._stream = stream = _Stream(*opened)
-        user, password = self._credentials.username, self._credentials.password
-        if user or password:
-            # Through a tunnel, an announced address may lead to another program, which must not get the password.
-            await stream.send([("PING",)], seconds)
-            if (answer := await stream.receive(seconds)) != "PONG" and not isinstance(answer, ServerError):
-                raise Unreachable(f"{self.address} is no Valkey server, so it does not get the password")
-            await stream.send([("AUTH", *([user] if user else []), password or "")], seconds)
-            if (answer := await stream.receive(seconds)) != "OK":
-                raise self._login_refused(answer)
+            stream = _Stream(*opened)
+            self._stream = stream
+        if self._credentials.username or self._credentials.password:
+            await self._log_in(stream, seconds)
         return stream
 
+    async def _log_in(self, stream: _Stream, seconds: float | None) -> None:
+        # Through a tunnel, an announced address may lead to another program, which must not get the password.
+        await stream.send([("PING",)], seconds)
+        answer = await stream.receive(seconds)
+        if answer != "PONG" and not isinstance(answer, ServerError):
+            raise Unreachable(f"{self.address} is no Valkey server, so it does not get the password")
+        user = self._credentials.username
+        password = self._credentials.password or ""
+        command = ("AUTH", user, password) if user else ("AUTH", password)
+        await stream.send([command], seconds)
+        answer = await stream.receive(seconds)
+        if answer != "OK":
+            raise self._login_refused(answer)
+
     def _login_refused(self, reply: Reply) -> Unreachable:
-        text = harmless(str(reply))
-        reason = text.partition(" ")[2] if text.startswith(_LOGIN_ERRORS) else text
+        reason = harmless(str(reply))
+        if reason.startswith(_LOGIN_ERRORS):
+            _code, _, reason = reason.partition(" ")
         return Unreachable(f"{self.address} refuses the login: {mid_sentence(reason)}", code="login-failed")
 
     def _no_answer(self) -> Unreachable:
@@ -276,6 +302,22 @@ class NodeConnection(NodeClient):
         return Unreachable(f"{self.address} cannot be reached: {_plain(error)}")
 
 
+async def _receive_snapshot(
+    stream: _Stream, header: re.Match[bytes], write: Callable[[bytes], Awaitable[None]], seconds: float
+) -> None:
+    """Pass a snapshot to `write` piece by piece, without its end mark."""
+    end_mark = header["end_mark"] or b""
+    bytes_left = int(header["size"] or 0)
+    held_back = b""  # the last bytes, which may be the end mark
+    while bytes_left > 0 or held_back != end_mark:
+        piece = await stream.piece(seconds)
+        bytes_left -= len(piece)
+        data = held_back + piece
+        cut = max(0, len(data) - len(end_mark))
+        held_back = data[cut:]
+        await write(data[:cut])
+
+
 def _pack(command: RawCommand) -> bytes:
     # Python decodes command line arguments that are not UTF-8 into surrogates. These become the original bytes again.
     words = [word if isinstance(word, bytes) else word.encode(errors="surrogateescape") for word in command]
@@ -292,7 +334,9 @@ def _plain(error: Exception) -> str:
     if isinstance(error, OSError) and error.errno:
         # asyncio has its own text for a refused connection, so the system's text is looked up by number. Errors of
         # the name resolver have negative numbers, which the system does not know.
-        return (os.strerror(error.errno) if error.errno > 0 else error.strerror or str(error)).lower()
+        if error.errno > 0:
+            return os.strerror(error.errno).lower()
+        return (error.strerror or str(error)).lower()
     # The error has no text if the server hangs up during the TLS handshake.
     return mid_sentence(harmless(str(error))) or "connection reset by peer"
 

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Collection, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, cast
 
 import anyio
 
@@ -12,12 +11,17 @@ from valkey_bootstrap.concurrency import run_per_node, together
 from valkey_bootstrap.errors import BootstrapError, NodeFailed, see_log
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.text import harmless
-from valkey_bootstrap.reconcile.nodes import Connect, NodeClient, RawCommand, Reply, ServerError, Unreachable
+from valkey_bootstrap.reconcile.nodes import (
+    Connect,
+    NodeClient,
+    RawCommand,
+    Reply,
+    ServerError,
+    StreamingClient,
+    Unreachable,
+)
 from valkey_bootstrap.reconcile.rules.commands import Command
 from valkey_bootstrap.reconcile.rules.views import LATE, Silent, View, Views, answering_nodes
-
-if TYPE_CHECKING:
-    from valkey_bootstrap.reconcile.client import NodeConnection
 
 POLLED_AT_ONCE = 32
 """How many nodes are polled at the same time.
@@ -31,6 +35,10 @@ TRIES = 3
 The kernel repeats a lost connection request after 1 s and after 3 s. So two lost packets already take longer than the
 default timeout of a client, which is 2 s.
 """
+
+
+CLOSE_SECONDS = 2.0
+"""Seconds that closing connections may take, also after a cancellation."""
 
 
 class Clients:
@@ -91,11 +99,12 @@ class Clients:
     async def acknowledge(self, views: Views) -> None:
         """Make all replicas acknowledge their data; see `NodeClient.acknowledge`. Errors are ignored."""
 
-        async def one(name: str) -> None:
+        async def acknowledge(name: str) -> None:
             async with self._locks[name]:
                 await self._clients[name].acknowledge()
 
-        await run_per_node([name for name, view in answering_nodes(views).items() if view.link], one)
+        replicas = [name for name, view in answering_nodes(views).items() if view.link]
+        await run_per_node(replicas, acknowledge)
 
     async def run(self, name: str, *commands: Command) -> Sequence[Reply]:
         """Run commands on one node and return the replies; see `NodeClient.run`.
@@ -119,10 +128,10 @@ class Clients:
         return [_exact(reply) for reply in await self.run_raw(name, *commands, within=within)]
 
     @asynccontextmanager
-    async def streaming(self, name: str) -> AsyncIterator[NodeConnection]:
+    async def streaming(self, name: str) -> AsyncIterator[StreamingClient]:
         """Provide the connection to a real server, for data that does not fit into memory."""
         async with self._asking(name) as client:
-            yield cast("NodeConnection", client)
+            yield client.streaming()
 
     @asynccontextmanager
     async def _asking(self, name: str) -> AsyncIterator[NodeClient]:
@@ -159,29 +168,51 @@ class Clients:
             for command, reply in zip(commands[name], answers, strict=True):
                 if command in optional:
                     continue
-                # The reply to EXEC holds one reply for each command of the transaction.
-                for each_reply in reply if command == ("EXEC",) and isinstance(reply, list) else [reply]:
-                    if isinstance(each_reply, ServerError) and not any(text in each_reply.text for text in tolerate):
-                        # The code of a function library has many lines. The first one names the library.
-                        words = harmless(" ".join(command).partition("\n")[0])
-                        failed.setdefault(name, f"refused `{words}`: {each_reply.text}")
+                for refusal in _refusals(command, reply):
+                    if not any(text in refusal.text for text in tolerate):
+                        failed.setdefault(name, _refusal_text(command, refusal))
         if failed:
-            codes = {error.code for error in errors.values()} if failed.keys() == errors.keys() else {"refused"}
-            raise several_failed(failed, codes.pop() if len(codes) == 1 else "unreachable")
+            raise several_failed(failed, _failure_code(failed, errors))
         return replies
+
+
+def _refusals(command: Command, reply: Reply) -> Iterator[ServerError]:
+    """Yield the errors in a reply. The reply to EXEC holds one reply for each command of the transaction."""
+    if isinstance(reply, ServerError):
+        yield reply
+    elif command == ("EXEC",) and isinstance(reply, list):
+        yield from (each for each in reply if isinstance(each, ServerError))
+
+
+def _refusal_text(command: Command, refusal: ServerError) -> str:
+    # The code of a function library has many lines. The first one names the library.
+    first_line, _, _ = " ".join(command).partition("\n")
+    return f"refused `{harmless(first_line)}`: {refusal.text}"
+
+
+def _failure_code(failed: Mapping[str, str], unasked: Mapping[str, BootstrapError]) -> str:
+    """Return one error code for all nodes that `failed`. Those that are not among the `unasked` refused a command."""
+    if failed.keys() != unasked.keys():
+        return "refused"
+    codes = {error.code for error in unasked.values()}
+    return codes.pop() if len(codes) == 1 else "unreachable"
 
 
 def median(values: Sequence[float]) -> float:
     # Importing `statistics` would take longer than a poll.
-    ordered, middle = sorted(values), len(values) // 2
-    return (ordered[middle] + ordered[~middle]) / 2
+    ordered = sorted(values)
+    lower_middle = ordered[(len(ordered) - 1) // 2]
+    upper_middle = ordered[len(ordered) // 2]
+    return (lower_middle + upper_middle) / 2
 
 
 def _exact(reply: Reply) -> Reply:
     """Decode all bytes in a reply to text."""
     if isinstance(reply, bytes):
         return reply.decode(errors="surrogateescape")
-    return [_exact(each) for each in reply] if isinstance(reply, list) else reply
+    if isinstance(reply, list):
+        return [_exact(each) for each in reply]
+    return reply
 
 
 def error_text(name: str, error: BootstrapError) -> str:
@@ -209,5 +240,5 @@ async def open_clients(connect: Connect, addresses: Mapping[str, Address]) -> As
             clients[name] = await connect(address)
         yield Clients(clients, addresses)
     finally:
-        with anyio.move_on_after(2, shield=True):
+        with anyio.move_on_after(CLOSE_SECONDS, shield=True):
             await together(client.aclose for client in clients.values())

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Protocol, get_args
 
@@ -50,7 +50,9 @@ def harmless_reply(reply: Reply) -> Reply:
     """Return a reply with its control characters escaped, so that they cannot control the terminal that shows it."""
     if isinstance(reply, str):
         return harmless(reply)
-    return [harmless_reply(each) for each in reply] if isinstance(reply, list) else reply
+    if isinstance(reply, list):
+        return [harmless_reply(each) for each in reply]
+    return reply
 
 
 class Unreachable(NodeFailed):
@@ -114,15 +116,22 @@ class Credentials:
             "--tls-key": self.key,
             "--tls-key-password-file": self.key_password_file,
         }
-        return (*["--tls"] * self.tls, *(word for flag, value in given.items() if value for word in (flag, value)))
+        words = []
+        if self.tls:
+            words.append("--tls")
+        for flag, value in given.items():
+            if value:
+                words += [flag, value]
+        return tuple(words)
 
     @property
     def cli_variable(self) -> str:
         """The variable with the password, as it is written before a command. ``valkey-cli`` reads this variable."""
         if not self.user:
             return ""
-        stored = f"$(head -n 1 {shlex.quote(self.password_file)})" if self.password_file else f"${PASSWORD_VARIABLE}"
-        return f'REDISCLI_AUTH="{stored}" '
+        if self.password_file:
+            return f'REDISCLI_AUTH="$(head -n 1 {shlex.quote(self.password_file)})" '
+        return f'REDISCLI_AUTH="${PASSWORD_VARIABLE}" '
 
     def cli_flags(self, ca_file: str = "") -> str:
         """Return the flags of ``valkey-cli`` for user and TLS.
@@ -130,11 +139,18 @@ class Credentials:
         Args:
             ca_file: the path at which ``valkey-cli`` finds the certificates to trust; "" for `self.ca_file`.
         """
-        trusted = (ca_file or self.ca_file) if self.ca_file else ""
-        files = {"--cacert": trusted, "--cert": self.certificate, "--key": self.key}
-        given = [f"{flag} {shlex.quote(file)} " for flag, file in files.items() if file]
-        user = f"--user {shlex.quote(self.username)} " if self.username else ""
-        return user + ("".join(["--tls ", *given]) if self.tls else "")
+        words = []
+        if self.username:
+            words += ["--user", self.username]
+        if self.tls:
+            words.append("--tls")
+            if self.ca_file:
+                words += ["--cacert", ca_file or self.ca_file]
+            if self.certificate:
+                words += ["--cert", self.certificate]
+            if self.key:
+                words += ["--key", self.key]
+        return "".join(f"{shlex.quote(word)} " for word in words)
 
     def tls_context(self) -> ssl.SSLContext | None:
         """Return a new TLS context with these settings, or None for plain text.
@@ -175,6 +191,18 @@ def not_pem(what: str) -> UsageError:
     return UsageError(f"the {what} is not PEM text", code="bad-certificates", hint=hint)
 
 
+class StreamingClient(Protocol):
+    """A connection that sends and receives data piece by piece; see `NodeClient.streaming`."""
+
+    async def run_packed(self, pieces: Iterable[bytes], count: int, *, within: float) -> Sequence[Reply]:
+        """Do what `run_raw` does for `count` commands that are encoded already, and need not be in memory at once."""
+
+    async def snapshot(
+        self, write: Callable[[bytes], Awaitable[None]], begun: Callable[[], None], seconds: float
+    ) -> None:
+        """Receive the server's data as an RDB file, as a replica would. `begun` is called at the moment it shows."""
+
+
 class NodeClient(Protocol):
     """A connection to one node. The first command opens it. If it is lost, the next command opens it again."""
 
@@ -186,6 +214,10 @@ class NodeClient(Protocol):
 
         All replies together may take `within` seconds. None means the client's usual timeout.
         """
+
+    def streaming(self) -> StreamingClient:
+        """Return this connection for data that does not fit into memory. Only clients of real servers support that."""
+        raise TypeError(f"{type(self).__name__} cannot stream data: that needs a connection to a real server")
 
     async def acknowledge(self) -> None:
         """Make a replica acknowledge to its primary at once how much data it has. On a primary, this has no effect.
@@ -208,8 +240,10 @@ class NodeClient(Protocol):
 def silence(error: Unreachable) -> Silent:
     """Return the view of a node that could not be asked."""
     _address, _, reason = error.message.partition(" ")
+    if error.code == "login-failed":
+        return Silent(reason, "login")
     code: SilentCode = next((known for known in get_args(SilentCode) if known == error.code), "unreachable")
-    return Silent(reason, "login" if error.code == "login-failed" else code)
+    return Silent(reason, code)
 
 
 Connect = Callable[[Address], Awaitable[NodeClient]]
@@ -241,7 +275,8 @@ def read_poll(replies: Sequence[Reply]) -> View:
     if info.get("cluster_enabled") != "1":
         return NodeView(id="", flavor=flavor_of(info), version=version_of(info), cluster_mode=False)
     hidden = isinstance(cluster, ServerError) and cluster.text.startswith("NOPERM")
-    for reply in (nodes, slots) if hidden else (cluster, nodes, slots):
+    required = (nodes, slots) if hidden else (cluster, nodes, slots)
+    for reply in required:
         if isinstance(reply, ServerError):
             return _refused(reply)
     if isinstance(functions, ServerError) and functions.text.startswith("LOADING"):
