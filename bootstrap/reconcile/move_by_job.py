@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 import anyio
 
@@ -78,7 +78,9 @@ async def _jobs_of(clients: Clients, node: str, tell: Tell) -> tuple[Migration, 
 
 async def wait_for_jobs(clients: Clients, ids: Mapping[str, str], tell: Tell) -> bool:
     """Wait until no job runs on these nodes (name -> id). Return whether one ran. The caller sets a deadline."""
-    waited, pause, texts = False, POLL_SECONDS, JobTexts()
+    waited = False
+    pause = POLL_SECONDS
+    texts = JobTexts()
     while True:
         found, errors = await run_per_node(ids, lambda node: _jobs_of(clients, node, tell))
         for error in errors.values():
@@ -94,11 +96,18 @@ async def wait_for_jobs(clients: Clients, ids: Mapping[str, str], tell: Tell) ->
         pause = _longer(pause)
 
 
+class _Seen(NamedTuple):
+    """When a job was first seen in a state, and the fewest bytes that it had left to send in that state."""
+
+    since: float
+    least_bytes: int
+
+
 class JobTexts:
     """Describes jobs. The text about a job changes only if the job makes progress, as far as the server shows that."""
 
     def __init__(self) -> None:
-        self._seen: dict[tuple[str, str], tuple[float, int]] = {}
+        self._seen: dict[tuple[str, str], _Seen] = {}  # by the name and the state of a job
 
     def of(self, job: Migration) -> str:
         """Return the state of a job, and the fewest bytes that it had left to send in this state.
@@ -110,17 +119,20 @@ class JobTexts:
         the snapshot has to wait, and that may last for ever.
         """
         now = anyio.current_time()
-        since, least = self._seen.get((job.name, job.state), (now, job.remaining))
-        least = min(least, job.remaining)
-        self._seen[job.name, job.state] = since, least
-        words = job.state.replace("-", " ").replace("_", " ")
+        before = self._seen.get((job.name, job.state), _Seen(now, job.remaining))
+        seen = _Seen(before.since, min(before.least_bytes, job.remaining))
+        self._seen[job.name, job.state] = seen
+        state = job.state.replace("-", " ").replace("_", " ")
+        text = f"{plural(count(job.slots), 'slot')}, {state}"
         if job.state == "waiting-to-snapshot":
-            detail = ", while another child process of the server saves data"
+            text += ", while another child process of the server saves data"
         elif "snapshot" in job.state:
-            detail = f" for {now - since:.0f} s" if now - since > 1 else ""
-        else:
-            detail = f", {least:,} bytes to send" if least else ""
-        return f"{plural(count(job.slots), 'slot')}, {words}{detail}"
+            seconds = now - seen.since
+            if seconds > 1:
+                text += f" for {seconds:.0f} s"
+        elif seen.least_bytes:
+            text += f", {seen.least_bytes:,} bytes to send"
+        return text
 
 
 @dataclass(slots=True)
@@ -141,7 +153,8 @@ class JobMoves:
         try:
             for number, move in enumerate(moves, 1):
                 self._under_way = move
-                await self._run_one(move, f"job {number} of {len(moves)}, " if len(moves) > 1 else "")
+                which = f"job {number} of {len(moves)}, " if len(moves) > 1 else ""
+                await self._run_one(move, which)
                 self._under_way = None
         except BaseException:
             if self._under_way is not None:
@@ -149,15 +162,17 @@ class JobMoves:
             raise
 
     async def _run_one(self, move: SlotMove, which: str) -> None:
-        source, target = move.source, self.ids[move.target]
+        source = move.source
+        target_id = self.ids[move.target]
         known = {job.name for job in await _jobs_of(self.clients, source, self.tell)}
         bounds = [str(bound) for pair in move.slots for bound in pair]
-        command = ("CLUSTER", "MIGRATESLOTS", "SLOTSRANGE", *bounds, "NODE", target)
+        command = ("CLUSTER", "MIGRATESLOTS", "SLOTSRANGE", *bounds, "NODE", target_id)
         # If the source answers late, its list shows the new job.
         await self.clients.run_checked({source: [command]}, patient=True)
-        pause, texts = POLL_SECONDS, JobTexts()
+        pause = POLL_SECONDS
+        texts = JobTexts()
         while True:
-            job = newest(await _jobs_of(self.clients, source, self.tell), known, target)
+            job = newest(await _jobs_of(self.clients, source, self.tell), known, target_id)
             if job is None or job.state == "success":
                 # Servers remove old jobs from the list, so a missing job has ended. Whether its slots have arrived is
                 # checked below.
@@ -178,11 +193,11 @@ class JobMoves:
 
     async def _why_failed(self, job: Migration, target: str) -> str:
         """Return why a job failed. Both servers list it, and the source often knows only that the target gave up."""
-        told = [job.message or job.state]
         with suppress(NodeFailed):
-            jobs = await _jobs_of(self.clients, target, self.tell)
-            told = [each.message for each in jobs if each.name == job.name and each.message] or told
-        return told[0]
+            for listed in await _jobs_of(self.clients, target, self.tell):
+                if listed.name == job.name and listed.message:
+                    return listed.message
+        return job.message or job.state
 
     async def _await_agreement(self, move: SlotMove) -> None:
         """Wait until the source and the target both show the target as owner of the slots."""

@@ -57,6 +57,12 @@ PATIENT_SECONDS = 60.0
 FINISH_SECONDS = 5.0
 """Seconds that may be spent on finishing the current chunk after this command was interrupted."""
 
+STRAY_KEYS_AT_ONCE = 100
+"""How many keys `bring_home` sends in one MIGRATE."""
+
+_TIMEOUT_WORD = 5
+"""The position of the timeout in ``MIGRATE host port key database timeout``. The options follow it."""
+
 Tell = Callable[[int, int], None]
 """Called with the numbers of slots and of keys that have arrived since the last call."""
 
@@ -115,12 +121,16 @@ def migrate(address: Address, credentials: Credentials, keys: Sequence[bytes]) -
 
 def timed(command: Sequence[bytes], seconds: float) -> RawCommand:
     """Return a MIGRATE that fails if the target does not answer within these seconds."""
-    return [*command[:5], b"%d" % (seconds * 1000), *command[6:]]
+    words = list(command)
+    words[_TIMEOUT_WORD] = b"%d" % (seconds * 1000)
+    return words
 
 
 def replacing(command: Sequence[bytes]) -> Sequence[bytes]:
     """Return a MIGRATE that overwrites keys that the target already has."""
-    return [*command[:6], b"REPLACE", *command[6:]]
+    words = list(command)
+    words.insert(_TIMEOUT_WORD + 1, b"REPLACE")
+    return words
 
 
 @dataclass(slots=True)
@@ -222,7 +232,8 @@ class KeyMove:
         counts = await count_keys(self.ends.source, slots)
         while counts:
             await self._sweep(counts)
-            before, counts = counts, await count_keys(self.ends.source, tuple(counts))
+            before = counts
+            counts = await count_keys(self.ends.source, tuple(before))
             if counts == before:
                 where = slots_text(counts)
                 raise move_failed(
@@ -282,7 +293,8 @@ class KeyMove:
 
     async def _send_again(self, slot: int, command: Sequence[bytes], error: ServerError) -> None:
         """Repeat a MIGRATE that failed, if that can help. Otherwise raise `NodeFailed`."""
-        sender, target = self.ends.sender, self.ends.target
+        sender = self.ends.sender
+        target = self.ends.target
         if error.text.startswith("IOERR") or "BUSYKEY" in error.text:
             # IOERR: the target is gone, or needs long for a large value. BUSYKEY: the target already has the key, but
             # its reply to an earlier MIGRATE did not reach the source. As long as the source has a key, clients change
@@ -314,24 +326,43 @@ async def bring_home(ends: Ends, slots: Sequence[int], tell: Tell) -> None:
 
     If both nodes have a key, the owner's value stays.
     """
-    node, owner = ends.source, ends.target
     # A node can only send and delete keys of a slot that it does not own while it imports the slot.
-    await tell_dealt(ends.giving, setslot(slots, "IMPORTING", ends.ids[owner.name]))
+    await tell_dealt(ends.giving, setslot(slots, "IMPORTING", ends.ids[ends.target.name]))
     for slot in slots:
-        before = -1
-        while (count := (await count_keys(node, (slot,))).get(slot, 0)) and count != before:
-            before = count
-            (keys,) = await node.tell([("CLUSTER", "GETKEYSINSLOT", str(slot), "100")])
-            (reply,) = await node.ask(timed(migrate(ends.meet, ends.credentials, keys), PATIENT_SECONDS))
-            if isinstance(reply, ServerError) and "BUSYKEY" not in reply.text:
-                words = f"{node.name} could not send keys of slot {slot} to {owner.name}: {reply}"
-                raise move_failed(words, node.name, reply.text)
-            # Clients may have changed the keys that the owner already had, so the copies at this node are deleted.
-            held = await owner.tell([("EXISTS", key) for key in keys])
-            doubles = [key for key, there in zip(keys, held, strict=True) if there]
-            await node.tell([words for key in doubles for words in (("ASKING",), ("UNLINK", key))])
-            tell(0, len(keys))
-        if count:
-            raise move_failed(
-                f"{node.name} still has keys of slot {slot}, which {owner.name} owns", node.name, f"{count} keys"
-            )
+        await _bring_slot_home(ends, slot, tell)
+
+
+async def _bring_slot_home(ends: Ends, slot: int, tell: Tell) -> None:
+    """Send keys of a slot until none is left. Raise `NodeFailed` if a round does not change their number."""
+    node = ends.source
+    before = None
+    while True:
+        counts = await count_keys(node, (slot,))
+        count = counts.get(slot, 0)
+        if not count:
+            return
+        if count == before:
+            message = f"{node.name} still has keys of slot {slot}, which {ends.target.name} owns"
+            raise move_failed(message, node.name, f"{count} keys")
+        before = count
+        sent = await _send_stray_keys(ends, slot)
+        tell(0, sent)
+
+
+async def _send_stray_keys(ends: Ends, slot: int) -> int:
+    """Send some keys of a slot to its owner. Return their number."""
+    node = ends.source
+    owner = ends.target
+    (keys,) = await node.tell([("CLUSTER", "GETKEYSINSLOT", str(slot), str(STRAY_KEYS_AT_ONCE))])
+    (reply,) = await node.ask(timed(migrate(ends.meet, ends.credentials, keys), PATIENT_SECONDS))
+    if isinstance(reply, ServerError) and "BUSYKEY" not in reply.text:
+        message = f"{node.name} could not send keys of slot {slot} to {owner.name}: {reply}"
+        raise move_failed(message, node.name, reply.text)
+    # Clients may have changed the keys that the owner already had, so the copies at this node are deleted.
+    held = await owner.tell([("EXISTS", key) for key in keys])
+    deletions: list[RawCommand] = []
+    for key, owner_has_it in zip(keys, held, strict=True):
+        if owner_has_it:
+            deletions += [("ASKING",), ("UNLINK", key)]
+    await node.tell(deletions)
+    return len(keys)

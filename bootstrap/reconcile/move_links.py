@@ -11,6 +11,7 @@ import anyio
 
 from valkey_bootstrap.concurrency import together
 from valkey_bootstrap.planning.addressing import Address
+from valkey_bootstrap.reconcile.clients import CLOSE_SECONDS
 from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.nodes import Credentials, NodeClient, RawCommand, Reply, ServerError, Unreachable
 from valkey_bootstrap.reconcile.rules.migrations import holds_setslot, lost_keys, move_failed
@@ -46,7 +47,9 @@ class Link:
 
     async def tell(self, commands: Sequence[RawCommand]) -> Sequence[Reply]:
         """Run commands, if there are any, and return their replies. Raises `NodeFailed` if one is refused."""
-        replies = await self.ask(*commands) if commands else ()
+        if not commands:
+            return ()
+        replies = await self.ask(*commands)
         for command, reply in zip(commands, replies, strict=True):
             self.check(command, reply)
         return replies
@@ -85,13 +88,15 @@ class Links:
     """Opens connections to the nodes of a cluster. `nodes` is what they reported at the last poll."""
 
     def __init__(self, deployment: Deployment, nodes: Mapping[str, NodeView]) -> None:
-        self._deployment, self._nodes = deployment, nodes
+        self._deployment = deployment
+        self._nodes = nodes
         self.ids = {name: view.id for name, view in nodes.items()}
 
     @asynccontextmanager
     async def between(self, source: str, target: str, side_by_side: int = 1) -> AsyncIterator[Ends]:
         """Open the connections for one of the `side_by_side` moves between two nodes. All of them share `LANES`."""
-        if error := lost_keys(source, target, self._nodes):
+        error = lost_keys(source, target, self._nodes)
+        if error:
             raise error
         meet = next(node.addresses.meet for node in self._deployment.nodes if node.name == target)
         async with (
@@ -117,7 +122,7 @@ class Links:
         try:
             yield Link(name, client)
         finally:
-            with anyio.move_on_after(2, shield=True):
+            with anyio.move_on_after(CLOSE_SECONDS, shield=True):
                 await client.aclose()
 
 

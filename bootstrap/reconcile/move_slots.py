@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
+from typing import NamedTuple
 
 import anyio
 
@@ -24,7 +25,7 @@ from valkey_bootstrap.reconcile.nodes import Unreachable
 from valkey_bootstrap.reconcile.rules.batches import slots_in_job
 from valkey_bootstrap.reconcile.rules.migrations import Migration, lost_keys, modules_allow_jobs, moves_ranges
 from valkey_bootstrap.reconcile.rules.topology import without
-from valkey_bootstrap.reconcile.rules.views import NodeView, Views, answering_nodes, parse_info
+from valkey_bootstrap.reconcile.rules.views import NodeView, Silent, View, Views, answering_nodes, parse_info
 
 ROUNDS = 5
 """How many times open slots are searched for and repaired.
@@ -79,7 +80,8 @@ async def move_slots(  # noqa: PLR0913 - the last four are optional
                     from valkey_bootstrap.reconcile.move_by_key import move_keys
                     from valkey_bootstrap.reconcile.move_links import Links
 
-                    links, tell = Links(deployment, answering_nodes(views)), partial(progress.keys, source, move.target)
+                    links = Links(deployment, answering_nodes(views))
+                    tell = partial(progress.keys, source, move.target)
                     await move_keys(links, source, move.target, sorted(expand(left)), tell, at_once=at_once)
 
         await together(partial(move_from, source) for source in dict.fromkeys(move.source for move in moves))
@@ -105,16 +107,20 @@ async def _move_by_jobs(
 
 async def _slots_in_job(clients: Clients, move: SlotMove, source: NodeView) -> int:
     (reply,) = (await clients.run_checked({move.source: [("INFO", "memory")]}))[move.source]
-    data = parse_info(str(reply)).get("used_memory", "")
+    used_memory = parse_info(str(reply)).get("used_memory", "")
     # If the server does not report how much memory it uses, all slots go in one job.
-    return slots_in_job(move.count, count(source.myself.slots), int(data) if data.isdecimal() else 0)
+    used_bytes = int(used_memory) if used_memory.isdecimal() else 0
+    return slots_in_job(move.count, count(source.myself.slots), used_bytes)
 
 
 async def refuse_moves(clients: Clients, views: Views, moves: Sequence[SlotMove]) -> None:
     """Raise `Conflict` if keys could not follow their slots. New servers may be missing in `views`."""
     nodes = answering_nodes(views)
     for move in moves:
-        if move.source in nodes and (error := lost_keys(move.source, move.target, nodes)):
+        if move.source not in nodes:
+            continue
+        error = lost_keys(move.source, move.target, nodes)
+        if error:
             ends = {name: nodes[name] for name in (move.source, move.target) if name in nodes}
             if not ends.keys() <= await _able(clients, ends):
                 raise error
@@ -123,17 +129,25 @@ async def refuse_moves(clients: Clients, views: Views, moves: Sequence[SlotMove]
 async def _able(clients: Clients, nodes: Mapping[str, NodeView]) -> set[str]:
     """Return the nodes that can move whole ranges by themselves."""
     newer = {name: [("INFO", "modules")] for name, view in nodes.items() if moves_ranges(view.flavor, view.version)}
-    return {name for name, (info,) in (await clients.run_checked(newer)).items() if modules_allow_jobs(str(info))}
+    replies = await clients.run_checked(newer)
+    return {name for name, (info,) in replies.items() if modules_allow_jobs(str(info))}
 
 
 def _answers(views: Views, names: Collection[str]) -> dict[str, NodeView]:
     """Return what the named nodes reported. Raise `Unreachable` if one of them did not answer."""
     found = answering_nodes(views)
     absent = [name for name in names if name not in found]
-    if missing := {name: str(getattr(views.get(name), "reason", "is not a node of a cluster")) for name in absent}:
+    missing = {name: _why_absent(views.get(name)) for name in absent}
+    if missing:
         node, reason = next(iter(missing.items()))
         raise Unreachable(f"{node} {reason}", nodes=missing)
     return {name: found[name] for name in names}
+
+
+def _why_absent(view: View | None) -> str:
+    if isinstance(view, Silent):
+        return view.reason
+    return "is not a node of a cluster"
 
 
 async def settle(
@@ -156,53 +170,63 @@ async def settle(
     """
     able = {name: view.id for name, view in answering_nodes(views).items() if moves_ranges(view.flavor, view.version)}
     with _supervised(phase, timeout, again) as progress:
-        done = waited = await wait_for_jobs(clients, able, partial(progress.tell, ()))
+        waited = await wait_for_jobs(clients, able, partial(progress.tell, ()))
+        done = waited
         progress.reports.clear()
         for number in range(ROUNDS):
-            views = without(given_up, await clients.poll() if waited or number else views)
+            if waited or number > 0:
+                views = await clients.poll()
+            views = without(given_up, views)
             if not any(view.myself.open_slots for view in answering_nodes(views).values()):
                 break
             from valkey_bootstrap.reconcile.repair_slots import repair_slots, stuck_error
 
             repaired, stuck = await repair_slots(deployment, clients, views, progress.keys)
             if stuck and number == ROUNDS - 1:
-                raise stuck_error(
-                    stuck, deployment.name, [name for name in views if name not in answering_nodes(views)], again
-                )
+                silent = [name for name in views if name not in answering_nodes(views)]
+                raise stuck_error(stuck, deployment.name, silent, again)
             done = done or repaired
             await anyio.sleep(0 if number == 0 else ROUND_SECONDS)
     return done
+
+
+class _Report(NamedTuple):
+    """The last text about a move, and its running jobs."""
+
+    text: str
+    jobs: Sequence[Migration]
 
 
 class _Progress:
     """Reports the progress of all moves as that of one phase, and cancels `scope` after some seconds without news."""
 
     def __init__(self, phase: PhaseReporter, seconds: float) -> None:
-        self._phase, self._seconds = phase, seconds
+        self._phase = phase
+        self._seconds = seconds
         self.scope = anyio.CancelScope(deadline=anyio.current_time() + seconds)
-        self.reports: dict[tuple[str, ...], tuple[str, Sequence[Migration]]] = {}
-        """Source and target -> the last text about their move, and its running jobs."""
+        self.reports: dict[tuple[str, ...], _Report] = {}  # by source and target
         self._slots = 0
         self._keys: dict[tuple[str, str], int] = {}
         self._told: set[tuple[int, str]] = set()
 
     @property
     def text(self) -> str:
-        return "; ".join(text for text, _ in self.reports.values() if text)
+        return "; ".join(report.text for report in self.reports.values() if report.text)
 
     @property
     def held_up_by_writes(self) -> bool:
         """Whether a source cannot pause its clients, because the target does not catch up with their writes."""
-        return any(job.state == "waiting-to-pause" for _, jobs in self.reports.values() for job in jobs)
+        return any(job.state == "waiting-to-pause" for report in self.reports.values() for job in report.jobs)
 
     def keys(self, source: str, target: str, slots: int, keys: int) -> None:
         """Report slots and keys that have arrived since the last report."""
-        self._keys[source, target] = total = self._keys.get((source, target), 0) + keys
+        total = self._keys.get((source, target), 0) + keys
+        self._keys[source, target] = total
         self.tell((source, target), slots, f"{source} to {target}: {total:,} keys")
 
     def tell(self, pair: tuple[str, ...], slots: int, text: str, jobs: Sequence[Migration] = ()) -> None:
         self._slots += slots
-        self.reports[pair] = text, jobs
+        self.reports[pair] = _Report(text, jobs)
         # Several nodes report in turn, so the last report is not enough.
         if (self._slots, self.text) not in self._told:
             self._told.add((self._slots, self.text))
@@ -224,7 +248,8 @@ def _supervised(phase: PhaseReporter, seconds: float, again: str) -> Iterator[_P
         hint = f"{error.hint}; then {finish}" if error.hint else finish
         raise MoveFailed(error.message, code=error.code, hint=hint, nodes=error.nodes) from error
     if progress.scope.cancelled_caught:
-        raise NotConverged(
-            f"no slot or key has moved for {seconds:g} s" + (f": {progress.text}" if progress.text else ""),
-            hint=f"let clients write less, and {again}" if progress.held_up_by_writes else finish,
-        )
+        message = f"no slot or key has moved for {seconds:g} s"
+        if progress.text:
+            message += f": {progress.text}"
+        hint = f"let clients write less, and {again}" if progress.held_up_by_writes else finish
+        raise NotConverged(message, hint=hint)
