@@ -222,42 +222,53 @@ async def interrupted(deployment: Deployment, clients: Clients) -> Interrupted:
         unfinished = deployment.record.underway is not None or deployment.record.blank
         return Interrupted(deployment.finishing, dict.fromkeys(clients.names, deployment.configured), unfinished)
     entries = [entry for entry in await in_thread(read_entries) if not entry.working]
-    runs = await run_ids(clients) if entries else {}
+    if not entries:
+        return Interrupted()
+    runs = await run_ids(clients)
     mine = [entry for entry in entries if entry.originals.keys() & set(runs.values())]
+    if not mine:
+        return Interrupted()
     left = left_by(mine)
     settings = {name: left[run] for name, run in runs.items() if run in left}
     # The journal has no login, but the same command needs one again.
     login = map(shlex.quote, deployment.access.credentials.flags)
-    return Interrupted(" ".join([mine[0].command, *login]) if mine else "", settings)
+    return Interrupted(" ".join([mine[0].command, *login]), settings)
 
 
 ID_PREFIX = 4
 """The fewest characters of a node id that are accepted instead of the whole id."""
 
+INDEX_DIGITS = 4
+"""A number of up to this many digits is an index and never an id prefix: "3" is the node with index 3."""
+
 
 def resolve_node(ref: str | int, nodes: Sequence[Node], ids: Mapping[str, str] | None = None) -> Node:
     """Return the node that a name, an index, a ``host:port`` or an id prefix refers to. `ids`: node name -> node id."""
     text = str(ref)
-    # A number of up to four digits is an index and never an id prefix: "3" is the node with index 3.
-    is_index = text.isdecimal() and len(text) < 5
-    for found in (
-        [node for node in nodes if node.name == text],
-        [node for node in nodes if text in node.addresses.spellings],
-        [node for node in nodes if is_index and node.index == int(text)],
+    found = _matching_nodes(text, nodes, ids or {})
+    if not found:
+        names = listing([node.name for node in nodes], 12)
+        raise UsageError(f"no node {text!r}", code="no-such-node", hint=f"nodes: {names}")
+    if len(found) > 1:
+        raise UsageError(
+            f"{text!r} fits several nodes: {listing([node.name for node in found])}",
+            code="ambiguous-node",
+            hint="give more characters of the node id",
+        )
+    return found[0]
+
+
+def _matching_nodes(text: str, nodes: Sequence[Node], ids: Mapping[str, str]) -> list[Node]:
+    """Return the nodes with this name, or else with this address, or else with this index or id prefix."""
+    by_name = [node for node in nodes if node.name == text]
+    if by_name:
+        return by_name
+    by_address = [node for node in nodes if text in node.addresses.spellings]
+    if by_address:
+        return by_address
+    if text.isdecimal() and len(text) <= INDEX_DIGITS:
+        return [node for node in nodes if node.index == int(text)]
+    if len(text) < ID_PREFIX:
         # Shorter texts do not count as an id prefix: a mistyped name must not remove a node whose id begins with it.
-        [
-            node
-            for node in nodes
-            if len(text) >= ID_PREFIX and not is_index and (ids or {}).get(node.name, "").startswith(text.lower())
-        ],
-    ):
-        if len(found) == 1:
-            return found[0]
-        if found:
-            raise UsageError(
-                f"{text!r} fits several nodes: {listing([node.name for node in found])}",
-                code="ambiguous-node",
-                hint="give more characters of the node id",
-            )
-    names = listing([node.name for node in nodes], 12)
-    raise UsageError(f"no node {text!r}", code="no-such-node", hint=f"nodes: {names}")
+        return []
+    return [node for node in nodes if ids.get(node.name, "").startswith(text.lower())]

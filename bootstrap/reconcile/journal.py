@@ -89,7 +89,8 @@ class Journal:
             write_private(temporary, json.dumps(document).encode())
             # The file is locked before other commands can see it. The file that it replaces stays locked, because
             # another command may just be reading that one.
-            self._locked.append(file := os.open(temporary, os.O_RDWR))
+            file = os.open(temporary, os.O_RDWR)
+            self._locked.append(file)
             fcntl.flock(file, fcntl.LOCK_EX)
             os.fsync(file)
             temporary.replace(self._path)

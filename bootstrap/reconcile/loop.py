@@ -81,8 +81,10 @@ class Loop:
         doubtful: frozenset[Step] = frozenset()
         parted = not goal.leaving
         while True:
-            self.last = views = await self.clients.poll()
-            agreement, todo = self.agreement(goal), next_steps(goal, views)
+            views = await self.clients.poll()
+            self.last = views
+            agreement = self.agreement(goal)
+            todo = next_steps(goal, views)
             if todo.done and agreement.only(*self.may_remain):
                 break
             steps, doubtful = confirmed(self._due(todo.steps), doubtful)
@@ -103,12 +105,9 @@ class Loop:
                 # The next steps do not depend on gossip, so there is no need to wait.
                 continue
             met = any(isinstance(step, Meet) for step in steps)
-            if met and (following := soon(goal, views)):
-                self.tell(agreement, todo, following)
-                await self._follow(following)
-            trip = self.clients.round_trip
-            if self.tempo is None or not await self.tempo.keep(views, agreement, met=met, round_trip=trip):
-                await anyio.sleep(poll_seconds(len(goal.members)))
+            if met:
+                await self._attach_replicas_early(goal, views, agreement, todo)
+            await self._pause(goal, views, agreement, met=met)
         if not parted and self.remove_servers is not None:
             # The leaving nodes had never joined, so no member had to forget them.
             await self.remove_servers([node.name for node in goal.leaving])
@@ -119,6 +118,21 @@ class Loop:
     def agreement(self, goal: Goal) -> Agreement:
         """Return what the nodes agreed on at the last poll. `members_of` says which leaving and absent nodes count."""
         return agree(members_of((*goal.leaving, *goal.absent), self.last), self.announced)
+
+    async def _attach_replicas_early(self, goal: Goal, views: Views, agreement: Agreement, todo: Next) -> None:
+        """Let replicas follow their primaries while the nodes are still meeting; see `soon`."""
+        following = soon(goal, views)
+        if following:
+            self.tell(agreement, todo, following)
+            await self._follow(following)
+
+    async def _pause(self, goal: Goal, views: Views, agreement: Agreement, *, met: bool) -> None:
+        """Adjust the tempo, and wait until the next poll is due."""
+        if self.tempo is not None:
+            pinged = await self.tempo.keep(views, agreement, met=met, round_trip=self.clients.round_trip)
+            if pinged:
+                return
+        await anyio.sleep(poll_seconds(len(goal.members)))
 
     def _due(self, steps: Sequence[Step]) -> list[Step]:
         """Return the steps without the failovers and the repeated meetings that servers are still working on."""

@@ -37,7 +37,9 @@ async def refused_writes(clients: Clients, views: Views, watcher: str = "") -> d
     replies, errors = await run_per_node(probes, probe)
     lost = {name: NO_ANSWER if error.code in LATE else error_text(name, error) for name, error in errors.items()}
     found = refusals({name: text for name, text in {**replies, **lost}.items() if text})
-    return {} if only_reads(found, views, watcher) else found
+    if only_reads(found, views, watcher):
+        return {}
+    return found
 
 
 async def read_holders(clients: Clients, views: Views) -> dict[int, str]:

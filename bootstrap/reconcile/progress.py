@@ -51,8 +51,10 @@ class Phases(ExitStack):
 @contextmanager
 def formation_phases(plan: Plan, reporter: Reporter) -> Iterator[Tell]:
     """Provide `Loop.tell` for a cluster that forms. Each phase lasts until some kinds of doubts are gone."""
-    total, planned = len(plan.nodes), {node.name for node in plan.replicas}
-    nodes, replicas = plural(total, "node"), plural(len(planned), "replica")
+    total = len(plan.nodes)
+    planned = {node.name for node in plan.replicas}
+    nodes = plural(total, "node")
+    replicas = plural(len(planned), "replica")
     clears: dict[Phase, tuple[DoubtKind, ...]] = {
         Phase("slots", "Assigning 16384 slots", "Assigned 16384 slots"): ("coverage",),
         Phase("meet", f"Connecting {nodes}", f"Connected {nodes}"): ("unknown", "link"),
@@ -69,12 +71,13 @@ def formation_phases(plan: Plan, reporter: Reporter) -> Iterator[Tell]:
         shards = agreement.layout.shards if agreement.layout else ()
         unattached = any(not shard.slots and shard.primary in planned for shard in shards)
         while left:
+            phase = left[0]
             # A node that does not answer leaves every phase open: its state is not known.
-            doubts = agreement.of("silent", "mode", *clears[left[0]])
-            if doubts or (unattached and left[0].name == "replicas"):
+            doubts = agreement.of("silent", "mode", *clears[phase])
+            if doubts or (unattached and phase.name == "replicas"):
                 ready = max(0, total - len({doubt.node for doubt in doubts}))
                 reason = summarize(replace(agreement, doubts=doubts), total) or summarize(agreement, total)
-                phases.show(left[0], total=total).progress(ready, reason)
+                phases.show(phase, total=total).progress(ready, reason)
                 return
             left.pop(0)
             phases.close()
@@ -100,10 +103,16 @@ def change_phases(goal: Goal, phases: Phases) -> Tell:
 
 
 def _begun_by(steps: Sequence[Step], todo: Next) -> str:
-    for name, kinds in (("join", (SetEpoch, Meet)), ("take-over", (Failover,)), ("replicas", (Replicate,))):
-        if any(isinstance(step, kinds) for step in steps):
-            return name
-    return "forget" if todo.forgets else ""
+    """Return the name of the phase that these steps begin, "" if they begin none."""
+    if any(isinstance(step, SetEpoch | Meet) for step in steps):
+        return "join"
+    if any(isinstance(step, Failover) for step in steps):
+        return "take-over"
+    if any(isinstance(step, Replicate) for step in steps):
+        return "replicas"
+    if todo.forgets:
+        return "forget"
+    return ""
 
 
 def _change_phase(name: str, steps: Sequence[Step], goal: Goal) -> Phase:

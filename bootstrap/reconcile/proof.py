@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from valkey_bootstrap.concurrency import run_per_node
@@ -63,25 +63,23 @@ async def prove(
     plan: Plan, clients: Clients, connect: Connect, reporter: Reporter, proof: Proof, tempo: Tempo | None = None
 ) -> Views:
     """Complete a cluster, prove that it is ready, and return the views of the last poll."""
-    total, goal = len(plan.nodes), Goal(plan.nodes, holders=proof.holders)
+    total = len(plan.nodes)
+    goal = Goal(plan.nodes, holders=proof.holders)
     unfinished: tuple[DoubtKind, ...] = ("open",) if proof.moving else ()
     with formation_phases(plan, reporter) as tell:
         # Replicas may be missing in CLUSTER SLOTS ("hidden") at first: they appear there after a first write.
         loop = Loop(clients, reporter, tell, plan.announced, tempo, ("hidden", "forbidden", *unfinished))
         views = await loop.run(goal)
-        if hidden := [node for node in plan.nodes if answering_nodes(views)[node.name].state == HIDDEN]:
+        nodes = answering_nodes(views)
+        hidden = [node for node in plan.nodes if nodes[node.name].state == HIDDEN]
+        if hidden:
             await run_steps(clients, reporter, [step for node in hidden for step in show_state(node, plan.spec.user)])
             loop.may_remain = ("hidden", *unfinished)
             views = await loop.run(goal)
         layout = _agreed(plan, views, exact=proof.exact)
     with reporter.phase("proof", "Checking every node", "Checked every node", total=total) as phase:
         if proof.write:
-            # If the announced addresses are only for clients on other machines, the control addresses are used.
-            elsewhere = plan.announcement is not None and not plan.announcement.routed
-            elsewhere = elsewhere or any(node.addresses.outward for node in plan.nodes)
-            await write_everywhere(layout, {} if elsewhere else answering_nodes(views), clients, connect, reporter)
-            if plan.network is not None:
-                await dial_inside(plan, layout, clients)
+            await _prove_writes(plan, layout, views, clients, connect, reporter)
 
         def tell_rest(agreement: Agreement, _todo: Next, _steps: Sequence[Step]) -> None:
             lacking = len({doubt.node for doubt in agreement.doubts})
@@ -90,22 +88,47 @@ async def prove(
         views = await Loop(clients, reporter, tell_rest, plan.announced, tempo, unfinished).run(goal)
         layout = _agreed(plan, views, exact=proof.exact)
         await _check_modules(plan, clients)
-    if proof.exact:
-        for planned, leader in taken_over(layout, plan.layout).items():
-            reporter.warn(f"{leader} took over from {planned}, which did not answer while the cluster formed")
-    elif warning := _rearranged(plan, layout):
+    for warning in _layout_warnings(plan, layout, exact=proof.exact):
         reporter.warn(warning)
     return views
+
+
+async def _prove_writes(
+    plan: Plan, layout: Layout, views: Views, clients: Clients, connect: Connect, reporter: Reporter
+) -> None:
+    # If the announced addresses are only for clients on other machines, the control addresses are used.
+    unrouted = plan.announcement is not None and not plan.announcement.routed
+    elsewhere = unrouted or any(node.addresses.outward for node in plan.nodes)
+    witnesses = {} if elsewhere else answering_nodes(views)
+    await write_everywhere(layout, witnesses, clients, connect, reporter)
+    if plan.network is not None:
+        await dial_inside(plan, layout, clients)
+
+
+def _layout_warnings(plan: Plan, layout: Layout, *, exact: bool) -> Iterator[str]:
+    if exact:
+        for planned, leader in taken_over(layout, plan.layout).items():
+            yield f"{leader} took over from {planned}, which did not answer while the cluster formed"
+        return
+    warning = _rearranged(plan, layout)
+    if warning:
+        yield warning
 
 
 def _agreed(plan: Plan, views: Views, *, exact: bool) -> Layout:
     """Return the layout that all nodes agree on. With `exact`, raise `NodeFailed` if it is not the planned one."""
     layout = agree(views).layout
     assert layout is not None, "the loop ends when all nodes agree"
-    if exact and (differences := conforms(layout, plan.layout)):
-        cluster, hint = "the cluster", f"see `valkey-bootstrap status {plan.nodes[0].addresses.host}`"
-        if plan.runtime != "none":
-            cluster, hint = f'"{plan.name}"', f"give it the planned shape: {_scale_command(plan)}"
+    if not exact:
+        return layout
+    differences = conforms(layout, plan.layout)
+    if differences:
+        if plan.runtime == "none":
+            cluster = "the cluster"
+            hint = f"see `valkey-bootstrap status {plan.nodes[0].addresses.host}`"
+        else:
+            cluster = f'"{plan.name}"'
+            hint = f"give it the planned shape: {_scale_command(plan)}"
         raise NodeFailed(
             f"{cluster} has another shape than planned: {'; '.join(differences)}",
             code="another-cluster",
@@ -152,8 +175,9 @@ async def _check_modules(plan: Plan, clients: Clients) -> None:
 
 def module_paths(reply: Reply) -> set[str]:
     """Return the paths in a reply to `MODULE LIST`, which has a list of names and values for each module."""
-    modules = reply if isinstance(reply, list) else []
-    return {str(module[module.index("path") + 1]) for module in modules if "path" in module}
+    if not isinstance(reply, list):
+        return set()
+    return {str(module[module.index("path") + 1]) for module in reply if "path" in module}
 
 
 async def write_everywhere(
@@ -162,7 +186,7 @@ async def write_everywhere(
     """Write, read and delete a key on every primary, at the address that it announces to clients."""
     proofs = {shard.primary: proof_commands(shard.slots) for shard in layout.shards if shard.slots}
 
-    async def one(name: str) -> None:
+    async def write_to(name: str) -> None:
         # A node learns its own address from other nodes. In a cluster of one node no node knows the announced address.
         announced = announced_address(name, nodes) or clients.addresses[name]
         try:
@@ -171,11 +195,11 @@ async def write_everywhere(
             if announced == clients.addresses[name]:
                 raise
             # The announced address may be meant for clients on other machines. The write itself must still succeed.
-            reason = error.message.partition(" ")[2]
+            _address, _, reason = error.message.partition(" ")
             reporter.warn(f"{name} announces {announced} to clients, but from this machine that address {reason}")
             await _write(proofs[name], clients.addresses[name], connect)
 
-    _, errors = await run_per_node(proofs, one)
+    _, errors = await run_per_node(proofs, write_to)
     if errors:
         raise NodeFailed(
             f"a test write failed on {len(errors)} of {plural(len(proofs), 'primary', 'primaries')}",
@@ -263,5 +287,6 @@ async def _write(commands: Sequence[Command], address: Address, connect: Connect
     for command, reply in zip(commands, replies, strict=True):
         if isinstance(reply, ServerError):
             raise NodeFailed(f"{address} refused {command[0]}: {reply.text}", code="proof-failed")
-    if replies[1] != "1":
-        raise NodeFailed(f"{address} returned {replies[1]!r} for a key that was just written", code="proof-failed")
+    _written, value, _deleted = replies
+    if value != "1":
+        raise NodeFailed(f"{address} returned {value!r} for a key that was just written", code="proof-failed")

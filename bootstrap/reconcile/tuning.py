@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 from functools import partial
+from typing import NamedTuple
 
 import anyio
 
@@ -40,6 +41,12 @@ from valkey_bootstrap.reconcile.rules.pace import (
 from valkey_bootstrap.reconcile.rules.views import LATE, Views, answering_nodes, parse_info
 
 RESTORE_SECONDS = 10.0
+
+RESTORE_PAUSE_SECONDS = 0.1
+"""Seconds until the settings of a busy node are restored again."""
+
+ROUND_TRIPS_IN_TIMEOUT = 10
+"""How many times as long as a poll a lowered node timeout is at least."""
 
 SPEAK_SECONDS = 0.15
 """Seconds for which a node gets the low ping interval. The timer for its pings runs every 0.1 s (`clusterCron`)."""
@@ -122,7 +129,8 @@ async def foreign_window(
     # Redis 7.0 has no ping interval: its nodes ping after half the node timeout.
     pings = all(PING_INTERVAL in found for found in values.values() if found)
     pace = pace_for(len(clients.names), pings=pings)
-    temporary, before = opening(pace), left_by(entries)
+    temporary = opening(pace)
+    before = left_by(entries)
     originals: dict[str, dict[str, str]] = {}
     for name, found in values.items():
         now = found or {}
@@ -144,9 +152,11 @@ async def read_journals(clients: Clients) -> tuple[dict[str, str], list[Entry]]:
 
     Raises `Conflict` if another command of this user is working on one of these servers.
     """
-    runs, entries = await run_ids(clients), await in_thread(read_entries)
+    runs = await run_ids(clients)
+    entries = await in_thread(read_entries)
     busy = {run for entry in entries if entry.working for run in entry.originals}
-    if others := [name for name, run in runs.items() if run in busy]:
+    others = [name for name, run in runs.items() if run in busy]
+    if others:
         message = f"another command is changing {listing(others, 3)}"
         raise Conflict(message, code="busy", hint="wait until it has finished")
     return runs, entries
@@ -213,7 +223,8 @@ class Tempo:
         if self._pace != CALM or met:
             return False
         await self._settle(ready_to_settle(views, agreement))
-        if names := speakers(views, agreement):
+        names = speakers(views, agreement)
+        if names:
             await self._set_pings(names, BRISK.ping, self._lowest_timeout())
             await anyio.sleep(SPEAK_SECONDS)
             await self._set_pings(names, CALM.ping, CALM.timeout)
@@ -270,18 +281,20 @@ class Tempo:
 
     def _lowest_timeout(self) -> int:
         """Return the lowest node timeout at which servers that answer this fast do not flag each other as failing."""
-        needed = min(10_000 * self._round_trip, CALM.timeout)
-        return next(each for each in TIMEOUTS if each >= needed)
+        needed_ms = min(ROUND_TRIPS_IN_TIMEOUT * 1000 * self._round_trip, CALM.timeout)
+        return next(timeout for timeout in TIMEOUTS if timeout >= needed_ms)
 
     async def _set(self, names: Iterable[str], key: str, value: int) -> None:
-        if known := await _in_journal(list(names), self._window, self._clients):
+        known = await _in_journal(list(names), self._window, self._clients)
+        if known:
             # Errors do not matter here: the node only keeps its present value.
             await run_per_node(known, lambda name: self._clients.run(name, ("CONFIG", "SET", key, str(value))))
 
 
 async def restore(window: Window, clients: Clients, reporter: Reporter) -> None:
     """Restore the original settings where they differ, and read them again. Raises `NodeFailed` if some still do."""
-    if faults := await to_the_end(partial(_restore, window, clients, reporter, patient=True)):
+    faults = await to_the_end(partial(_restore, window, clients, reporter, patient=True))
+    if faults:
         raise NodeFailed(
             f"temporary settings were not restored on {listing(list(faults))}",
             code="settings-not-restored",
@@ -298,7 +311,8 @@ async def _in_journal(names: Sequence[str], window: Window, clients: Clients) ->
     if window.journal is None or not names:
         return names
     runs = await run_ids(clients.only(names))
-    if new := {run: window.originals[name] for name, run in runs.items() if not window.journal.knows(run)}:
+    new = {run: window.originals[name] for name, run in runs.items() if not window.journal.knows(run)}
+    if new:
         await in_thread(window.journal.add, new)
     return list(runs)
 
@@ -319,14 +333,12 @@ async def _with_leftovers(window: Window, clients: Clients) -> Window:
 
 
 async def _open(window: Window, clients: Clients, reporter: Reporter) -> None:
-    commands = {
-        name: _opening_commands(
-            {key: window.temporary.get(key, value) for key, value in window.originals[name].items()}
-        )
-        for name in await _in_journal(clients.names, window, clients)
-    }
-    given = {name: found for name, found in commands.items() if found}
-    replies = await clients.run_checked(given, tolerate=("NOPERM",), patient=True)
+    commands = {}
+    for name in await _in_journal(clients.names, window, clients):
+        values = {key: window.temporary.get(key, original) for key, original in window.originals[name].items()}
+        if values:
+            commands[name] = _opening_commands(values)
+    replies = await clients.run_checked(commands, tolerate=("NOPERM",), patient=True)
     refused = [name for name, answers in replies.items() if any(isinstance(answer, ServerError) for answer in answers)]
     _warn_refused(refused, reporter)
 
@@ -342,17 +354,27 @@ async def _restore(window: Window, clients: Clients, reporter: Reporter, *, pati
             # Servers that have just formed a large cluster may answer late.
             if not (busy and patient):
                 break
-            await anyio.sleep(0.1)
+            await anyio.sleep(RESTORE_PAUSE_SECONDS)
     if window.journal is not None:
-        await in_thread(window.journal.release if faults else window.journal.forget)
+        if faults:
+            await in_thread(window.journal.release)
+        else:
+            await in_thread(window.journal.forget)
     return faults
 
 
-async def _restore_once(window: Window, clients: Clients, report: Callable[..., None]) -> tuple[dict[str, str], bool]:
-    """Return what is still wrong afterwards, by node, and whether a node was too busy to answer."""
+class _Attempt(NamedTuple):
+    """The result of one attempt to restore the settings."""
+
+    faults: dict[str, str]  # what is still wrong, by node
+    busy: bool  # whether a node was too busy to answer
+
+
+async def _restore_once(window: Window, clients: Clients, report: Callable[..., None]) -> _Attempt:
     wrong, unasked = await _unrestored(window, clients)
     lost: Mapping[str, BootstrapError] = {}
-    if commands := {name: _restoring_commands(values) for name, values in wrong.items()}:
+    commands = {name: _restoring_commands(values) for name, values in wrong.items()}
+    if commands:
         _, lost = await run_per_node(commands, lambda name: clients.run(name, *commands[name]))
         report("settings.restored", nodes=len(commands))
         wrong, unasked = await _unrestored(window, clients)
@@ -360,7 +382,7 @@ async def _restore_once(window: Window, clients: Clients, report: Callable[..., 
     for name, values in wrong.items():
         faults[name] = ", ".join(f"{key} is not {value}" for key, value in values.items())
     errors = [*unasked.values(), *(error for name, error in lost.items() if name in wrong)]
-    return faults, any(error.code in LATE for error in errors)
+    return _Attempt(faults, busy=any(error.code in LATE for error in errors))
 
 
 def _opening_commands(values: Mapping[str, str]) -> list[tuple[str, ...]]:
@@ -390,7 +412,8 @@ async def _unrestored(window: Window, clients: Clients) -> tuple[dict[str, Value
 async def _read(clients: Clients, keys: Iterable[str]) -> dict[str, dict[str, str] | None]:
     """Return `read_settings` of each node. A late node has no settings; an unreachable one raises `NodeFailed`."""
     results, errors = await run_per_node(clients.names, lambda name: read_settings(name, clients, keys))
-    if gone := {name: error for name, error in errors.items() if error.code not in LATE}:
+    gone = {name: error for name, error in errors.items() if error.code not in LATE}
+    if gone:
         reasons = {name: error_text(name, error) for name, error in gone.items()}
         raise several_failed(reasons, next(iter(gone.values())).code)
     return {name: results.get(name, {}) for name in clients.names}
