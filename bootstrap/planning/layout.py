@@ -7,6 +7,9 @@ from dataclasses import dataclass
 
 from valkey_bootstrap.planning.slots import SlotRange, count
 
+FAILOVER_PRIMARIES = 3
+"""The fewest primaries with which a cluster fails over automatically."""
+
 
 @dataclass(frozen=True, slots=True)
 class Shard:
@@ -58,6 +61,7 @@ def failover_needs(replicas: Sequence[int]) -> tuple[int, str]:
 
     It needs 3 primaries with replicas. Otherwise no majority is left to elect a replica when a primary fails.
     """
-    fewest = min(replicas)
-    nodes = max(len(replicas) + sum(replicas), 3 * (max(fewest, 1) + 1))
-    return nodes, f"--nodes {nodes} --replicas {max(fewest, 1)}"
+    present_nodes = len(replicas) + sum(replicas)
+    replicas_each = max(min(replicas), 1)
+    nodes = max(present_nodes, FAILOVER_PRIMARIES * (replicas_each + 1))
+    return nodes, f"--nodes {nodes} --replicas {replicas_each}"

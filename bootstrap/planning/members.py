@@ -78,5 +78,6 @@ def with_epochs(nodes: Sequence[PlannedNode]) -> tuple[PlannedNode, ...]:
     its messages, and show it as a primary without slots for ever ("Ignore stale message", clusterProcessPacket in
     cluster_legacy.c).
     """
-    replicas, primaries = count_up(1), count_up(1 + sum(node.primary is not None for node in nodes))
-    return tuple(replace(node, epoch=next(primaries if node.primary is None else replicas)) for node in nodes)
+    replicas = sum(node.primary is not None for node in nodes)
+    epochs = {"replica": count_up(1), "primary": count_up(1 + replicas)}
+    return tuple(replace(node, epoch=next(epochs[node.role])) for node in nodes)

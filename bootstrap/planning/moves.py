@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from fractions import Fraction
 
@@ -44,8 +44,7 @@ def shares(owned: Mapping[str, int], weights: Mapping[str, Fraction]) -> dict[st
     Primaries with the largest remainders are rounded up. Among equal remainders, those that own the most beyond their
     share come first, because that moves the fewest slots, and then the order of `owned` decides.
     """
-    if unknown := [name for name in weights if name not in owned]:
-        raise _not_primaries(unknown, owned)
+    _check_primaries(weights, owned)
     weighed = {name: weights.get(name, Fraction(1)) for name in owned}
     total = sum(weighed.values(), Fraction(0))
     if total <= 0 or min(weighed.values()) < 0:
@@ -109,10 +108,13 @@ def reshard(layout: Layout, sources: Sequence[str], targets: Sequence[str], numb
     _check_names(owned, sources, targets)
     available = sum(count(owned[name]) for name in sources)
     if not 0 < number <= available:
+        hint = f"use a --count from 1 to {available}"
+        if not available:
+            hint = "name primaries that own slots with --from"
         raise UsageError(
             f"{plural(number, 'slot')} cannot be moved: the primaries to take them from own {available}",
             code="bad-slots",
-            hint=f"use a --count from 1 to {available}" if available else "name primaries that own slots with --from",
+            hint=hint,
         )
     exact = {name: Fraction(number * count(owned[name]), available) for name in sources}
     gives = {name: int(share) for name, share in exact.items()}
@@ -121,7 +123,9 @@ def reshard(layout: Layout, sources: Sequence[str], targets: Sequence[str], numb
         gives[name] += 1
     giving = {name: sorted(expand(owned[name]))[-gives[name] :] for name in sources if gives[name]}
     each, rest = divmod(number, len(targets))
-    lacking = {name: each + (index < rest) for index, name in enumerate(targets)}
+    lacking = dict.fromkeys(targets, each)
+    for name in targets[:rest]:
+        lacking[name] += 1
     return tuple(_deal(giving, lacking))
 
 
@@ -130,7 +134,8 @@ def move_slots(layout: Layout, slots: Iterable[int], target: str) -> tuple[SlotM
     owned = {shard.primary: expand(shard.slots) for shard in layout.shards}
     _check_names(owned, [], [target])
     asked = frozenset(slots)
-    if unowned := asked - frozenset().union(*owned.values()):
+    unowned = asked - frozenset().union(*owned.values())
+    if unowned:
         raise UsageError(
             f"no primary owns {slots_text(unowned)}", code="bad-slots", hint="see `valkey-bootstrap doctor`"
         )
@@ -139,11 +144,11 @@ def move_slots(layout: Layout, slots: Iterable[int], target: str) -> tuple[SlotM
 
 
 def _check_names(owned: Mapping[str, object], sources: Sequence[str], targets: Sequence[str]) -> None:
-    if unknown := [name for name in (*sources, *targets) if name not in owned]:
-        raise _not_primaries(unknown, owned)
+    _check_primaries((*sources, *targets), owned)
     if not targets:
         raise UsageError("no primary is named that gets the slots", code="no-target", hint="name one with --to")
-    if both := [name for name in sources if name in targets]:
+    both = [name for name in sources if name in targets]
+    if both:
         raise UsageError(
             f"{listing(both)} cannot both give and get slots",
             code="same-node",
@@ -151,9 +156,13 @@ def _check_names(owned: Mapping[str, object], sources: Sequence[str], targets: S
         )
 
 
-def _not_primaries(names: Sequence[str], primaries: Iterable[str]) -> UsageError:
-    return UsageError(
-        f"{listing(names)} {'is not a primary' if len(names) == 1 else 'are not primaries'}",
+def _check_primaries(names: Iterable[str], primaries: Collection[str]) -> None:
+    unknown = [name for name in names if name not in primaries]
+    if not unknown:
+        return
+    wrong = "is not a primary" if len(unknown) == 1 else "are not primaries"
+    raise UsageError(
+        f"{listing(unknown)} {wrong}",
         code="no-such-node",
         hint=f"choose from the primaries: {listing(list(primaries), 12)}",
     )

@@ -11,15 +11,28 @@ from collections import Counter, deque
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from itertools import zip_longest
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 _T = TypeVar("_T")
 
-_Seat = tuple[int, int]
-"""The position of a node: the index of its shard, and its index there. That of the primary is 0."""
+
+class _Seat(NamedTuple):
+    """The position of a node in an arrangement."""
+
+    shard: int
+    rank: int  # in its shard: 0 for the primary, and from 1 on for the replicas
+
 
 _Shards = list[list["Place | None"]]
 """The places of the nodes in all shards, None for an empty seat."""
+
+
+class _Snapshot(NamedTuple):
+    """A copy of an arrangement in which every seat is taken."""
+
+    cost: int
+    shards: _Shards
+
 
 _EXACT = 8
 """For up to this number of nodes, every arrangement is tried."""
@@ -27,8 +40,12 @@ _EXACT = 8
 # The rules of docs/placement.md as one number. Two nodes in one zone or on one host cost something, depending on their
 # roles. Each rule outweighs all later ones, because 1000 nodes form fewer than _MANY pairs.
 _MANY = 2**20
-_ZONE, _HOST, _EMPTY = 1, _MANY**2, _MANY**5
-_TWO_PRIMARIES, _TWO_REPLICAS, _PRIMARY_AND_REPLICA = 1, _MANY**3, _MANY**3 + _MANY**4
+_ZONE = 1
+_HOST = _MANY**2
+_EMPTY = _MANY**5
+_TWO_PRIMARIES = 1
+_TWO_REPLICAS = _MANY**3
+_PRIMARY_AND_REPLICA = _MANY**3 + _MANY**4
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,16 +81,19 @@ def place(places: Sequence[Place], replicas: Sequence[int]) -> Placement:
     """
     if not replicas or min(replicas) < 0 or len(replicas) + sum(replicas) != len(places):
         raise ValueError(f"{len(places)} places cannot hold primaries with {list(replicas)} replicas")
-    order, count = interleave(places), len(replicas)
+    order = interleave(places)
+    count = len(replicas)
     # valkey-cli begins with the second replica, so that a primary's first choice is on the next host.
     turned = [*order[:count], *order[count + 1 :], *order[count : count + 1]]
-    usual, best = (_dealt([places[node] for node in turned], replicas, strict=strict) for strict in (False, True))
+    turned_places = [places[node] for node in turned]
+    usual = _dealt(turned_places, replicas, strict=False)
+    best = _dealt(turned_places, replicas, strict=True)
     if len(set(places)) > 1:
         best.improve()
     seats = best.assign(places, order) if best.cost < usual.cost else usual.assign(places, turned)
-    primaries = {at: node for node, (at, index) in seats.items() if index == 0}
-    others = [node for node in order if seats[node][1] > 0]
-    return Placement((*(primaries[at] for at in range(count)), *others), tuple(seats[node][0] for node in others))
+    primaries = {seat.shard: node for node, seat in seats.items() if seat.rank == 0}
+    others = [node for node in order if seats[node].rank > 0]
+    return Placement((*(primaries[at] for at in range(count)), *others), tuple(seats[node].shard for node in others))
 
 
 def as_given(shard_of: Sequence[int]) -> Placement:
@@ -90,28 +110,35 @@ def attach(shards: Sequence[Sequence[Place]], replicas: Sequence[Place]) -> list
     """
     found = _Arrangement(shards)
     for replica in replicas:
-        ends = [(at, len(shard)) for at, shard in enumerate(found.shards)]
-        found.add(min(ends, key=lambda seat: (seat[1], found.price(seat, replica))), replica)
-    largest = max((index + 1 for _, index in found.seats), default=0)
+        ends = [_Seat(at, len(shard)) for at, shard in enumerate(found.shards)]
+        best = min(ends, key=lambda seat: (seat.rank, found.price(seat, replica)))
+        found.add(best, replica)
+    largest = max((seat.rank + 1 for seat in found.seats), default=0)
     for at, shard in enumerate(found.shards):
         if len(shard) < largest:
-            found.add((at, len(shard)), _NOBODY)
+            found.add(_Seat(at, len(shard)), _NOBODY)
     found.improve()
     seats = found.assign(replicas, range(len(replicas)))
-    return [seats[node][0] for node in range(len(replicas))]
+    return [seats[node].shard for node in range(len(replicas))]
 
 
 def choose_zone(zones: Sequence[str], host: str, shard: Sequence[Place]) -> str:
     """Return the first of the zones that suit a new replica of a shard best, by the rules of `place`."""
     found = _Arrangement([shard])
-    return min(zones, key=lambda zone: found.price((0, len(shard)), Place(host, zone)))
+    seat = _Seat(0, len(shard))
+    return min(zones, key=lambda zone: found.price(seat, Place(host, zone)))
 
 
 def clash(one: Place, other: Place) -> int:
     """Return what it costs that two nodes share a host or a zone, 0 if they share neither. A host costs more."""
     if one.host == other.host == _NOBODY.host:
         return _EMPTY
-    return _HOST * (one.host == other.host) + _ZONE * (one.zone == other.zone != "")
+    cost = 0
+    if one.host == other.host:
+        cost += _HOST
+    if one.zone and one.zone == other.zone:
+        cost += _ZONE
+    return cost
 
 
 def interleave(places: Sequence[Place]) -> list[int]:
@@ -125,7 +152,9 @@ def interleave(places: Sequence[Place]) -> list[int]:
     by_zone: dict[tuple[str, str], list[str]] = {}
     for host, indexes in by_host.items():
         zone = places[indexes[0]].zone
-        by_zone.setdefault((zone, "" if zone else host), []).append(host)
+        # A host whose zone is unknown counts as a zone of its own.
+        domain = ("zone", zone) if zone else ("host", host)
+        by_zone.setdefault(domain, []).append(host)
     return _in_turn(by_host[host] for host in _in_turn(by_zone.values()))
 
 
@@ -144,8 +173,9 @@ def describe(shards: Sequence[Sequence[Place]]) -> tuple[str, ...]:
 
 
 def _sharing(pairs: Sequence[bool], domain: str) -> str:
-    noun = "replica shares" if len(pairs) == 1 else "replicas share"
-    return f"{sum(pairs)} of {len(pairs)} {noun} a {domain} with {'its' if len(pairs) == 1 else 'their'} primary"
+    if len(pairs) == 1:
+        return f"{sum(pairs)} of 1 replica shares a {domain} with its primary"
+    return f"{sum(pairs)} of {len(pairs)} replicas share a {domain} with their primary"
 
 
 def _in_turn(groups: Iterable[Sequence[_T]]) -> list[_T]:
@@ -162,16 +192,20 @@ def _dealt(places: Sequence[Place], replicas: Sequence[int], *, strict: bool) ->
     """
     dealt = _Arrangement([()] * len(replicas))
     for at, primary in enumerate(places[: len(replicas)]):
-        dealt.add((at, 0), primary)
+        dealt.add(_Seat(at, 0), primary)
     left = list(places[len(replicas) :])
     share = min(replicas)
     while left:
         for at, wanted in enumerate(replicas):
             for _ in range(min(share, wanted + 1 - len(dealt.shards[at]))):
-                seat = at, len(dealt.shards[at])
+                seat = _Seat(at, len(dealt.shards[at]))
                 kinds = dict.fromkeys(left)
-                costs = {kind: dealt.price(seat, kind) if strict else kind.host == places[at].host for kind in kinds}
-                left.remove(chosen := min(costs, key=costs.__getitem__))
+                if strict:
+                    costs = {kind: dealt.price(seat, kind) for kind in kinds}
+                else:
+                    costs = {kind: int(kind.host == places[at].host) for kind in kinds}
+                chosen = min(costs, key=costs.__getitem__)
+                left.remove(chosen)
                 dealt.add(seat, chosen)
         share = 1
     return dealt
@@ -190,31 +224,36 @@ class _Arrangement:
 
     def add(self, seat: _Seat, place: Place) -> None:
         """Add a seat to the end of a shard, and put a node there."""
-        self.shards[seat[0]].append(None)
+        self.shards[seat.shard].append(None)
         self.seats.append(seat)
         self._put(seat, place)
 
     def price(self, seat: _Seat, place: Place) -> int:
         """Return what a node at this place would add to the cost in a seat that is empty, or does not exist yet."""
-        at, index = seat
-        cost = sum(
-            clash(place, other) * (_TWO_REPLICAS if index and number else _PRIMARY_AND_REPLICA)
-            for number, other in enumerate(self.shards[at])
-            if other is not None
-        )
-        if index:
-            return cost
-        in_zone = self._zones[place.zone] if place.zone else 0
-        return cost + _TWO_PRIMARIES * (_HOST * self._hosts[place.host] + _ZONE * in_zone)
+        cost = 0
+        for rank, other in enumerate(self.shards[seat.shard]):
+            if other is not None:
+                weight = _TWO_REPLICAS if seat.rank > 0 and rank > 0 else _PRIMARY_AND_REPLICA
+                cost += clash(place, other) * weight
+        if seat.rank == 0:
+            cost += _TWO_PRIMARIES * _HOST * self._hosts[place.host]
+            if place.zone:
+                cost += _TWO_PRIMARIES * _ZONE * self._zones[place.zone]
+        return cost
 
     def improve(self) -> None:
         """Exchange nodes as long as that lowers the cost. If they are few, try all other arrangements, too."""
         kinds = set(map(self._place, self.seats))
-        while sum(self._improve(seat, kinds) for seat in self.seats):
-            pass
+        improved = True
+        while improved:
+            improved = False
+            for seat in self.seats:
+                if self._improve(seat, kinds):
+                    improved = True
         if len(self.seats) <= _EXACT:
-            found = self.cost, [list(shard) for shard in self.shards]
-            self.cost, self.shards = self._cheapest([self._take(seat) for seat in self.seats], found)
+            present = self._snapshot()
+            unseated = [self._take(seat) for seat in self.seats]
+            self.cost, self.shards = self._cheapest(unseated, present)
 
     def assign(self, places: Sequence[Place], nodes: Iterable[int]) -> dict[int, _Seat]:
         """Return the seat of each index in `nodes`. In this order, each takes the first seat left for its place."""
@@ -223,40 +262,44 @@ class _Arrangement:
             left.setdefault(self._place(seat), deque()).append(seat)
         return {node: left[places[node]].popleft() for node in nodes}
 
+    def _snapshot(self) -> _Snapshot:
+        return _Snapshot(self.cost, [list(shard) for shard in self.shards])
+
     def _place(self, seat: _Seat) -> Place:
-        place = self.shards[seat[0]][seat[1]]
+        place = self.shards[seat.shard][seat.rank]
         assert place is not None
         return place
 
     def _put(self, seat: _Seat, place: Place) -> None:
         self.cost += self.price(seat, place)
-        self.shards[seat[0]][seat[1]] = place
+        self.shards[seat.shard][seat.rank] = place
         self._count(seat, place, 1)
 
     def _take(self, seat: _Seat) -> Place:
         place = self._place(seat)
-        self.shards[seat[0]][seat[1]] = None
+        self.shards[seat.shard][seat.rank] = None
         self._count(seat, place, -1)
         self.cost -= self.price(seat, place)
         return place
 
     def _count(self, seat: _Seat, place: Place, change: int) -> None:
-        if seat[1] == 0:
+        if seat.rank == 0:
             self._hosts[place.host] += change
             self._zones[place.zone] += change
 
     def _improve(self, seat: _Seat, kinds: Iterable[Place]) -> bool:
         """Exchange the node in this seat with another one if that lowers the cost, and return whether it does."""
-        before, place = self.cost, self._take(seat)
+        before = self.cost
+        place = self._take(seat)
         price = self.price(seat, place)
         better = {kind for kind in kinds if price and self.price(seat, kind) < price}
         self._put(seat, place)
         for other in self.seats:
-            if other == seat or seat[1] == other[1] == 0:
+            if other == seat or seat.rank == other.rank == 0:
                 continue  # Two primaries could as well exchange their replicas.
             # Between two shards, an exchange helps only if one of the nodes fits better. If only the other one does,
             # the exchange is found when that one is improved.
-            if other[0] == seat[0] or self._place(other) in better:
+            if other.shard == seat.shard or self._place(other) in better:
                 self._exchange(seat, other)
                 if self.cost < before:
                     return True
@@ -264,19 +307,20 @@ class _Arrangement:
         return False
 
     def _exchange(self, one: _Seat, other: _Seat) -> None:
-        first, second = self._take(one), self._take(other)
+        first = self._take(one)
+        second = self._take(other)
         self._put(one, second)
         self._put(other, first)
 
-    def _cheapest(self, left: Sequence[Place], best: tuple[int, _Shards]) -> tuple[int, _Shards]:
+    def _cheapest(self, left: Sequence[Place], best: _Snapshot) -> _Snapshot:
         """Return the cheapest way to give the empty seats to the nodes that are left, or `best` if none is cheaper."""
-        if self.cost >= best[0]:
+        if self.cost >= best.cost:
             return best
         if not left:
-            return self.cost, [list(shard) for shard in self.shards]
+            return self._snapshot()
         # Equal shards are interchangeable, and so are the seats of a shard's replicas.
-        shards = self.shards
-        seats = {(index == 0, *shards[at]): (at, index) for at, index in self.seats if shards[at][index] is None}
+        empty = [seat for seat in self.seats if self.shards[seat.shard][seat.rank] is None]
+        seats = {(seat.rank == 0, *self.shards[seat.shard]): seat for seat in empty}
         for seat in seats.values():
             self._put(seat, left[0])
             best = self._cheapest(left[1:], best)

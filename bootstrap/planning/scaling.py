@@ -109,14 +109,7 @@ def without(current: PlacedLayout, leaving: Sequence[str], *, replicas: int, few
     """
     staying = [shard for shard in current.layout.shards if shard.primary not in leaving]
     if not any(shard.slots for shard in staying):
-        node = next((n for shard in current.layout.shards if shard.slots for n in shard.nodes if n not in leaving), "")
-        raise Conflict(
-            f"without {listing(leaving)} the cluster would have no primary with slots",
-            code="last-primary",
-            hint=f"make a replica the primary first: `valkey-bootstrap failover {node}`"
-            if node
-            else "remove fewer nodes, or the whole cluster with `valkey-bootstrap delete CLUSTER`",
-        )
+        raise _last_primary_error(current.layout, leaving)
     homes = {shard.primary: [n for n in shard.replicas if n not in leaving] for shard in staying}
     orphans = [
         name
@@ -131,23 +124,39 @@ def without(current: PlacedLayout, leaving: Sequence[str], *, replicas: int, few
     short = sum(max(0, replicas - len(found)) for found in serving.values()) - len(orphans)
     spare = _take_spare(current, serving, replicas, short)
     _attach(current, serving, sorted([*orphans, *spare], key=current.rank))
-    lacking = {primary: len(found) for primary, found in serving.items() if len(found) < replicas}
-    had = {shard.primary: len(shard.replicas) for shard in current.layout.shards}
-    worse = {primary: number for primary, number in lacking.items() if number < min(had[primary], replicas)}
-    if worse and not fewer:
-        primary, number = next(iter(worse.items()))
-        add = f"`valkey-bootstrap add-node --replica-of {primary}`"
-        raise Conflict(
-            f"{primary} would be left with {plural(number, 'replica')}, but each primary should have {replicas}",
-            code="too-few-replicas",
-            hint=f"add a replica first: {add}; or allow fewer with --fewer-replicas",
-            nodes={name: plural(number, "replica") for name, number in worse.items()},
-        )
+    if not fewer:
+        _refuse_too_few_replicas(current.layout, serving, replicas)
     owned = {shard.primary: count(shard.slots) for shard in current.layout.shards}
     weights = {name: Fraction(0 if name in leaving else number) for name, number in owned.items()}
     spread = moved(current.layout, moves_to(current.layout, shares(owned, weights)))
     slots = {shard.primary: shard.slots for shard in spread.shards}
     return make_layout(Shard(primary, slots[primary], tuple(found)) for primary, found in homes.items())
+
+
+def _last_primary_error(layout: Layout, leaving: Sequence[str]) -> Conflict:
+    successors = [name for shard in layout.shards if shard.slots for name in shard.nodes if name not in leaving]
+    if successors:
+        hint = f"make a replica the primary first: `valkey-bootstrap failover {successors[0]}`"
+    else:
+        hint = "remove fewer nodes, or the whole cluster with `valkey-bootstrap delete CLUSTER`"
+    message = f"without {listing(leaving)} the cluster would have no primary with slots"
+    return Conflict(message, code="last-primary", hint=hint)
+
+
+def _refuse_too_few_replicas(now: Layout, planned: Mapping[str, Sequence[str]], replicas: int) -> None:
+    """Raise `Conflict` if a primary would have fewer replicas than `replicas`, and also fewer than it has now."""
+    had = {shard.primary: len(shard.replicas) for shard in now.shards}
+    worse = {primary: len(found) for primary, found in planned.items() if len(found) < min(had[primary], replicas)}
+    if not worse:
+        return
+    primary, number = next(iter(worse.items()))
+    add = f"`valkey-bootstrap add-node --replica-of {primary}`"
+    raise Conflict(
+        f"{primary} would be left with {plural(number, 'replica')}, but each primary should have {replicas}",
+        code="too-few-replicas",
+        hint=f"add a replica first: {add}; or allow fewer with --fewer-replicas",
+        nodes={name: plural(number, "replica") for name, number in worse.items()},
+    )
 
 
 def moved(layout: Layout, moves: Iterable[SlotMove]) -> Layout:
@@ -168,8 +177,13 @@ def moves_between(now: Layout, goal: Layout) -> tuple[SlotMove, ...]:
     moves: list[SlotMove] = []
     for shard in now.shards:
         source = successor(shard, goal)
-        if given := common(shard.slots, gaps(wanted.get(source, ()))):
-            moves += [SlotMove(source, name, slots) for name in wanted if (slots := common(given, wanted[name]))]
+        given = common(shard.slots, gaps(wanted.get(source, ())))
+        if not given:
+            continue
+        for target, target_slots in wanted.items():
+            slots = common(given, target_slots)
+            if slots:
+                moves.append(SlotMove(source, target, slots))
     return tuple(sorted(moves, key=lambda move: move.slots))
 
 
@@ -209,21 +223,26 @@ def _roles(layout: Layout) -> Iterator[tuple[str, str]]:
 def _leaders(current: PlacedLayout, members: Sequence[str], primaries: int) -> dict[str, Shard | None]:
     """Return the new layout's primaries, each with the present shard that it continues, or None for a new shard."""
     order = {name: index for index, name in enumerate(members)}
-    found: list[tuple[str, Shard]] = []
+    continued: dict[str, Shard] = {}
     for shard in current.layout.shards:
         kept = sorted((name for name in shard.nodes if name in order), key=order.__getitem__)
         if shard.slots and kept:
-            found.append((shard.primary if shard.primary in order else kept[0], shard))
-    found.sort(key=lambda each: order[each[0]])
-    leaders: dict[str, Shard | None] = dict(found[:primaries])
-    kept_shards = [shard for _, shard in found[:primaries]]
+            leader = shard.primary if shard.primary in order else kept[0]
+            continued[leader] = shard
+    kept_leaders = sorted(continued, key=order.__getitem__)[:primaries]
+    leaders: dict[str, Shard | None] = {name: continued[name] for name in kept_leaders}
+    kept_shards = [continued[name] for name in kept_leaders]
     free = [name for name in members if not any(name in shard.nodes for shard in kept_shards)]
     spare = {shard.primary: [n for n in members if n in shard.nodes and n not in leaders] for shard in kept_shards}
     while len(leaders) < primaries:
         # Members that belong to no shard become primaries first, then the last replica of the shard with the most.
-        name = free.pop(0) if free else max(reversed(list(spare.values())), key=len).pop()
+        if free:
+            name = free.pop(0)
+        else:
+            most_replicas = max(reversed(spare.values()), key=len)
+            name = most_replicas.pop()
         leaders[name] = None
-    return dict(sorted(leaders.items(), key=lambda each: order[each[0]]))
+    return {name: leaders[name] for name in sorted(leaders, key=order.__getitem__)}
 
 
 def _replicas(
@@ -235,10 +254,13 @@ def _replicas(
         for leader, shard in leaders.items()
     }
     share, extra = divmod(len(members) - len(leaders), len(leaders))
-    for leader, names in sorted(found.items(), key=lambda each: len(each[1]), reverse=True):
-        while len(names) > share + (extra > 0):
+    for leader in sorted(found, key=lambda leader: len(found[leader]), reverse=True):
+        names = found[leader]
+        allowed = share + 1 if extra > 0 else share
+        while len(names) > allowed:
             _pop_closest(current, leader, names)
-        extra -= len(names) > share
+        if len(names) > share:
+            extra -= 1
     settled = {*leaders, *(name for names in found.values() for name in names)}
     _attach(current, found, [name for name in members if name not in settled])
     return found
@@ -265,7 +287,8 @@ def _pop_closest(current: PlacedLayout, primary: str, replicas: list[str]) -> st
 
 def _attach(current: PlacedLayout, shards: Mapping[str, list[str]], names: Sequence[str]) -> None:
     """Add replicas to `shards`, which has the replicas of each primary. See `placement.attach`."""
-    places, primaries = current.places, sorted(shards, key=current.rank)
+    places = current.places
+    primaries = sorted(shards, key=current.rank)
     present = [[places[name] for name in (primary, *shards[primary])] for primary in primaries]
     for name, at in zip(names, attach(present, [places[name] for name in names]), strict=True):
         shards[primaries[at]].append(name)
@@ -280,7 +303,8 @@ def _spread(
     threshold. Then all primaries get their shares.
     """
     continued = {shard.primary for shard in homes.values()}
-    new_shards = [Shard(leader, homes[leader].slots if leader in homes else ()) for leader in leaders]
+    inherited = {leader: shard.slots for leader, shard in homes.items()}
+    new_shards = [Shard(leader, inherited.get(leader, ())) for leader in leaders]
     # Shards that end give up all their slots. The suffix keeps their names apart from those of the new primaries.
     ended = [
         Shard(f"{shard.primary}\0", shard.slots)
@@ -297,7 +321,9 @@ def _refuse_unknown(of: Sequence[str], shards: Collection[str], current: PlacedL
         if name in shards:
             continue
         home = current.layout.shard_of(name)
-        what = f"a replica of {home.primary}" if home and home.primary != name else "a node without slots"
+        what = "a node without slots"
+        if home and home.primary != name:
+            what = f"a replica of {home.primary}"
         raise UsageError(
             f"{name} cannot get replicas: it is {what}",
             code="not-a-primary",

@@ -6,7 +6,6 @@ from binascii import crc_hqx
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
 from itertools import count as count_up
-from itertools import pairwise
 
 SLOTS = 16384
 
@@ -22,9 +21,10 @@ def key_slot(key: bytes | str) -> int:
     """
     data = key.encode() if isinstance(key, str) else key
     opening = data.find(b"{")
-    closing = data.find(b"}", opening + 1) if opening >= 0 else -1
-    if closing > opening + 1:
-        data = data[opening + 1 : closing]
+    if opening >= 0:
+        closing = data.find(b"}", opening + 1)
+        if closing > opening + 1:
+            data = data[opening + 1 : closing]
     return crc_hqx(data, 0) % SLOTS
 
 
@@ -39,7 +39,8 @@ def slot_ranges(primaries: int) -> tuple[SlotRange, ...]:
         raise ValueError(f"primaries must be 1..{SLOTS}, not {primaries}")
     # The range of number `index` ends at index * SLOTS / primaries - 1, rounded, halves up.
     ends = [(2 * SLOTS * index - primaries) // (2 * primaries) for index in range(1, primaries + 1)]
-    return tuple(zip([0, *(end + 1 for end in ends[:-1])], ends, strict=True))
+    starts = [0, *(end + 1 for end in ends[:-1])]
+    return tuple(zip(starts, ends, strict=True))
 
 
 def covering_key(first: int, last: int, prefix: str) -> str:
@@ -54,13 +55,10 @@ def covering_key(first: int, last: int, prefix: str) -> str:
 
 def merge(slots: Iterable[int]) -> tuple[SlotRange, ...]:
     """Return the slots as ranges: as few as possible, in ascending order."""
-    ranges: list[SlotRange] = []
-    for slot in sorted(set(slots)):
-        if ranges and ranges[-1][1] == slot - 1:
-            ranges[-1] = (ranges[-1][0], slot)
-        else:
-            ranges.append((slot, slot))
-    return tuple(ranges)
+    present = set(slots)
+    starts = sorted(slot for slot in present if slot - 1 not in present)
+    ends = sorted(slot for slot in present if slot + 1 not in present)
+    return tuple(zip(starts, ends, strict=True))
 
 
 def expand(ranges: Iterable[SlotRange]) -> frozenset[int]:
@@ -75,7 +73,9 @@ def gaps(ranges: Iterable[SlotRange]) -> tuple[SlotRange, ...]:
         if first > free:
             found.append((free, first - 1))
         free = max(free, last + 1)
-    return (*found, (free, SLOTS - 1)) if free < SLOTS else tuple(found)
+    if free < SLOTS:
+        found.append((free, SLOTS - 1))
+    return tuple(found)
 
 
 def union(ranges: Iterable[SlotRange]) -> tuple[SlotRange, ...]:
@@ -101,15 +101,18 @@ def format_ranges(ranges: Iterable[SlotRange]) -> str:
 def slots_text(slots: Iterable[int]) -> str:
     """Return the slots as text for messages, such as ``slot 7`` or ``slots 0-5460,5500``."""
     ranges = merge(slots)
-    single = len(ranges) == 1 and ranges[0][0] == ranges[0][1]
-    return f"{'slot' if single else 'slots'} {format_ranges(ranges)}"
+    noun = "slot" if count(ranges) == 1 else "slots"
+    return f"{noun} {format_ranges(ranges)}"
 
 
 def is_partition(ranges: Sequence[SlotRange]) -> bool:
     """Return whether the ranges, in ascending order, hold every slot exactly once."""
-    if not ranges or ranges[0][0] != 0 or ranges[-1][1] != SLOTS - 1:
-        return False
-    return all(a <= b for a, b in ranges) and all(left[1] + 1 == right[0] for left, right in pairwise(ranges))
+    next_slot = 0
+    for first, last in ranges:
+        if first != next_slot or last < first:
+            return False
+        next_slot = last + 1
+    return next_slot == SLOTS
 
 
 @lru_cache(maxsize=SLOTS)
