@@ -28,7 +28,7 @@ from ipaddress import ip_address
 from typing import Literal
 
 from valkey_bootstrap.planning.ports import PortUse
-from valkey_bootstrap.planning.spec import BUS_OFFSET
+from valkey_bootstrap.planning.spec import BUS_OFFSET, MAX_PORT
 
 LOOPBACK = "127.0.0.1"
 EVERYWHERE = "0.0.0.0"  # noqa: S104 - the container's network, or `--bind`, limits who can connect
@@ -55,7 +55,7 @@ class Address:
     def parse(cls, text: str) -> Address:
         """Read ``host:port``. Raises `ValueError` for anything else, and for ports outside 1 to 65535."""
         match = _ADDRESS.fullmatch(text)
-        if match is None or not 1 <= int(match["port"]) <= 65535:
+        if match is None or not 1 <= int(match["port"]) <= MAX_PORT:
             raise ValueError(f"{text!r} is not HOST:PORT")
         return cls(match["six"] or match["host"], int(match["port"]))
 
@@ -68,7 +68,9 @@ class Address:
             return self.host == "localhost"
 
     def __str__(self) -> str:
-        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+        if ":" in self.host:
+            return f"[{self.host}]:{self.port}"
+        return f"{self.host}:{self.port}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,7 +104,9 @@ class NodeAddresses:
     @property
     def outward(self) -> Address | None:
         """The address to which a local process sends clients instead of its own. It may not work on this machine."""
-        return self.announced if self.meet.loopback and self.announced != self.meet else None
+        if self.meet.loopback and self.announced != self.meet:
+            return self.announced
+        return None
 
     @property
     def routed(self) -> bool:
@@ -137,13 +141,22 @@ class NodeAddresses:
 def local_addresses(port: int, announced: Address | None = None) -> NodeAddresses:
     """Return the addresses of a local process, which sends clients to `announced`, or else to 127.0.0.1."""
     address = Address(LOOPBACK, port)
-    return NodeAddresses(announced or address, announced or address, address, address, port + BUS_OFFSET, announced)
+    for_clients = announced or address
+    return NodeAddresses(
+        host=for_clients,
+        network=for_clients,
+        control=address,
+        meet=address,
+        bus_port=port + BUS_OFFSET,
+        announced=announced,
+    )
 
 
 def external_addresses(address: Address, ip: str, bus_port: int | None = None) -> NodeAddresses:
     """Return the addresses of an external server: `address` as the user gave it, and for other nodes its `ip`."""
     meet = Address(ip, address.port)
-    return NodeAddresses(address, address, address, meet, bus_port or address.port + BUS_OFFSET)
+    bus_port = bus_port or address.port + BUS_OFFSET
+    return NodeAddresses(host=address, network=address, control=address, meet=meet, bus_port=bus_port)
 
 
 @dataclass(frozen=True, slots=True)
@@ -173,7 +186,9 @@ class Announcement:
         """The announced name with the address that containers must map it to (``--add-host``), or nothing."""
         if self.name in ("", self.inside):  # an address needs no mapping
             return ()
-        return ((self.name, "host-gateway" if self.inside == HOST_GATEWAY else self.inside),)
+        if self.inside == HOST_GATEWAY:
+            return ((self.name, "host-gateway"),)
+        return ((self.name, self.inside),)
 
 
 @dataclass(frozen=True, slots=True)
@@ -203,9 +218,9 @@ def lost_address_hint(address: str) -> str:
 def serves(chosen: Announcement) -> frozenset[str]:
     """Return the audiences that can use a cluster with this announcement: ``host``, ``network`` or both."""
     match chosen.strategy:
-        case "client-address":
+        case "client-address" if not chosen.address:
             # Containers can reach ports at the address that --expose gives, but not those on 127.0.0.1.
-            return frozenset({"host", "network"}) if chosen.address else frozenset({"host"})
+            return frozenset({"host"})
         case "fixed-address" if not chosen.routed:
             return frozenset({"network"})
         case _:
@@ -216,7 +231,9 @@ def ports_used(chosen: Announcement | None, *, publish: bool) -> PortUse:
     """Return which ports of this machine a cluster uses. `chosen` is None for local processes."""
     if chosen is None or chosen.strategy in ("gateway", "host-name"):
         return "all"
-    return "none" if chosen.strategy == "fixed-address" and not publish else "data"
+    if chosen.strategy == "fixed-address" and not publish:
+        return "none"
+    return "data"
 
 
 def reach(
@@ -227,41 +244,78 @@ def reach(
     Containers on the cluster's network can resolve the name `node`, and `container` is its fixed address there. With
     `publish`, data ports are published on 127.0.0.1 even where the strategy does not need it.
     """
-    bus = port + BUS_OFFSET
     inside = Address(container, port)
-    exposed = chosen.address if chosen.strategy == "client-address" else ""
-    here = Address(exposed or LOOPBACK, port)
-    local = (here,) if publish else ()
     match chosen.strategy:
         case "fixed-address":
-            control = inside if chosen.routed else here
-            addresses = NodeAddresses(here if publish else inside, Address(node, port), control, inside, bus, inside)
-            return Reach(addresses, (("cluster-announce-ip", container),), local)
+            return _reach_at_fixed_address(chosen, node, inside, publish=publish)
         case "gateway":
-            outside = Address(gateway, port)
-            # These settings include the replica's own address: because of the address translation, a primary sees every
-            # replica connect from the gateway.
-            settings = _announced(gateway, port, bus, tls=tls)
-            published = (outside, Address(gateway, bus), *local)
-            addresses = NodeAddresses(here if publish else outside, outside, outside, outside, bus, outside)
-            return Reach(addresses, settings, published)
+            return _reach_at_gateway(Address(gateway, port), publish=publish, tls=tls)
         case "host-name":
-            # CLUSTER MEET takes no names, so nodes meet at the address that the name leads to inside containers.
-            named, meet = Address(chosen.name, port), Address(chosen.inside, port)
-            control = Address(chosen.address, port)
-            published = tuple(dict.fromkeys((Address(chosen.gateway, port), Address(chosen.gateway, bus), control)))
-            addresses = NodeAddresses(named, named, control, meet, bus, named)
-            return Reach(addresses, _announced(chosen.name, port, bus, tls=tls), published, chosen.mapping)
+            return _reach_by_host_name(chosen, port, tls=tls)
         case "client-address":
-            told = Address(chosen.name or here.host, port)
-            addresses = NodeAddresses(here, here if exposed else None, here, inside, bus, told)
-            return Reach(addresses, (("cluster-announce-ip", container),), (here,), for_clients=told)
+            return _reach_at_client_address(chosen, inside)
 
 
-def _announced(host: str, port: int, bus: int, *, tls: bool) -> tuple[tuple[str, str], ...]:
+def _reach_at_fixed_address(chosen: Announcement, node: str, inside: Address, *, publish: bool) -> Reach:
+    local = Address(LOOPBACK, inside.port)
+    addresses = NodeAddresses(
+        host=local if publish else inside,
+        network=Address(node, inside.port),
+        control=inside if chosen.routed else local,
+        meet=inside,
+        bus_port=inside.port + BUS_OFFSET,
+        announced=inside,
+    )
+    published = (local,) if publish else ()
+    return Reach(addresses, (("cluster-announce-ip", inside.host),), published)
+
+
+def _reach_at_gateway(outside: Address, *, publish: bool, tls: bool) -> Reach:
+    bus = Address(outside.host, outside.port + BUS_OFFSET)
+    published = [outside, bus]
+    host = outside
+    if publish:
+        host = Address(LOOPBACK, outside.port)
+        published.append(host)
+    addresses = NodeAddresses(
+        host=host, network=outside, control=outside, meet=outside, bus_port=bus.port, announced=outside
+    )
+    # These settings include the replica's own address: because of the address translation, a primary sees every replica
+    # connect from the gateway.
+    settings = _announce_settings(outside.host, outside.port, bus.port, tls=tls)
+    return Reach(addresses, settings, tuple(published))
+
+
+def _reach_by_host_name(chosen: Announcement, port: int, *, tls: bool) -> Reach:
+    bus = port + BUS_OFFSET
+    named = Address(chosen.name, port)
+    control = Address(chosen.address, port)
+    # CLUSTER MEET takes no names, so nodes meet at the address that the name leads to inside containers.
+    meet = Address(chosen.inside, port)
+    addresses = NodeAddresses(host=named, network=named, control=control, meet=meet, bus_port=bus, announced=named)
+    published = tuple(dict.fromkeys((Address(chosen.gateway, port), Address(chosen.gateway, bus), control)))
+    return Reach(addresses, _announce_settings(chosen.name, port, bus, tls=tls), published, chosen.mapping)
+
+
+def _reach_at_client_address(chosen: Announcement, inside: Address) -> Reach:
+    published = Address(chosen.address or LOOPBACK, inside.port)
+    announced = Address(chosen.name or published.host, inside.port)
+    addresses = NodeAddresses(
+        host=published,
+        network=published if chosen.address else None,
+        control=published,
+        meet=inside,
+        bus_port=inside.port + BUS_OFFSET,
+        announced=announced,
+    )
+    return Reach(addresses, (("cluster-announce-ip", inside.host),), (published,), for_clients=announced)
+
+
+def _announce_settings(host: str, port: int, bus: int, *, tls: bool) -> tuple[tuple[str, str], ...]:
+    port_setting = "cluster-announce-tls-port" if tls else "cluster-announce-port"
     return (
         ("cluster-announce-ip", host),
-        ("cluster-announce-tls-port" if tls else "cluster-announce-port", str(port)),
+        (port_setting, str(port)),
         ("cluster-announce-bus-port", str(bus)),
         ("replica-announce-ip", host),
         ("replica-announce-port", str(port)),

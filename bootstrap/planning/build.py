@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
+from typing import NamedTuple
 
 from valkey_bootstrap.planning import slots as slot_math
 from valkey_bootstrap.planning.addressing import EVERYWHERE, Address, NodeAddresses, local_addresses, ports_used, reach
 from valkey_bootstrap.planning.configuration import server_modules, server_settings
-from valkey_bootstrap.planning.layout import failover_needs
+from valkey_bootstrap.planning.layout import FAILOVER_PRIMARIES, failover_needs
 from valkey_bootstrap.planning.members import check_members, deal, new_node, with_epochs
 from valkey_bootstrap.planning.placement import Place, as_given, describe, place
 from valkey_bootstrap.planning.plan import Container, Creation, Kept, Plan, PlannedNode
@@ -33,15 +34,19 @@ def build_plan(spec: ClusterSpec, site: Site, *, kept: Kept | None = None) -> Pl
 
     For an existing cluster, the counts of `spec` must be those of its nodes.
     """
-    # Only a new cluster needs a block of ports with room for all nodes in a row: an existing one keeps its ports.
-    (spec if kept is None else replace(spec, base_port=None)).check()
+    if kept is None:
+        spec.check()
+        how_to_grow = "use {flags}"
+    else:
+        # Only a new cluster needs a block of ports with room for all nodes in a row: an existing one keeps its ports.
+        replace(spec, base_port=None).check()
+        how_to_grow = f"use `valkey-bootstrap scale {spec.name} {{flags}}`"
     spec = replace(spec, replicas=spec.replicas_each)
     decided, notes, warnings = _decide(spec, site, kept)
     members = _members(spec, site, decided)
     check_members(spec.name, members)
     nodes = with_epochs([_configured(node, spec, site, decided) for node in members])
     shards = _shards(nodes)
-    more = "use {flags}" if kept is None else f"use `valkey-bootstrap scale {spec.name} {{flags}}`"
     return Plan(
         spec=spec,
         server=site.server,
@@ -50,7 +55,7 @@ def build_plan(spec: ClusterSpec, site: Site, *, kept: Kept | None = None) -> Pl
         creations=_creations(spec, decided.network, nodes),
         arithmetic=_arithmetic(shards),
         placement=describe(shards),
-        warnings=(*_failover_warning(shards, more), *_warnings(spec, site), *warnings),
+        warnings=(*_failover_warning(shards, how_to_grow), *_warnings(spec, site), *warnings),
         notes=notes,
         assumptions=site.assumptions,
         network=decided.network,
@@ -76,7 +81,8 @@ def plan_members(
     spec = ClusterSpec(name=name, nodes=len(members), replicas=replicas)
     spec.check()
     spec = replace(spec, replicas=spec.replicas_each)
-    placement = as_given(shard_of) if shard_of else place([where for _, where in members], replica_counts(spec))
+    places = [where for _, where in members]
+    placement = as_given(shard_of) if shard_of else place(places, replica_counts(spec))
     chosen = [members[at] for at in placement.order]
     unassigned = [
         PlannedNode(str(addresses.control), index, where.host, where.zone, addresses)
@@ -96,30 +102,50 @@ def plan_members(
     )
 
 
-def _decide(spec: ClusterSpec, site: Site, kept: Kept | None) -> tuple[Kept, tuple[str, ...], tuple[str, ...]]:
-    """Return the decisions that all nodes share, with notes and warnings. An existing cluster keeps its own."""
-    announcement, network = (kept.announcement, kept.network) if kept else (None, None)
+class _Decisions(NamedTuple):
+    """The decisions that all nodes share, with notes and warnings about them."""
+
+    kept: Kept
+    notes: tuple[str, ...] = ()
+    warnings: tuple[str, ...] = ()
+
+
+def _decide(spec: ClusterSpec, site: Site, kept: Kept | None) -> _Decisions:
+    """Return the decisions that all nodes share. An existing cluster keeps its own."""
+    if kept is None:
+        return _decide_for_new_cluster(spec, site)
+    if site.engine is None:
+        return _Decisions(kept)
+    announcement = kept.announcement or choose_announcement(spec, site)
+    network = kept.network or choose_network(spec.name, spec.nodes, site.engine.taken_subnets)
+    notes = announcement_notes(announcement, spec, site.engine)
+    return _Decisions(replace(kept, announcement=announcement, network=network), notes)
+
+
+def _decide_for_new_cluster(spec: ClusterSpec, site: Site) -> _Decisions:
+    announcement = None
+    network = None
     notes: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
     if site.engine is not None:
-        announcement = announcement or choose_announcement(spec, site)
-        network = network or choose_network(spec.name, spec.nodes, site.engine.taken_subnets)
+        announcement = choose_announcement(spec, site)
+        network = choose_network(spec.name, spec.nodes, site.engine.taken_subnets)
         notes = announcement_notes(announcement, spec, site.engine)
-        warnings = announcement_warnings(announcement, spec, site.engine) if kept is None else ()
-    elif kept is None and spec.bind is not None and not Address(spec.bind, 1).loopback:
-        demand_password(spec, "all networks" if spec.bind == EVERYWHERE else f"the network of {spec.bind}")
+        warnings = announcement_warnings(announcement, spec, site.engine)
+    elif spec.bind is not None and not Address(spec.bind, 1).loopback:
+        opened_to = "all networks" if spec.bind == EVERYWHERE else f"the network of {spec.bind}"
+        demand_password(spec, opened_to)
         if spec.user and not spec.tls:
             remedy = "use --tls, or block them; in a container, do not publish them"
             opened = "other machines can also reach the bus ports, which connect the nodes and have no password"
             warnings = (f"{opened} ({remedy})",)
-    if kept is not None:
-        return replace(kept, announcement=announcement, network=network), notes, warnings
     block = choose_block(spec, site, ports_used(announcement, publish=spec.publish))
-    return (
-        Kept(block.base, announcement, network),
-        (*filter(None, (block.note,)), *notes),
-        (*filter(None, (block.warning,)), *warnings, *_module_warnings(spec, site.server)),
-    )
+    if block.note:
+        notes = (block.note, *notes)
+    if block.warning:
+        warnings = (block.warning, *warnings)
+    warnings += _module_warnings(spec, site.server)
+    return _Decisions(Kept(block.base, announcement, network), notes, warnings)
 
 
 def _members(spec: ClusterSpec, site: Site, decided: Kept) -> list[PlannedNode]:
@@ -134,12 +160,18 @@ def _members(spec: ClusterSpec, site: Site, decided: Kept) -> list[PlannedNode]:
 
 
 def _new_members(spec: ClusterSpec, site: Site, base: int) -> tuple[PlannedNode, ...]:
-    hosts = [site.hosts[index % len(site.hosts)] for index in range(spec.nodes)]
-    zones = [spec.zones[index % len(spec.zones)] if spec.zones else host.zone for index, host in enumerate(hosts)]
-    places = [Place(host.name, zone) for host, zone in zip(hosts, zones, strict=True)]
+    places = [_place_in_turn(spec, site, index) for index in range(spec.nodes)]
     placement = place(places, replica_counts(spec))
     nodes = [new_node(spec.name, index, base + index, places[at]) for index, at in enumerate(placement.order)]
     return deal(nodes, placement)
+
+
+def _place_in_turn(spec: ClusterSpec, site: Site, index: int) -> Place:
+    """Return the place with this index. Hosts and simulated zones are taken in turn."""
+    host = site.hosts[index % len(site.hosts)]
+    if spec.zones:
+        return Place(host.name, spec.zones[index % len(spec.zones)])
+    return Place(host.name, host.zone)
 
 
 def _configured(node: PlannedNode, spec: ClusterSpec, site: Site, decided: Kept) -> PlannedNode:
@@ -150,7 +182,8 @@ def _configured(node: PlannedNode, spec: ClusterSpec, site: Site, decided: Kept)
             announced = Address(spec.announce_host, node.port)
         node = replace(node, addresses=local_addresses(node.port, announced), modules=modules, container=None)
         return replace(node, settings=server_settings(spec, site.server, node))
-    own, gateway = decided.network.address(node.index), decided.network.gateway
+    own = decided.network.address(node.index)
+    gateway = decided.network.gateway
     # A command in a container publishes nothing on 127.0.0.1, where it could not connect. Nodes that it created stay as
     # they are, even if the cluster is planned again on the machine itself.
     local = site.engine is not None and site.engine.place != "nested" and node.addresses.host.loopback
@@ -181,14 +214,16 @@ def _shards(nodes: Sequence[PlannedNode]) -> list[list[Place]]:
 
 def _arithmetic(shards: Sequence[Sequence[Place]]) -> str:
     """Return text such as ``5 nodes = 2 primaries + 2 replicas + 1 extra replica``."""
-    nodes, primaries = sum(map(len, shards)), len(shards)
+    nodes = sum(map(len, shards))
+    primaries = len(shards)
     even = primaries * (min(map(len, shards)) - 1)
     extra = nodes - primaries - even
     parts = [plural(primaries, "primary", "primaries")]
     if even:
         parts.append(plural(even, "replica"))
     if extra:
-        parts.append(plural(extra, "extra replica" if even else "replica"))
+        noun = "extra replica" if even else "replica"
+        parts.append(plural(extra, noun))
     return f"{plural(nodes, 'node')} = {' + '.join(parts)}"
 
 
@@ -232,14 +267,17 @@ def _module_warnings(spec: ClusterSpec, server: ServerInfo) -> tuple[str, ...]:
     )
 
 
-def _failover_warning(shards: Sequence[Sequence[Place]], more: str) -> tuple[str, ...]:
+def _failover_warning(shards: Sequence[Sequence[Place]], how_to_grow: str) -> tuple[str, ...]:
     """Return a warning if there are fewer than 3 primaries: if one fails, no majority is left to elect its replica.
 
-    `more` says how to get enough nodes, with ``{nodes}`` and ``{flags}`` for what `failover_needs` returns.
+    `how_to_grow` says how to get enough nodes, with ``{nodes}`` and ``{flags}`` for what `failover_needs` returns.
     """
-    if len(shards) >= 3:
+    if len(shards) >= FAILOVER_PRIMARIES:
         return ()
     replicas = [len(shard) - 1 for shard in shards]
     nodes, flags = failover_needs(replicas)
-    needed = "3 primaries" if all(replicas) else "3 primaries with replicas"
-    return (f"no automatic failover: that needs {needed} ({more.format(nodes=nodes, flags=flags)})",)
+    needed = "3 primaries"
+    if not all(replicas):
+        needed += " with replicas"
+    remedy = how_to_grow.format(nodes=nodes, flags=flags)
+    return (f"no automatic failover: that needs {needed} ({remedy})",)

@@ -32,6 +32,12 @@ NODE_TIMEOUT = "5000"
 DEFAULT_SETTINGS: Mapping[str, str] = {"cluster-node-timeout": NODE_TIMEOUT, "appendonly": "yes"}
 """The settings that every server gets unless the specification has other values for them."""
 
+_EMPTY_RDB = b"REDIS0009\xff" + bytes(8)
+"""An RDB file that ends at once, without a checksum."""
+
+_EMPTY_AOF_SEQUENCE = 1000
+"""The number in the names of empty append-only files. The server counts on from it, and overwrites no older file."""
+
 ConfigLine = tuple[str, ...]
 """A line of a configuration file: a setting and its values."""
 
@@ -56,10 +62,15 @@ def server_settings(
     spec: ClusterSpec, server: ServerInfo, node: PlannedNode, reached: Reach | None = None
 ) -> tuple[tuple[str, str], ...]:
     """Return the settings of a node in the order of its file. `reached` is None for a local process."""
-    for_clients = node.addresses.announced if reached is None else reached.for_clients
-    found = {
-        **(_process_settings(spec, node) if reached is None else _container_settings(reached)),
-        **(client_settings(for_clients, node.port, server, tls=spec.tls) if for_clients else {}),
+    if reached is None:
+        found = _process_settings(spec, node)
+        for_clients = node.addresses.announced
+    else:
+        found = _container_settings(reached)
+        for_clients = reached.for_clients
+    if for_clients:
+        found |= client_settings(for_clients, node.port, server, tls=spec.tls)
+    found |= {
         **_port_settings(node.port, tls=spec.tls),
         "protected-mode": "no",
         "cluster-enabled": "yes",
@@ -80,20 +91,19 @@ def saves_every_write(settings: Mapping[str, str]) -> bool:
 
 def append_only_index(settings: Mapping[str, str]) -> str:
     """Return the path of the file that lists the append-only files that a server loads when it starts."""
-    folder, name = settings.get("appenddirname", "appendonlydir"), settings.get("appendfilename", "appendonly.aof")
+    folder = settings.get("appenddirname", "appendonlydir")
+    name = settings.get("appendfilename", "appendonly.aof")
     return f"{folder}/{name}.manifest"
 
 
 def empty_data_files(settings: Mapping[str, str]) -> dict[str, bytes]:
     """Return the data files with which a server starts without keys. Append-only files that it had stay beside them."""
     if not saves_every_write(settings):
-        # An RDB file that ends at once, without a checksum.
-        return {settings.get("dbfilename", "dump.rdb"): b"REDIS0009\xff" + bytes(8)}
+        return {settings.get("dbfilename", "dump.rdb"): _EMPTY_RDB}
     index = append_only_index(settings)
     folder, _, name = index.removesuffix(".manifest").rpartition("/")
-    # The server counts on from this number, so it does not overwrite the older files.
-    files = {f"{name}.1000.base.aof": "b", f"{name}.1000.incr.aof": "i"}
-    listed = "".join(f"file {file} seq 1000 type {kind}\n" for file, kind in files.items())
+    files = {f"{name}.{_EMPTY_AOF_SEQUENCE}.base.aof": "b", f"{name}.{_EMPTY_AOF_SEQUENCE}.incr.aof": "i"}
+    listed = "".join(f"file {file} seq {_EMPTY_AOF_SEQUENCE} type {kind}\n" for file, kind in files.items())
     return {**{f"{folder}/{file}": b"" for file in files}, index: listed.encode()}
 
 
@@ -105,15 +115,18 @@ def saves_nothing(settings: Mapping[str, str]) -> bool:
 
 def server_modules(spec: ClusterSpec, server: ServerInfo) -> tuple[tuple[str, ...], ...]:
     """Return the modules of the image and of the specification. If both have a path, the latter gives arguments."""
-    found = {path: (path,) for path in server.modules}
-    return tuple({**found, **{words[0]: words for words in map(module_words, spec.modules)}}.values())
+    of_image: dict[str, tuple[str, ...]] = {path: (path,) for path in server.modules}
+    of_spec = {words[0]: words for words in map(module_words, spec.modules)}
+    return tuple((of_image | of_spec).values())
 
 
 def _process_settings(spec: ClusterSpec, node: PlannedNode) -> dict[str, str]:
     # By default the server listens on the loopback interface only, because without a password it must not be reachable
     # from the network. Nodes and this package always connect there. Protected mode is off, because it would refuse the
     # connections from other machines that `bind` allows.
-    listening = spec.bind if spec.bind == EVERYWHERE else " ".join(dict.fromkeys((LOOPBACK, spec.bind or LOOPBACK)))
+    listening = spec.bind or LOOPBACK
+    if listening not in (LOOPBACK, EVERYWHERE):
+        listening = f"{LOOPBACK} {listening}"
     return {
         "bind": listening,
         "dir": f"${{folder}}/{node.name}",
@@ -125,13 +138,11 @@ def client_settings(announced: Address, port: int, server: ServerInfo, *, tls: b
     """Return the settings that make a server send clients to another address. Other nodes still use its real one."""
     # Some clients read CLUSTER NODES. It shows an address for clients in place of the node's own, but a host name only
     # in a separate field.
-    as_address = looks_like_an_address(announced.host) and server.has("cluster-announce-client-ipv4")
-    settings = {
-        "cluster-announce-client-ipv4": announced.host if as_address else "",
-        ANNOUNCE_HOSTNAME: "" if as_address else announced.host,
-        ENDPOINT_TYPE: "ip" if as_address else "hostname",
-        client_port_setting(tls=tls): "0" if announced.port == port else str(announced.port),
-    }
+    if looks_like_an_address(announced.host) and server.has("cluster-announce-client-ipv4"):
+        settings = {"cluster-announce-client-ipv4": announced.host, ANNOUNCE_HOSTNAME: "", ENDPOINT_TYPE: "ip"}
+    else:
+        settings = {"cluster-announce-client-ipv4": "", ANNOUNCE_HOSTNAME: announced.host, ENDPOINT_TYPE: "hostname"}
+    settings[client_port_setting(tls=tls)] = "0" if announced.port == port else str(announced.port)
     return {key: value for key, value in settings.items() if server.has(key)}
 
 

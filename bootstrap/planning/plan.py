@@ -106,6 +106,7 @@ class PlannedNode(Node):
 
     def as_dict(self) -> dict[str, Any]:
         """Return the JSON form."""
+        published = self.container.published if self.container else ()
         return {
             "name": self.name,
             "index": self.index,
@@ -115,7 +116,7 @@ class PlannedNode(Node):
             "host": self.host,
             "zone": self.zone or None,
             "addresses": self.addresses.as_dict(),
-            "published": [str(address) for address in self.container.published] if self.container else [],
+            "published": [str(address) for address in published],
         }
 
 
@@ -255,19 +256,29 @@ class Facts:
 
 
 def fill_symbols(plan: Plan, facts: Facts) -> Plan:
-    def filled(text: str) -> str:
-        return re.sub(r"\$\{(\w+)\}", lambda match: facts.values[match[1]], text)
+    return replace(plan, nodes=tuple(_fill_node(node, facts) for node in plan.nodes))
 
-    def bound(address: Address) -> Address:
-        return replace(address, host=filled(address.host))
 
-    def node_bound(node: PlannedNode) -> PlannedNode:
+def _fill_node(node: PlannedNode, facts: Facts) -> PlannedNode:
+    settings = []
+    for key, value in node.settings:
         # Only settings that the plan itself decides have symbols. A user's value stays as it is, even if it has ``${``.
-        settings = tuple((k, filled(v) if k in RESERVED_SETTINGS else v) for k, v in node.settings)
+        if key in RESERVED_SETTINGS:
+            settings.append((key, _fill_text(value, facts)))
+        else:
+            settings.append((key, value))
+    container = node.container
+    if container:
+        published = [_fill_address(address, facts) for address in container.published]
         # The value of a symbol may equal another address in the list, and the engine can publish each only once.
-        published = tuple(dict.fromkeys(map(bound, node.container.published))) if node.container else ()
-        container = node.container and replace(node.container, published=published)
-        addresses = replace(node.addresses, meet=bound(node.addresses.meet))
-        return replace(node, settings=settings, container=container, addresses=addresses)
+        container = replace(container, published=tuple(dict.fromkeys(published)))
+    addresses = replace(node.addresses, meet=_fill_address(node.addresses.meet, facts))
+    return replace(node, settings=tuple(settings), container=container, addresses=addresses)
 
-    return replace(plan, nodes=tuple(map(node_bound, plan.nodes)))
+
+def _fill_address(address: Address, facts: Facts) -> Address:
+    return replace(address, host=_fill_text(address.host, facts))
+
+
+def _fill_text(text: str, facts: Facts) -> str:
+    return re.sub(r"\$\{(?P<symbol>\w+)\}", lambda match: facts.values[match["symbol"]], text)

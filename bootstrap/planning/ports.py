@@ -8,7 +8,7 @@ from typing import Literal
 
 from valkey_bootstrap.errors import Conflict, PortTaken
 from valkey_bootstrap.planning.site import Site
-from valkey_bootstrap.planning.spec import BUS_OFFSET, MAX_DATA_PORT, ClusterSpec
+from valkey_bootstrap.planning.spec import BUS_OFFSET, MAX_DATA_PORT, MAX_PORT, ClusterSpec
 from valkey_bootstrap.planning.text import listing, plural
 
 DEFAULT_BASE_PORT = 6379
@@ -32,8 +32,12 @@ PortUse = Literal["all", "data", "none"]
 
 def block_ports(base: int, nodes: int, use: PortUse = "all") -> tuple[int, ...]:
     """Return the ports of a block that are used on this machine: data ports, then bus ports."""
-    data = range(base, base + nodes) if use != "none" else ()
-    bus = range(base + BUS_OFFSET, base + BUS_OFFSET + nodes) if use == "all" else ()
+    if use == "none":
+        return ()
+    data = range(base, base + nodes)
+    if use == "data":
+        return tuple(data)
+    bus = range(base + BUS_OFFSET, base + BUS_OFFSET + nodes)
     return (*data, *bus)
 
 
@@ -44,7 +48,8 @@ def choose_block(spec: ClusterSpec, site: Site, use: PortUse = "all") -> Block:
     if spec.base_port is None:
         return _preferred_block(spec, site, use)
     ports = block_ports(spec.base_port, spec.nodes, use)
-    if taken := lasting_holders(_in_use(ports, site.taken_ports)):
+    taken = lasting_holders(_in_use(ports, site.taken_ports))
+    if taken:
         raise taken_error(taken, hint="choose another --base-port, or leave it out to take the next free block")
     return Block(spec.base_port, warning=_ephemeral_warning(ports, site))
 
@@ -80,10 +85,12 @@ def taken_error(taken: Mapping[int, str], *, hint: str = "") -> PortTaken:
     held: dict[str, list[str]] = {}
     for port, holder in sorted(taken.items()):
         held.setdefault(holder, []).append(str(port))
-    words = [
-        f"port {ports[0]} is held by {holder}" if len(ports) == 1 else f"ports {listing(ports)} are held by {holder}"
-        for holder, ports in held.items()
-    ]
+    words = []
+    for holder, ports in held.items():
+        if len(ports) == 1:
+            words.append(f"port {ports[0]} is held by {holder}")
+        else:
+            words.append(f"ports {listing(ports)} are held by {holder}")
     return PortTaken("; ".join(words), ports=taken, hint=hint)
 
 
@@ -107,9 +114,11 @@ def _first_free(bases: Iterable[int], nodes: int, site: Site, use: PortUse) -> i
 
 
 def _no_room(nodes: str, use: PortUse) -> Conflict:
-    two = f": each needs two, PORT and PORT + {BUS_OFFSET}" if use == "all" else ""
+    message = f"there are not enough free ports for {nodes}"
+    if use == "all":
+        message += f": each needs two, PORT and PORT + {BUS_OFFSET}"
     return Conflict(
-        f"there are not enough free ports for {nodes}{two}",
+        message,
         code="no-free-ports",
         hint="use fewer nodes; `valkey-bootstrap list` shows the ports of other clusters",
     )
@@ -117,7 +126,8 @@ def _no_room(nodes: str, use: PortUse) -> Conflict:
 
 def _random_bases(nodes: int, site: Site) -> Iterator[int]:
     # Data and bus ports stay below the ephemeral range, whose ports come and go with every outgoing connection.
-    highest = min(site.ephemeral_ports[0] - 1, 65535) - BUS_OFFSET - nodes + 1
+    first_ephemeral, _ = site.ephemeral_ports
+    highest = min(first_ephemeral - 1, MAX_PORT) - BUS_OFFSET - nodes + 1
     if highest < _LOWEST_RANDOM:
         highest = MAX_DATA_PORT - nodes + 1
     span = highest - _LOWEST_RANDOM + 1

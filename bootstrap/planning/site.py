@@ -21,6 +21,7 @@ ASSUMED_ENGINE = "28.0.0"
 ASSUMED_NEIGHBOURS = 1024
 """How many entries a dry run assumes that the kernel's neighbour table can take: Linux's default limit."""
 
+_MAX_VERSION_DIGITS = 9
 _TAG = r"(?P<flavor>valkey|redis)[^/:@]*:v?(?P<version>\d+(\.\d+){0,2})"
 
 EnginePlace = Literal["local", "desktop", "rootless", "nested", "remote", "dind"]
@@ -157,7 +158,8 @@ class Site:
         Servers run in containers of an engine on this Linux machine, unless the specification asks for local processes.
         """
         spec = spec or ClusterSpec()
-        assumed = f"Valkey {ASSUMED_SERVER[0]}.{ASSUMED_SERVER[1]}"
+        major, minor, _ = ASSUMED_SERVER
+        assumed = f"Valkey {major}.{minor}"
         free = "no port is taken and no cluster of this name exists"
         if spec.runtime == "process" or spec.server is not None or spec.bind is not None:
             return cls(
@@ -168,8 +170,11 @@ class Site:
             )
         image = spec.image or DEFAULT_IMAGE
         server = server_of_tag(image) or ServerInfo("valkey", ASSUMED_SERVER, image)
-        names = {spec.announce_host: Resolved("127.0.0.1", "loopback")} if spec.announce_host else {}
-        names |= {spec.expose: Resolved(spec.expose, "own")} if spec.expose else {}
+        names: dict[str, Resolved] = {}
+        if spec.announce_host:
+            names[spec.announce_host] = Resolved("127.0.0.1", "loopback")
+        if spec.expose:
+            names[spec.expose] = Resolved(spec.expose, "own")
         return cls(
             runtime="docker",
             hosts=(Host("localhost"),),
@@ -196,12 +201,14 @@ def modules_assumed(image: str) -> tuple[str, ...]:
 
 def parse_version(text: str) -> Version:
     """Return a version such as ``9.1.2`` as numbers; missing parts are 0, suffixes (``-rc1``) are dropped."""
-    numbers = [
-        int("".join(char for char in part if char in "0123456789")[:9] or 0)
-        for part in text.split("-", maxsplit=1)[0].split(".")[:3]
-    ]
-    numbers += [0] * (3 - len(numbers))
-    return (numbers[0], numbers[1], numbers[2])
+    without_suffix = text.partition("-")[0]
+    major, minor, patch, *_ = [*without_suffix.split("."), "0", "0"]
+    return (_version_number(major), _version_number(minor), _version_number(patch))
+
+
+def _version_number(part: str) -> int:
+    digits = "".join(char for char in part if char in "0123456789")
+    return int(digits[:_MAX_VERSION_DIGITS] or 0)
 
 
 def server_of_tag(image: str) -> ServerInfo | None:

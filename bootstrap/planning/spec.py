@@ -19,7 +19,9 @@ up to 1000 nodes")."""
 BUS_OFFSET = 10000
 """The cluster bus listens on the data port plus this, unless `cluster-port` is set (`CLUSTER_PORT_INCR`, cluster.h)."""
 
-MAX_DATA_PORT = 65535 - BUS_OFFSET
+MAX_PORT = 65535
+
+MAX_DATA_PORT = MAX_PORT - BUS_OFFSET
 """The highest data port with room for its bus port."""
 
 DEFAULT_IMAGE = "valkey/valkey:9.1"
@@ -37,6 +39,9 @@ PASSWORD_VARIABLE = "VALKEY_BOOTSTRAP_PASSWORD"  # noqa: S105 -- a variable's na
 DEFAULT_USER = "default"
 """The server's user for clients that log in without a user name."""
 
+_REPLICAS_FROM_NODES = 6
+"""From this number of nodes on, primaries have a replica by default."""
+
 RuntimeKind = Literal["auto", "docker", "process"]
 Pull = Literal["missing", "always", "never"]
 Announce = Literal["auto", "fixed-address", "gateway", "host-name", "client-address"]
@@ -52,7 +57,7 @@ _SETTING = r"[a-z][a-z0-9-]*(\.[a-z0-9_-]+)?"
 _ZONE = r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}"
 _HOST = r"[A-Za-z0-9]([A-Za-z0-9-]*[A-Za-z0-9])?(\.[A-Za-z0-9]([A-Za-z0-9-]*[A-Za-z0-9])?)*"
 _IMAGE = r"[A-Za-z0-9][A-Za-z0-9._:/@-]{0,254}"
-_MEMORY = r"(?i)(\d{1,12})([kmg]?)b?"
+_MEMORY = r"(?i)(?P<number>\d{1,12})(?P<unit>[kmg]?)b?"
 _MEMORY_UNITS = {"": 1, "k": 1024, "m": 1024**2, "g": 1024**3}
 MIN_MEMORY = 16 * 1024**2
 """The smallest memory limit of a container, in bytes: an empty server takes about 10 MiB."""
@@ -202,7 +207,7 @@ class ClusterSpec:
     def __post_init__(self) -> None:
         # Copy lists and dicts, so that a caller cannot change the frozen specification through them. A value of a wrong
         # type stays as it is, and `problems` reports it.
-        for name in ("extra_replica_of", "zones", "modules"):
+        for name in _LIST_FIELDS:
             value = getattr(self, name)
             if isinstance(value, (list, tuple)):
                 object.__setattr__(self, name, tuple(value))
@@ -219,11 +224,14 @@ class ClusterSpec:
 
         By default there are replicas only if that leaves 3 primaries. With fewer, no replica would take over by itself.
         """
-        return int(self.nodes >= 6) if self.replicas is None else self.replicas
+        if self.replicas is not None:
+            return self.replicas
+        return 1 if self.nodes >= _REPLICAS_FROM_NODES else 0
 
     def check(self) -> None:
         """Raise `SpecError` with every problem, if there is one."""
-        if problems := self.problems():
+        problems = self.problems()
+        if problems:
             raise SpecError(problems)
 
     def problems(self) -> tuple[Problem, ...]:
@@ -247,30 +255,48 @@ SPEC_FLAGS: Mapping[str, str] = {
 
 def parse_spec(raw: Mapping[str, object]) -> ClusterSpec:
     """Return the specification for values from flags, the environment or TOML, where numbers may be text."""
-    unknown = [Problem(name, "no such field", _meant(name)) for name in raw if name not in SPEC_FLAGS]
-    values: dict[str, Any] = {name: value for name, value in raw.items() if name in SPEC_FLAGS}
-    for name in ("nodes", "replicas", "min_primaries", "base_port"):
-        if isinstance(text := values.get(name), str) and re.fullmatch(r"\s*-?\d+\s*", text):
-            values[name] = int(text)
-    for name in ("publish", "insecure", "ephemeral", "tls"):
-        if isinstance(text := values.get(name), str) and text.lower() in _TRUTH:
-            values[name] = _TRUTH[text.lower()]
-    for name in ("zones", "extra_replica_of", "modules"):
-        if isinstance(text := values.get(name), str):
-            values[name] = tuple(part.strip() for part in text.split(",")) if text else ()
-    if isinstance(table := values.get("settings"), Mapping):
-        values["settings"] = {str(key): _setting_text(value) for key, value in table.items()}
+    unknown = [Problem(name, "no such field", _unknown_field_hint(name)) for name in raw if name not in SPEC_FLAGS]
+    values = {name: _parse_field(name, value) for name, value in raw.items() if name in SPEC_FLAGS}
     spec = ClusterSpec(**values)
-    if problems := (*unknown, *spec.problems()):
+    problems = (*unknown, *spec.problems())
+    if problems:
         raise SpecError(problems)
     return spec
 
 
-def _meant(name: str) -> str:
+_NUMBER_FIELDS = ("nodes", "replicas", "min_primaries", "base_port")
+_BOOLEAN_FIELDS = ("publish", "insecure", "ephemeral", "tls")
+_LIST_FIELDS = ("extra_replica_of", "zones", "modules")
+
+
+def _parse_field(name: str, value: object) -> Any:
+    """Return the value in the type of its field. If that fails, it stays as it is, and `problems` reports it."""
+    if name == "settings" and isinstance(value, Mapping):
+        return {str(key): _setting_text(each) for key, each in value.items()}
+    if not isinstance(value, str):
+        return value
+    if name in _NUMBER_FIELDS and re.fullmatch(r"\s*-?\d+\s*", value):
+        return int(value)
+    if name in _BOOLEAN_FIELDS:
+        return _TRUTH.get(value.lower(), value)
+    if name in _LIST_FIELDS:
+        return _split_at_commas(value)
+    return value
+
+
+def _split_at_commas(text: str) -> tuple[str, ...]:
+    if not text:
+        return ()
+    return tuple(part.strip() for part in text.split(","))
+
+
+def _unknown_field_hint(name: str) -> str:
     from difflib import get_close_matches
 
     alike = get_close_matches(name, SPEC_FLAGS, n=1)
-    return f"did you mean {alike[0]}?" if alike else f"fields: {', '.join(sorted(SPEC_FLAGS))}"
+    if alike:
+        return f"did you mean {alike[0]}?"
+    return f"fields: {', '.join(sorted(SPEC_FLAGS))}"
 
 
 _TRUTH = {"yes": True, "true": True, "1": True, "on": True, "no": False, "false": False, "0": False, "off": False}
@@ -284,7 +310,9 @@ def _setting_text(value: object) -> str:
 
 def node_name(cluster: str, index: int) -> str:
     """Return the name of a node, such as ``valkey0``, or ``web1-0`` where the cluster's name ends in a digit."""
-    return f"{cluster}-{index}" if cluster[-1:].isdigit() else f"{cluster}{index}"
+    if cluster[-1:].isdigit():
+        return f"{cluster}-{index}"
+    return f"{cluster}{index}"
 
 
 def replica_counts(spec: ClusterSpec) -> tuple[int, ...]:
@@ -315,7 +343,7 @@ def memory_bytes(text: str) -> int:
     match = re.fullmatch(_MEMORY, text.strip())
     if match is None:
         raise ValueError(f"{text!r} is no amount of memory")
-    return int(match[1]) * _MEMORY_UNITS[match[2].lower()]
+    return int(match["number"]) * _MEMORY_UNITS[match["unit"].lower()]
 
 
 def is_name(text: str) -> bool:
@@ -357,21 +385,30 @@ def _container_problems(spec: ClusterSpec) -> Iterator[Problem]:
     yield from _choice("pull", spec.pull, get_args(Pull))
     yield from _choice("announce", spec.announce, get_args(Announce))
     yield from _choice("audience", spec.audience, get_args(AudienceChoice))
-    for name in ("publish", "insecure", "ephemeral", "tls"):
-        if not isinstance(value := getattr(spec, name), bool):
+    for name in _BOOLEAN_FIELDS:
+        value = getattr(spec, name)
+        if not isinstance(value, bool):
             yield Problem(name, f"{value!r} is neither true nor false", "use true or false")
     if spec.image is not None and not _matches(_IMAGE, spec.image):
         yield Problem("image", f"{spec.image!r} is not the name of an image", f"use a name such as {DEFAULT_IMAGE}")
-    if spec.memory is not None:
-        try:
-            enough = memory_bytes(spec.memory) >= MIN_MEMORY
-        except (ValueError, AttributeError):
-            enough = False
-        if not enough:
-            yield Problem("memory", f"{spec.memory!r} is not a valid memory limit", "use 16m or more, such as 256m")
+    if spec.memory is not None and not _is_memory_limit(spec.memory):
+        yield Problem("memory", f"{spec.memory!r} is not a valid memory limit", "use 16m or more, such as 256m")
     yield from _announce_host_problems(spec)
     yield from _expose_problems(spec)
-    if asked := containers_asked(spec):
+    yield from _runtime_problems(spec)
+
+
+def _is_memory_limit(text: str) -> bool:
+    try:
+        return memory_bytes(text) >= MIN_MEMORY
+    except (ValueError, AttributeError):
+        return False
+
+
+def _runtime_problems(spec: ClusterSpec) -> Iterator[Problem]:
+    """Find fields for containers that are combined with fields for local processes."""
+    asked = containers_asked(spec)
+    if asked:
         if spec.runtime == "process":
             instead = {"--announce-host": "add --bind ADDRESS", "--expose": "use --bind ADDRESS"}
             hint = f"{instead.get(asked, f'leave out {asked}')}, or use --runtime docker"
@@ -389,10 +426,13 @@ def containers_asked(spec: ClusterSpec) -> str:
     """Return the flag of a field that is set and applies to containers only; "" if none is set."""
     default = ClusterSpec.__dataclass_fields__
     fields = ("image", "announce", "announce_host", "audience", "publish", "expose", "ephemeral", "memory")
-    # Local processes announce a host name, too, if clients on other machines can connect.
-    shared = {"announce_host"} if spec.bind is not None else set()
-    found = next((name for name in fields if name not in shared and getattr(spec, name) != default[name].default), "")
-    return SPEC_FLAGS.get(found, "")
+    for name in fields:
+        # Local processes announce a host name, too, if clients on other machines can connect.
+        if name == "announce_host" and spec.bind is not None:
+            continue
+        if getattr(spec, name) != default[name].default:
+            return SPEC_FLAGS[name]
+    return ""
 
 
 def _announce_host_problems(spec: ClusterSpec) -> Iterator[Problem]:
@@ -433,13 +473,21 @@ def _expose_problems(spec: ClusterSpec) -> Iterator[Problem]:
 
 
 def _bind_problems(address: object, runtime: RuntimeKind) -> Iterator[Problem]:
-    try:
-        ipaddress.IPv4Address(address if isinstance(address, str) else "")
-    except ValueError:
+    if not _is_ipv4_address(address):
         hint = "use an address of this machine, such as 192.168.1.5, or 0.0.0.0 for all of them"
         yield Problem("bind", f"{address!r} is not an IPv4 address", hint)
     if runtime == "docker":
         yield Problem("bind", "is for local processes", "use --expose ADDRESS for containers, or --runtime process")
+
+
+def _is_ipv4_address(value: object) -> bool:
+    if not isinstance(value, str):
+        return False
+    try:
+        ipaddress.IPv4Address(value)
+    except ValueError:
+        return False
+    return True
 
 
 def looks_like_an_address(name: str) -> bool:
@@ -452,10 +500,9 @@ def _leads_out_of_containers(name: str) -> bool:
 
 
 def _is_reachable_address(text: str) -> bool:
-    try:
-        address = ipaddress.IPv4Address(text)
-    except ValueError:
+    if not _is_ipv4_address(text):
         return False
+    address = ipaddress.IPv4Address(text)
     return not (address.is_loopback or address.is_unspecified or address.is_multicast)
 
 
@@ -475,7 +522,7 @@ def _topology_problems(spec: ClusterSpec) -> Iterator[Problem]:
     share = replicas + 1
     primaries = spec.nodes // share
     if primaries == 0:
-        works = ", ".join(f"{share * n} ({n} {'primary' if n == 1 else 'primaries'})" for n in (1, 2, 3))
+        works = ", ".join(f"{share * n} ({plural(n, 'primary', 'primaries')})" for n in (1, 2, 3))
         yield Problem(
             "nodes",
             f"{spec.nodes} is too few for a primary with {plural(replicas, 'replica')}: that takes {share} nodes",
@@ -491,15 +538,19 @@ def _topology_problems(spec: ClusterSpec) -> Iterator[Problem]:
             f"{plural(primaries, 'primary', 'primaries')}, but --min-primaries is {spec.min_primaries}",
             f"use {needed} nodes or more",
         )
-    left_over = spec.nodes % share
+    yield from _extra_replica_problems(spec)
+
+
+def _extra_replica_problems(spec: ClusterSpec) -> Iterator[Problem]:
+    replicas = spec.replicas_each
+    primaries, left_over = divmod(spec.nodes, replicas + 1)
     if spec.extra_replica_of and not left_over:
         hint = f"use {spec.nodes + 1} nodes" if replicas else "use --replicas 1 and an odd number of nodes"
         text = f"{plural(spec.nodes, 'node')} with {plural(replicas, 'replica')} per primary leave no extra replica"
         yield Problem("extra_replica_of", text, hint)
     for ref in spec.extra_replica_of:
         if primary_index(spec, ref) is None:
-            names = node_name(spec.name, 0), node_name(spec.name, primaries - 1)
-            hint = f"primaries are {names[0]} to {names[1]}"
+            hint = f"primaries are {node_name(spec.name, 0)} to {node_name(spec.name, primaries - 1)}"
             yield Problem("extra_replica_of", f"{ref!r} is not a primary of this plan", hint)
 
 
@@ -534,14 +585,23 @@ def _module_problems(modules: object) -> Iterator[Problem]:
         yield Problem("modules", f"{modules!r} is not a list of modules", "use a tuple such as ('/path/to/module.so',)")
         return
     for module in modules:
-        text = module if isinstance(module, str) else ""
-        try:
-            begins = module_words(text)[:1]
-        except ValueError:
-            begins = ()
-        if not "".join(begins).startswith("/") or any(ord(char) < 32 for char in text):
+        if not _begins_with_full_path(module):
             hint = "use a path that begins with a slash, such as `--module $PWD/module.so`"
             yield Problem("modules", f"{module!r} does not begin with the full path of a module", hint)
+
+
+def _begins_with_full_path(module: object) -> bool:
+    if not isinstance(module, str) or _has_control_characters(module):
+        return False
+    try:
+        words = module_words(module)
+    except ValueError:
+        return False
+    return bool(words) and words[0].startswith("/")
+
+
+def _has_control_characters(text: str) -> bool:
+    return any(char < " " for char in text)
 
 
 def _setting_problems(settings: object) -> Iterator[Problem]:
@@ -555,7 +615,7 @@ def _setting_problems(settings: object) -> Iterator[Problem]:
             )
         elif key in RESERVED_SETTINGS:
             yield Problem("settings", f"{key} is reserved: {RESERVED_SETTINGS[key]}", f"leave out {key}")
-        elif not isinstance(value, str) or any(ord(char) < 32 for char in value):
+        elif not isinstance(value, str) or _has_control_characters(value):
             yield Problem("settings", f"the value of {key} must be text of one line", "leave out control characters")
 
 

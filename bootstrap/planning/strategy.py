@@ -10,6 +10,9 @@ from valkey_bootstrap.planning.site import Engine, Resolved, Site
 from valkey_bootstrap.planning.spec import ClusterSpec, looks_like_an_address
 from valkey_bootstrap.planning.subnets import network_name
 
+_FIRST_FILTERING_ENGINE = 28
+"""Engines before this version let routed packets through to every published port (moby/moby#45610)."""
+
 _AUDIENCES = {"host": "programs on this machine", "network": "containers on the cluster's network"}
 _PLACES = {
     "local": "Docker runs on this machine",
@@ -28,16 +31,26 @@ def choose_announcement(spec: ClusterSpec, site: Site) -> Announcement:
     chosen = _choose(spec, site, engine)
     if _opened_to_others(chosen, engine):
         demand_password(spec, f"the network of {chosen.address}")
-    unserved = {"both": {"host", "network"}}.get(spec.audience, {spec.audience}) - serves(chosen) - {"auto"}
+    unserved = _demanded_audiences(spec) - serves(chosen)
     if unserved:
         missed = " and ".join(sorted(_AUDIENCES[each] for each in unserved))
-        reason = f"with --announce {spec.announce}," if spec.announce != "auto" else f"{chosen.why}, so"
+        reason = f"{chosen.why}, so"
+        if spec.announce != "auto":
+            reason = f"with --announce {spec.announce},"
         raise UsageError(
             f"--audience {spec.audience} is not possible: {reason} {missed} cannot connect",
             code="audience-impossible",
             hint=_audience_hint(spec, engine),
         )
     return chosen
+
+
+def _demanded_audiences(spec: ClusterSpec) -> set[str]:
+    if spec.audience == "auto":
+        return set()
+    if spec.audience == "both":
+        return {"host", "network"}
+    return {spec.audience}
 
 
 def demand_password(spec: ClusterSpec, network: str) -> None:
@@ -95,7 +108,8 @@ def _exposed(address: str, site: Site, engine: Engine) -> Announcement:
 
 
 def _asked(strategy: Strategy, spec: ClusterSpec, engine: Engine) -> Announcement:
-    if reason := _impossible(strategy, spec, engine):
+    reason = _impossible(strategy, spec, engine)
+    if reason:
         raise UsageError(f"--announce {strategy} {reason}", code="announce-impossible", hint="leave out --announce")
     assert strategy != "host-name", "a name is demanded with it"
     routed = strategy != "fixed-address" or engine.place == "local"
@@ -151,10 +165,12 @@ def neighbours_needed(nodes: int) -> int:
 def _impossible(strategy: Strategy, spec: ClusterSpec, engine: Engine) -> str:
     """Return why a strategy cannot work with this engine, "" if it can. The text follows the strategy's name."""
     inside_only = strategy == "fixed-address" and spec.audience == "network" and engine.place in ("desktop", "rootless")
-    possible = {
-        "fixed-address": engine.place == "local" or inside_only,
-        "gateway": engine.place in ("local", "nested"),
-    }.get(strategy, engine.place not in ("nested", "remote", "dind"))
+    if strategy == "fixed-address":
+        possible = engine.place == "local" or inside_only
+    elif strategy == "gateway":
+        possible = engine.place in ("local", "nested")
+    else:
+        possible = engine.place not in ("nested", "remote", "dind")
     if not possible:
         return f"is not possible: {_PLACES[engine.place]}"
     if (strategy == "client-address" or inside_only) and not spec.publish:
@@ -179,11 +195,13 @@ def _named(name: str, site: Site, engine: Engine, why: str) -> Announcement:
     # Linux both are the engine's host-gateway, which is only known once the engine is asked. Docker Desktop forwards
     # connections to host-gateway to the loopback interface of this machine. For an engine on another machine or in a
     # container of its own, both are the address that the name resolves to.
-    gateway, inside = {
-        "desktop": (LOOPBACK, HOST_GATEWAY),
-        "remote": (resolved.address, resolved.address),
-        "dind": (resolved.address, resolved.address),
-    }.get(engine.place, (HOST_GATEWAY, HOST_GATEWAY))
+    if engine.place == "desktop":
+        gateway = LOOPBACK
+        inside = HOST_GATEWAY
+    elif engine.place in ("remote", "dind"):
+        gateway = inside = resolved.address
+    else:
+        gateway = inside = HOST_GATEWAY
     return Announcement("host-name", why, name, resolved.address, gateway, inside)
 
 
@@ -192,9 +210,13 @@ def _refuse_elsewhere(name: str, resolved: Resolved, engine: Engine) -> None:
     away = resolved.whose == "elsewhere"
     if away == (engine.place in ("nested", "remote", "dind")):
         return
-    found = name if name == resolved.address else f"{name} resolves to {resolved.address}, which"
+    found = name
+    if name != resolved.address:
+        found += f" resolves to {resolved.address}, which"
     here = "this container" if engine.place == "nested" else "this machine"
-    wrong = f"is not an address of {here}" if away else f"is an address of {here}, but {_PLACES[engine.place]}"
+    wrong = f"is not an address of {here}"
+    if not away:
+        wrong = f"is an address of {here}, but {_PLACES[engine.place]}"
     raise UsageError(f"{found} {wrong}", code="announce-host-elsewhere", hint=_name_hint(name, engine))
 
 
@@ -228,13 +250,12 @@ def _reachable(chosen: Announcement, spec: ClusterSpec) -> str:
             return "from this machine and from all containers on it"
         case "host-name" if chosen.inside == HOST_GATEWAY:
             return f"from this machine and from containers started with `--add-host {chosen.name}:host-gateway`"
-        case "host-name":
-            named = f" and resolve {chosen.name} to it" if chosen.mapping else ""
-            return f"by all clients that can connect to {chosen.address}{named}"
-        case "client-address" if chosen.address:
-            return f"by all clients that can connect to {chosen.address}"
-        case "client-address":
+        case "host-name" if chosen.mapping:
+            return f"by all clients that can connect to {chosen.address} and resolve {chosen.name} to it"
+        case "client-address" if not chosen.address:
             return "from this machine only"
+        case "host-name" | "client-address":
+            return f"by all clients that can connect to {chosen.address}"
 
 
 def _open_to_network_segment(chosen: Announcement, spec: ClusterSpec, engine: Engine) -> bool:
@@ -244,8 +265,7 @@ def _open_to_network_segment(chosen: Announcement, spec: ClusterSpec, engine: En
     """
     if engine.place not in ("local", "nested") or ports_used(chosen, publish=spec.publish) == "none":
         return False
-    # Engines before 28 let routed packets through to every published port (moby/moby#45610).
-    return chosen.strategy in ("gateway", "host-name") or 0 < engine.major < 28
+    return chosen.strategy in ("gateway", "host-name") or 0 < engine.major < _FIRST_FILTERING_ENGINE
 
 
 def announcement_warnings(chosen: Announcement, spec: ClusterSpec, engine: Engine) -> tuple[str, ...]:
@@ -261,7 +281,7 @@ def announcement_warnings(chosen: Announcement, spec: ClusterSpec, engine: Engin
     if _opened_to_others(chosen, engine):
         warnings.append(_open_ports(chosen, spec, engine))
     elif chosen.strategy not in ("gateway", "host-name") and _open_to_network_segment(chosen, spec, engine):
-        remedy = f"upgrade Docker {engine.version} to 28 or newer"
+        remedy = f"upgrade Docker {engine.version} to {_FIRST_FILTERING_ENGINE} or newer"
         if chosen.strategy == "fixed-address":
             remedy += ", or use --no-publish"
         warnings.append(f"other machines on your network may reach the cluster's ports: {remedy}")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from ipaddress import IPv4Network, ip_network
+from ipaddress import IPV4LENGTH, IPv4Network, ip_network
 
 from valkey_bootstrap.errors import Conflict
 from valkey_bootstrap.planning.slots import key_slot
@@ -17,6 +17,9 @@ SECOND_POOL = IPv4Network("10.214.0.0/15")
 """The pool that subnets are taken from when the first pool is full, or routed elsewhere as a whole."""
 
 _FEWEST_FIXED = 32
+
+_RESERVED_ADDRESSES = 2
+"""The first two addresses of a subnet belong to the network itself and to its gateway."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,15 +43,14 @@ class Network:
     def address(self, index: int) -> str:
         """Return the fixed address of the node with this index."""
         subnet = ip_network(self.subnet)
-        # The first two addresses belong to the network itself and to its gateway.
-        room = subnet.num_addresses // 2 - 2
+        room = subnet.num_addresses // 2 - _RESERVED_ADDRESSES
         if not 0 <= index < room:
             raise Conflict(
                 f"the network {self.name} has no address for node {index}: it has room for the nodes 0 to {room - 1}",
                 code="network-full",
                 hint="remove a node first, or create a larger cluster with another name",
             )
-        return str(subnet[index + 2])
+        return str(subnet[_RESERVED_ADDRESSES + index])
 
 
 def network_name(cluster: str) -> str:
@@ -67,7 +69,7 @@ def choose_network(cluster: str, nodes: int, taken: Sequence[str]) -> Network:
     seldom choose the same subnet, and a cluster that is created again usually gets its former addresses.
     """
     fixed = max(_FEWEST_FIXED, 1 << (2 * nodes + 1).bit_length())
-    prefix = 32 - fixed.bit_length()
+    prefix = IPV4LENGTH - fixed.bit_length()
     occupied = [network for network in map(ip_network, taken) if isinstance(network, IPv4Network)]
     for pool in (POOL, SECOND_POOL):
         count = 1 << (prefix - pool.prefixlen)

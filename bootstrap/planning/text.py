@@ -8,10 +8,15 @@ from collections.abc import Sequence
 
 def plural(count: int, one: str, many: str = "") -> str:
     """Return the count with its noun, such as ``2 primaries``; `many` defaults to `one` with an s."""
-    return f"{count} {one if count == 1 else many or one + 's'}"
+    if count == 1:
+        return f"{count} {one}"
+    return f"{count} {many or one + 's'}"
 
 
 _CONTROLS = r"[^\S\r\n\t ]|[\x00-\x08\x0e-\x1f\x7f-\x9f\udc80-\udcff]"
+
+_SURROGATE_OFFSET = 0xDC00
+"""``surrogateescape`` decodes a byte that is not UTF-8 as the character with this code plus the byte's value."""
 
 
 def harmless(text: str) -> str:
@@ -19,12 +24,16 @@ def harmless(text: str) -> str:
 
     Bytes that are not UTF-8, which Python decodes as surrogates (``surrogateescape``), are escaped, too.
     """
-    return text if text.isprintable() else re.sub(_CONTROLS, _escaped, text)
+    if text.isprintable():
+        return text
+    return re.sub(_CONTROLS, _escaped, text)
 
 
 def _escaped(match: re.Match[str]) -> str:
     code = ord(match[0])
-    return f"\\x{code - 0xDC00:02x}" if code >= 0xDC80 else repr(match[0])[1:-1]
+    if code >= _SURROGATE_OFFSET:
+        return f"\\x{code - _SURROGATE_OFFSET:02x}"
+    return repr(match[0]).strip("'")
 
 
 def mid_sentence(words: str) -> str:
@@ -33,10 +42,14 @@ def mid_sentence(words: str) -> str:
     A first word that begins with two capitals is taken for an abbreviation, and stays as it is.
     """
     words = words.rstrip(".")
-    return words[:1].lower() + words[1:] if words[1:2].islower() else words
+    if words[1:2].islower():
+        return words[:1].lower() + words[1:]
+    return words
 
 
 def listing(items: Sequence[str], most: int = 5, *, separator: str = ", ") -> str:
     """Return a list such as ``a, b, c and 4 more``, which names at most `most` items."""
     shown = separator.join(items[:most])
-    return f"{shown} and {len(items) - most} more" if len(items) > most else shown
+    if len(items) > most:
+        return f"{shown} and {len(items) - most} more"
+    return shown
