@@ -56,7 +56,9 @@ async def read_wrong_logins(clients: Clients, replicas: Mapping[str, str]) -> di
             return None
         user = settings.get("masteruser", "")
         (reply,) = await clients.run(replicas[replica], ("ACL", "GETUSER", user or DEFAULT_USER))
-        return None if isinstance(reply, ServerError) else judge_login(user, settings["masterauth"], reply)
+        if isinstance(reply, ServerError):
+            return None
+        return judge_login(user, settings["masterauth"], reply)
 
     results, _ = await run_per_node(replicas, check_login)
     return {name: wrong for name, wrong in results.items() if wrong is not None}
@@ -68,14 +70,19 @@ def judge_login(user: str, password: str, known: Reply) -> WrongLogin | None:
     `known` is the primary's reply to ``ACL GETUSER``, with the SHA-256 hashes of the passwords. `user` is "" for the
     default user.
     """
-    rules = dict(zip(known[::2], known[1::2], strict=False)) if known else {}
-    if user and "on" not in rules.get("flags", ()):
+    rules = _pair_up(known or ())
+    flags = rules.get("flags", ())
+    if user and "on" not in flags:
         return "no-user"
-    if "nopass" in rules.get("flags", ()):
+    if "nopass" in flags:
         # The server accepts any password then, but refuses AUTH without a user.
-        return "needless" if password and not user else None
+        if password and not user:
+            return "needless"
+        return None
     digest = sha256(password.encode(errors="surrogateescape")).hexdigest()
-    return None if digest in rules.get("passwords", ()) else "refused"
+    if digest not in rules.get("passwords", ()):
+        return "refused"
+    return None
 
 
 def make_node_details(replies: Sequence[Reply]) -> NodeDetails:
@@ -94,14 +101,22 @@ def make_node_details(replies: Sequence[Reply]) -> NodeDetails:
     )
 
 
-def _table(reply: Any) -> dict[str, str]:
-    items = [str(item) for item in reply] if isinstance(reply, list) else []
+def _pair_up(items: Sequence[Any]) -> dict[Any, Any]:
+    """Return the mapping for a reply in which names and values alternate."""
     return dict(zip(items[::2], items[1::2], strict=False))
 
 
+def _table(reply: Any) -> dict[str, str]:
+    if not isinstance(reply, list):
+        return {}
+    return _pair_up([str(item) for item in reply])
+
+
 def _links(reply: Any) -> Mapping[str, frozenset[str]]:
+    if not isinstance(reply, list):
+        return {}
     found: dict[str, set[str]] = {}
-    for link in reply if isinstance(reply, list) else []:
+    for link in reply:
         table = _table(link)
         if "node" in table:
             found.setdefault(table["node"], set()).add(table.get("direction", ""))

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import replace
+from typing import NamedTuple
 
 from valkey_bootstrap.doctor.evidence import Evidence, Finding, Turn
 from valkey_bootstrap.doctor.rules import membership, not_answering, refusals, replication_and_settings
@@ -32,17 +33,20 @@ def diagnose(evidence: Evidence) -> tuple[Finding, ...]:
 
     # 1. What is wrong with single servers, and with the way to them. Three causes explain everything else.
     found = [*not_answering.ended(evidence), *not_answering.silence(evidence), *membership.identities(evidence)]
-    if new := membership.not_formed(evidence):
-        return (*_merge(found), new)
+    not_formed = membership.not_formed(evidence)
+    if not_formed:
+        return (*_merge(found), not_formed)
     found += [*connections(evidence, agreement), *met_themselves(evidence)]
     found += replication_and_settings.encryption(evidence)
     if evidence.cluster and evidence.finishing and never_met(evidence.views):
         # All other faults of these servers follow from that.
-        words, repair = "the creation of this cluster was interrupted", f"finish it: `{evidence.finishing}`"
+        words = "the creation of this cluster was interrupted"
+        repair = f"finish it: `{evidence.finishing}`"
         return (*_merge(found), Finding("", "unfinished", words, repair, turn=Turn.START))
-    if other := membership.other_cluster(evidence, agreement):
+    two_clusters = membership.other_cluster(evidence, agreement)
+    if two_clusters:
         # What these nodes say of each other is right.
-        return (*_merge(found), other)
+        return (*_merge(found), two_clusters)
 
     # 2. What is wrong with the cluster that these servers form.
     found += membership.handshakes(evidence, {finding.node for finding in found})
@@ -67,7 +71,8 @@ def diagnose(evidence: Evidence) -> tuple[Finding, ...]:
 
     # 3. What the nodes report, and no rule has explained.
     found += _unexplained(evidence, agreement, found)
-    return tuple(_after_saving(sorted(_merge(found), key=lambda finding: finding.level == "warning")))
+    errors_first = sorted(_merge(found), key=lambda finding: finding.level == "warning")
+    return tuple(_after_saving(errors_first))
 
 
 def _after_saving(findings: Collection[Finding]) -> Iterator[Finding]:
@@ -77,43 +82,54 @@ def _after_saving(findings: Collection[Finding]) -> Iterator[Finding]:
     """
     unsaved = [each.node for each in findings if (each.cause, each.level) == ("folder-deleted", "error")]
     for finding in findings:
-        later = unsaved and finding.repair and finding.cause != "folder-deleted"
-        repair = f"when the keys of {listing(unsaved)} are saved, {finding.repair}"
-        yield replace(finding, repair=repair) if later else finding
+        if unsaved and finding.repair and finding.cause != "folder-deleted":
+            yield replace(finding, repair=f"when the keys of {listing(unsaved)} are saved, {finding.repair}")
+        else:
+            yield finding
 
 
 def _merge(found: Iterable[Finding]) -> Iterator[Finding]:
     """Merge findings with the same node, cause and text into one finding, which has the evidence of all of them."""
-    first: dict[tuple[str, str, str], Finding] = {}
+    alike: dict[tuple[str, str, str], list[Finding]] = {}
     for finding in found:
-        key = (finding.node, finding.cause, finding.text)
-        known = first.get(key)
-        first[key] = finding if known is None else replace(known, evidence=(*known.evidence, *finding.evidence))
-    for finding in first.values():
-        lines = tuple(dict.fromkeys(finding.evidence))
-        if (more := len(lines) - EVIDENCE_LINES) > 1:
+        alike.setdefault((finding.node, finding.cause, finding.text), []).append(finding)
+    for findings in alike.values():
+        lines = tuple(dict.fromkeys(line for finding in findings for line in finding.evidence))
+        more = len(lines) - EVIDENCE_LINES
+        if more > 1:
             lines = (*lines[:EVIDENCE_LINES], f"and {more} more like that")
-        yield replace(finding, evidence=lines)
+        yield replace(findings[0], evidence=lines)
 
 
-_UNEXPLAINED: Mapping[DoubtKind, tuple[str, str, str]] = {
-    # Kind of doubt -> the cause, the text if another node reports it, and what to do. Rules explain the other kinds.
-    "belief": (
-        "views-differ",
-        "other nodes show it in a wrong role",
-        "wait a few seconds; if that does not help, look for `Ignore stale message` in the logs",
+class _Wording(NamedTuple):
+    """How a doubt is reported if no rule explains it."""
+
+    cause: str
+    text: str  # if another node reports it
+    repair: str
+
+
+# Rules explain the other kinds of doubts.
+_UNEXPLAINED: Mapping[DoubtKind, _Wording] = {
+    "belief": _Wording(
+        cause="views-differ",
+        text="other nodes show it in a wrong role",
+        repair="wait a few seconds; if that does not help, look for `Ignore stale message` in the logs",
     ),
-    "link": (
-        "no-link",
-        "it and other nodes do not reach each other",
-        "check whether it is overloaded, and whether its bus port and those of the other nodes can be reached",
+    "link": _Wording(
+        cause="no-link",
+        text="it and other nodes do not reach each other",
+        repair="check whether it is overloaded, and whether its bus port and those of the other nodes can be reached",
     ),
-    "address": ("announced-other", "is announced at another address than planned", ""),
-    "state": (
+    "address": _Wording(cause="announced-other", text="is announced at another address than planned", repair=""),
+    "state": _Wording(
+        cause="not-ok",
+        text="",
         # `clusterUpdateState`: CLUSTER_MAX_REJOIN_DELAY.
-        "not-ok",
-        "",
-        "wait 5 seconds: a primary that had lost the majority reports ok a little later; if it does not, see its log",
+        repair=(
+            "wait 5 seconds: a primary that had lost the majority reports ok a little later; "
+            "if it does not, see its log"
+        ),
     ),
 }
 
@@ -154,12 +170,13 @@ def _unexplained(evidence: Evidence, agreement: Agreement, found: Collection[Fin
 
 
 def _repeat_doubt(evidence: Evidence, doubt: Doubt) -> Finding:
-    cause, words, repair = _UNEXPLAINED[doubt.kind]
+    wording = _UNEXPLAINED[doubt.kind]
+    repair = wording.repair
     if doubt.kind == "address":
         repair = evidence.restart(doubt.about, "restores the address that it announces")
     if doubt.about:
-        return Finding(doubt.about, cause, words, repair, evidence=(f"{doubt.node} {doubt.text}",))
-    return Finding(doubt.node, cause, doubt.text, repair)
+        return Finding(doubt.about, wording.cause, wording.text, repair, evidence=(f"{doubt.node} {doubt.text}",))
+    return Finding(doubt.node, wording.cause, doubt.text, repair)
 
 
 def _disconnected(evidence: Evidence, agreement: Agreement, blamed: set[str], *kinds: DoubtKind) -> Iterator[Finding]:
@@ -168,7 +185,7 @@ def _disconnected(evidence: Evidence, agreement: Agreement, blamed: set[str], *k
     Of two nodes that do not reach each other, the one that lacks more connections is reported.
     """
     doubts = [doubt for doubt in agreement.of("link", *kinds) if not {doubt.node, doubt.about} & blamed]
-    cause, words, repair = _UNEXPLAINED["link"]
+    wording = _UNEXPLAINED["link"]
     for doubt, node in lacking_more(doubts):
         lines = (f"{doubt.node} {doubt.text}", *one_way(evidence, node))
-        yield Finding(node, cause, words, repair, evidence=lines)
+        yield Finding(node, wording.cause, wording.text, wording.repair, evidence=lines)

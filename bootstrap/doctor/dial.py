@@ -44,38 +44,52 @@ class DialTarget:
 
 def targets(nodes: Mapping[str, NodeAddresses], views: Views) -> tuple[DialTarget, ...]:
     """Return every address that other nodes or clients are told to use for a node, each once, in the nodes' order."""
+    found = list(_reported_targets(nodes, views))
+    known = {target.node for target in found}
+    for name, where in nodes.items():
+        # No node reports an address of this node yet. Other nodes will be told to meet it at the known address.
+        if name not in known:
+            found += _data_and_bus(name, where.meet, where.bus)
+    found += _client_targets(nodes, views)
+    order = {name: index for index, name in enumerate(nodes)}
+    return tuple(sorted(dict.fromkeys(found), key=lambda target: order.get(target.node, len(order))))
+
+
+def _reported_targets(nodes: Mapping[str, NodeAddresses], views: Views) -> Iterator[DialTarget]:
+    """Yield the addresses at which the nodes know each other (CLUSTER NODES)."""
     answered = answering_nodes(views)
     names = {view.id: name for name, view in answered.items()}
-    found: dict[DialTarget, None] = {}
     # Equal lines of CLUSTER NODES are one object in all views, so each is read only once.
-    for peer in {id(peer): peer for view in answered.values() for peer in view.peers.values()}.values():
+    peers = {id(peer): peer for view in answered.values() for peer in view.peers.values()}
+    for peer in peers.values():
         # The id of a node is not known before the end of the handshake. Until then its address serves as its name.
         name = str(peer.address) if peer.handshake else names.get(peer.id, "")
         if not name or not peer.address.host:
             continue
         if name in nodes and _for_clients(peer.address, nodes[name]):
-            found |= _both(name, nodes[name].meet, nodes[name].bus)
+            yield from _data_and_bus(name, nodes[name].meet, nodes[name].bus)
         else:
             bus = Address(peer.address.host, peer.bus_port or peer.address.port + BUS_OFFSET)
-            found |= _both(name, peer.address, bus)
-    known = {target.node for target in found}
-    for name, where in nodes.items():
-        # No node reports an address of this node yet. Other nodes will be told to meet it at the known address.
-        if name not in known:
-            found |= _both(name, where.meet, where.bus)
-    for view in answered.values():
-        for node_id, address in view.listed.items():
-            # Addresses for clients on other machines need not work here.
-            local = nodes.get(names.get(node_id, ""))
-            if node_id in names and address.host not in ("", NO_NAME) and not (local and local.outward):
-                found[DialTarget(names[node_id], "data", address, False)] = None
-    order = {name: index for index, name in enumerate(nodes)}
-    return tuple(sorted(found, key=lambda target: order.get(target.node, len(order))))
+            yield from _data_and_bus(name, peer.address, bus)
 
 
-def _both(name: str, data: Address, bus: Address) -> dict[DialTarget, None]:
+def _client_targets(nodes: Mapping[str, NodeAddresses], views: Views) -> Iterator[DialTarget]:
+    """Yield the addresses to which the nodes send clients, each once."""
+    answered = answering_nodes(views)
+    names = {view.id: name for name, view in answered.items()}
+    listed = dict.fromkeys(entry for view in answered.values() for entry in view.listed.items())
+    for node_id, address in listed:
+        if node_id not in names or address.host in ("", NO_NAME):
+            continue
+        # Addresses for clients on other machines need not work here.
+        where = nodes.get(names[node_id])
+        if not (where and where.outward):
+            yield DialTarget(names[node_id], "data", address, for_nodes=False)
+
+
+def _data_and_bus(name: str, data: Address, bus: Address) -> tuple[DialTarget, ...]:
     """The data address and the bus address that other nodes are told to use for a node."""
-    return dict.fromkeys((DialTarget(name, "data", data, True), DialTarget(name, "bus", bus, True)))
+    return DialTarget(name, "data", data, for_nodes=True), DialTarget(name, "bus", bus, for_nodes=True)
 
 
 def _for_clients(address: Address, where: NodeAddresses) -> bool:
@@ -127,7 +141,8 @@ async def dial_all(
     results: dict[int, Dial] = {}
 
     async def dial(index: int, vantage: Vantage, target: DialTarget) -> None:
-        where, ask = target.address, question if target.port == "data" else None
+        where = target.address
+        ask = question if target.port == "data" else None
         async with limit:
             contact = await vantage.dial(where.host, where.port, timeout=DIAL_SECONDS, ask=ask)
         results[index] = Dial(

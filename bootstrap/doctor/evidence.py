@@ -14,7 +14,7 @@ from valkey_bootstrap.planning.placement import Place
 from valkey_bootstrap.planning.spec import DEFAULT_USER
 from valkey_bootstrap.reconcile.nodes import Credentials
 from valkey_bootstrap.reconcile.rules.topology import is_at
-from valkey_bootstrap.reconcile.rules.views import Peer, Views, answering_nodes
+from valkey_bootstrap.reconcile.rules.views import NodeView, Peer, Views, answering_nodes
 from valkey_bootstrap.runtimes.servers import OUTCOME_WORDS, Contact, Outcome, Server
 
 Port = Literal["data", "bus"]
@@ -25,6 +25,14 @@ WrongLogin = Literal["refused", "needless", "no-user"]
 ``needless``: it has a password, but its primary needs none. ``no-user``: its primary does not have its `masteruser`, or
 has turned that user off.
 """
+
+
+_SHORT_ID_LENGTH = 8
+
+
+def short_id(node_id: str) -> str:
+    """Return the beginning of a node id, which stands for the node in findings."""
+    return node_id[:_SHORT_ID_LENGTH]
 
 
 class Turn(IntEnum):
@@ -99,7 +107,9 @@ class Evidence:
     @property
     def start_again(self) -> str:
         """The advice to start a stopped server. For external servers it has no command, since none is known."""
-        return f"start it again: {self.repair_command()}" if self.cluster else "start it again"
+        if self.cluster:
+            return f"start it again: {self.repair_command()}"
+        return "start it again"
 
     def if_managed(self, turn: Turn) -> Turn:
         """Return the turn of a repair that is a command for a cluster of this tool, and work by hand for others."""
@@ -117,18 +127,26 @@ class Evidence:
         if self.cluster or self.finishing:
             words = shlex.split(self.finishing or f"valkey-bootstrap start {self.cluster}")
             return f"`{shlex.join([*words, *flags])}`"
-        where, nodes = [], answering_nodes(self.views)
-        for name in self.views:
-            # Containers cannot meet at the ports that are published on this machine.
-            inside = self.addresses_now(name) if name in nodes else ()
-            where.append(str(Address(inside[0], nodes[name].myself.address.port)) if inside else name)
-        return f"`{shlex.join(['valkey-bootstrap', 'form', *self.credentials.flags, *where, *flags])}`"
+        nodes = answering_nodes(self.views)
+        addresses = [self._address_to_meet(name, nodes.get(name)) for name in self.views]
+        return f"`{shlex.join(['valkey-bootstrap', 'form', *self.credentials.flags, *addresses, *flags])}`"
+
+    def _address_to_meet(self, node: str, view: NodeView | None) -> str:
+        """Return the address at which other nodes can meet an external server. Its name is the address given for it."""
+        # Containers cannot meet at the ports that are published on this machine.
+        hosts = self.addresses_now(node)
+        if view is None or not hosts:
+            return node
+        return str(Address(hosts[0], view.myself.address.port))
 
     def addresses_now(self, node: str) -> tuple[str, ...]:
         """Return the addresses at which other nodes should reach a node: the announced one, or its container's."""
-        if announced := self.setting(node, "cluster-announce-ip"):
+        announced = self.setting(node, "cluster-announce-ip")
+        if announced:
             return (announced,)
-        return self.servers[node].addresses if node in self.servers else ()
+        if node in self.servers:
+            return self.servers[node].addresses
+        return ()
 
     @property
     def keeps_users(self) -> bool:
@@ -159,7 +177,9 @@ class Evidence:
     @property
     def in_file(self) -> str:
         """The end of an advice that changes a setting for good; see `change`."""
-        return "" if self.cluster else ", and change the configuration file, too"
+        if self.cluster:
+            return ""
+        return ", and change the configuration file, too"
 
     def command(self, verb: str, *words: str, at: str = "") -> str:
         """Return a command line of this program for this cluster, in backticks.
@@ -167,12 +187,17 @@ class Evidence:
         External clusters have no name. They are found through a node that answers: the node `at`, or else the one that
         knows the most nodes.
         """
+        return f"`{shlex.join(['valkey-bootstrap', verb, *self._cluster_flags(at), *words])}`"
+
+    def _cluster_flags(self, at: str) -> tuple[str, ...]:
+        """Return the flags with which a command finds this cluster and logs in; see `command`."""
+        if self.cluster:
+            return ("-c", self.cluster)
         nodes = answering_nodes(self.views)
         widest = max(nodes, key=lambda name: len(nodes[name].peers), default=next(iter(self.views), ""))
-        cluster = self.cluster or ("" if at in nodes else widest)
-        where = ("-c", cluster) if cluster else ()
-        login = () if self.cluster else self.credentials.flags
-        return f"`{shlex.join(['valkey-bootstrap', verb, *where, *login, *words])}`"
+        if at in nodes or not widest:
+            return self.credentials.flags
+        return ("-c", widest, *self.credentials.flags)
 
     def restart(self, node: str, effect: str) -> str:
         """Return the advice to restart a server of a cluster that this tool created, with its `effect`.
@@ -180,13 +205,16 @@ class Evidence:
         The server then has the settings, the password and the certificate that this tool gave it. The advice is not
         `valkey-bootstrap restart`, because that command refuses to work while nodes do not agree.
         """
-        loss = ", but deletes the keys that no running replica has" if self.saves_nothing else ""
-        one = f"{self.cluster} --node {node}"
-        return f"restart it, which {effect}{loss}: `valkey-bootstrap stop {one}`, then `valkey-bootstrap start {one}`"
+        if self.saves_nothing:
+            effect += ", but deletes the keys that no running replica has"
+        target = f"{self.cluster} --node {node}"
+        return f"restart it, which {effect}: `valkey-bootstrap stop {target}`, then `valkey-bootstrap start {target}`"
 
     def restart_if_managed(self, finding: Finding, effect: str) -> Finding:
         """Return the finding with `restart` as its repair, if this tool created the cluster."""
-        return replace(finding, repair=self.restart(finding.node, effect), turn=Turn.STOP) if self.cluster else finding
+        if not self.cluster:
+            return finding
+        return replace(finding, repair=self.restart(finding.node, effect), turn=Turn.STOP)
 
 
 Level = Literal["error", "warning"]

@@ -52,22 +52,32 @@ async def _ask_nodes(clients: Clients, known: Evidence) -> Evidence:
 
     They are asked once if it is known what they reported before.
     """
-    began, before = anyio.current_time(), known.before
+    began = anyio.current_time()
+    before = known.before
     while True:
         views = await clients.poll()
         refusals = await refused_writes(clients, views)
-        if read_only := only_reads(refusals, views, known.watcher):
+        read_only = only_reads(refusals, views, known.watcher)
+        if read_only:
             refusals = {}
         agreement = judge(views, known.announced, refusals, before)
-        late = [GOSSIP_SECONDS[kind] for kind in GOSSIP_SECONDS if agreement.of(kind)]
-        seconds = SETTLE_SECONDS if agreement.of("silent") else min(late, default=SETTLE_SECONDS)
+        seconds = _seconds_to_keep_asking(agreement)
         if agreement.healthy or known.before or (before and anyio.current_time() - began > seconds):
             break
         before = views
         await anyio.sleep(SETTLE_SECONDS)
-    unwritten = (f"to write: {known.watcher} may not write on any primary",) if read_only else ()
-    holders, untried = await read_holders(clients, views), (*unwritten, *known.untried)
+    holders = await read_holders(clients, views)
+    untried = known.untried
+    if read_only:
+        untried = (f"to write: {known.watcher} may not write on any primary", *untried)
     return replace(known, views=views, before=before, refusals=refusals, holders=holders, untried=untried)
+
+
+def _seconds_to_keep_asking(agreement: Agreement) -> float:
+    if agreement.of("silent"):
+        return SETTLE_SECONDS
+    gossip_waits = [seconds for kind, seconds in GOSSIP_SECONDS.items() if agreement.of(kind)]
+    return min(gossip_waits, default=SETTLE_SECONDS)
 
 
 def _without_link(views: Views, agreement: Agreement) -> dict[str, str]:

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from valkey_bootstrap.doctor.evidence import Evidence, Finding
 from valkey_bootstrap.planning.configuration import ANNOUNCE_HOSTNAME
 from valkey_bootstrap.reconcile.rules.agreement import agree
-from valkey_bootstrap.reconcile.rules.views import Silent, answering_nodes
+from valkey_bootstrap.reconcile.rules.views import Silent, Views, answering_nodes
 
 LASTING = frozenset({
     "replica-login", "replica-forbidden", "password-differs", "login-refused", "acl-forbidden", "no-cluster-mode",
@@ -26,14 +26,7 @@ def lasting(evidence: Evidence, findings: Iterable[Finding]) -> list[Finding]:
     """
     if any(isinstance(view, Silent) and view.code == "busy" for view in evidence.views.values()):
         return []  # for example a server that loads its data
-    nodes = answering_nodes(evidence.views)
-    primaries = {view.id: name for name, view in nodes.items()}
-    apart = {""} if len(nodes) < len(evidence.views) else set()
-    for doubt in agree(evidence.views).of("unknown", "link", "flag", "replication", "silent", "mode"):
-        primary = primaries.get(nodes[doubt.node].myself.primary or "", "") if doubt.kind == "replication" else ""
-        # A replica that its primary knows is only copying data, which may take long.
-        if not primary or nodes[doubt.node].myself.address.port not in nodes[primary].attached:
-            apart |= {doubt.node, doubt.about or primary}
+    apart = _nodes_apart(evidence.views)
 
     def lasts(finding: Finding) -> bool:
         if finding.setting == ANNOUNCE_HOSTNAME:
@@ -41,3 +34,20 @@ def lasting(evidence: Evidence, findings: Iterable[Finding]) -> list[Finding]:
         return finding.cause in LASTING and finding.level == "error" and finding.node in apart
 
     return list(filter(lasts, findings))
+
+
+def _nodes_apart(views: Views) -> set[str]:
+    """Return the nodes that lack a connection to another one. As in findings, "" stands for the whole cluster."""
+    nodes = answering_nodes(views)
+    names = {view.id: name for name, view in nodes.items()}
+    apart: set[str] = set()
+    if len(nodes) < len(views):
+        apart.add("")
+    for doubt in agree(views).of("unknown", "link", "flag", "replication", "silent", "mode"):
+        primary = ""
+        if doubt.kind == "replication":
+            primary = names.get(nodes[doubt.node].myself.primary or "", "")
+        # A replica that its primary knows is only copying data, which may take long.
+        if not primary or nodes[doubt.node].myself.address.port not in nodes[primary].attached:
+            apart |= {doubt.node, doubt.about or primary}
+    return apart

@@ -4,20 +4,28 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import NamedTuple
 
-from valkey_bootstrap.doctor.evidence import Evidence, Finding, Turn
-from valkey_bootstrap.planning.layout import Layout, Shard, failover_needs
+from valkey_bootstrap.doctor.evidence import Evidence, Finding, Turn, short_id
+from valkey_bootstrap.planning.layout import FAILOVER_PRIMARIES, Layout, Shard, failover_needs
 from valkey_bootstrap.planning.slots import SLOTS, expand, merge, slots_text
 from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.rules.admission import one_cluster
 from valkey_bootstrap.reconcile.rules.agreement import Agreement, claimed_twice, unowned
-from valkey_bootstrap.reconcile.rules.open_slots import read_opening
+from valkey_bootstrap.reconcile.rules.open_slots import Opening, read_opening
 from valkey_bootstrap.reconcile.rules.topology import best_copy, trapped_replicas, unowned_slots
-from valkey_bootstrap.reconcile.rules.verdict import lost_redundancy
+from valkey_bootstrap.reconcile.rules.verdict import Gap, lost_redundancy
 from valkey_bootstrap.reconcile.rules.views import NodeView, Peer, answering_nodes
 
 FORGOTTEN_SECONDS = 60
 """How long servers refuse a node after ``CLUSTER FORGET``, unless `cluster-blacklist-ttl` says otherwise."""
+
+
+class _Repair(NamedTuple):
+    """What to do about a fault, and when it can be done."""
+
+    text: str
+    turn: Turn
 
 
 def identities(evidence: Evidence) -> Iterator[Finding]:
@@ -66,18 +74,26 @@ def strangers(evidence: Evidence) -> Iterator[Finding]:
         for peer in view.peers.values():
             if peer.id in ids or peer.handshake or (peer.faults and peer.id in needed):
                 continue
-            if not peer.faults:
+            if peer.faults:
+                yield _lost_node(evidence, name, peer, ports)
+            else:
                 joined[peer.id] = peer
-                continue
-            # The id may be the one that a member had before it lost its data.
-            old = "noaddr" in peer.flags or peer.address.port in ports
-            forget = evidence.repair_command() if old else evidence.call(f"CLUSTER FORGET {peer.id}")
-            words = f"the nodes still know a node that is gone: {peer.id[:8]}"
-            line = f"{name} knows {peer.id[:8]} at {peer.address} ({','.join(sorted(peer.flags))})"
-            turn = Turn.START if old else Turn.FIRST
-            yield Finding("", "lost-node", words, f"make every node forget it: {forget}", evidence=(line,), turn=turn)
     if joined:
         yield _merged(evidence, list(joined.values()))
+
+
+def _lost_node(evidence: Evidence, name: str, lost: Peer, member_ports: Collection[int]) -> Finding:
+    """The finding for a dead node that the member `name` still knows."""
+    # The id may be the one that a member had before it lost its data.
+    if "noaddr" in lost.flags or lost.address.port in member_ports:
+        forget = evidence.repair_command()
+        turn = Turn.START
+    else:
+        forget = evidence.call(f"CLUSTER FORGET {lost.id}")
+        turn = Turn.FIRST
+    words = f"the nodes still know a node that is gone: {short_id(lost.id)}"
+    line = f"{name} knows {short_id(lost.id)} at {lost.address} ({','.join(sorted(lost.flags))})"
+    return Finding("", "lost-node", words, f"make every node forget it: {forget}", evidence=(line,), turn=turn)
 
 
 def _merged(evidence: Evidence, strangers: Sequence[Peer]) -> Finding:
@@ -112,20 +128,25 @@ def unknown(evidence: Evidence, agreement: Agreement, blamed: Collection[str]) -
         if mutual and (doubt.node in alone, doubt.node) < (doubt.about in alone, doubt.about):
             # One meeting introduces both. It is reported for the node that knows no other one.
             continue
-        node, words = doubt.about, "not all nodes know it"
         if doubt.node in alone:
-            node, words = doubt.node, "knows no other node"
+            node = doubt.node
+            words = "knows no other node"
+        else:
+            node = doubt.about
+            words = "not all nodes know it"
         if not evidence.cluster and doubt.node in alone and not one_cluster(evidence.views):
             add = evidence.command("add-node", "-c", doubt.about, doubt.node, at=doubt.about)
-            repair, turn = f"add it to the cluster: {add}", Turn.GROW
+            repair = _Repair(f"add it to the cluster: {add}", Turn.GROW)
         else:
-            seconds = int(evidence.setting(doubt.node, "cluster-blacklist-ttl") or FORGOTTEN_SECONDS)
-            meet = evidence.repair_command("--timeout", str(2 * seconds))
-            repair, turn = (
-                f"introduce it again, which can take {seconds} seconds if it was forgotten: {meet}",
-                Turn.START,
-            )
-        yield Finding(node, "unknown", words, repair, evidence=(f"{doubt.node} {doubt.text}",), turn=turn)
+            repair = _introduce_again(evidence, doubt.node)
+        yield Finding(node, "unknown", words, repair.text, evidence=(f"{doubt.node} {doubt.text}",), turn=repair.turn)
+
+
+def _introduce_again(evidence: Evidence, unaware: str) -> _Repair:
+    """Return how to introduce a node to the node `unaware`, which may have been told to forget it."""
+    seconds = int(evidence.setting(unaware, "cluster-blacklist-ttl") or FORGOTTEN_SECONDS)
+    meet = evidence.repair_command("--timeout", str(2 * seconds))
+    return _Repair(f"introduce it again, which can take {seconds} seconds if it was forgotten: {meet}", Turn.START)
 
 
 def other_cluster(evidence: Evidence, agreement: Agreement) -> Finding | None:
@@ -176,7 +197,8 @@ def _lines_of_silent(nodes: Mapping[str, NodeView]) -> list[Peer]:
 
 def _uncovered(evidence: Evidence, absent: frozenset[int]) -> Iterator[Finding]:
     nodes = answering_nodes(evidence.views)
-    if (missing := unowned(nodes, answering_nodes(evidence.before)) - absent) and not _may_return(evidence):
+    missing = unowned(nodes, answering_nodes(evidence.before)) - absent
+    if missing and not _may_return(evidence):
         repair = f"give them to a primary: {evidence.repair_command()}"
         if not evidence.cluster and missing & expand(unowned_slots(nodes)) - evidence.holders.keys():
             # Their owner may be a server that all nodes have forgotten.
@@ -210,10 +232,14 @@ def removal(evidence: Evidence) -> str:
     followed = any(view.myself.primary in lost for view in nodes.values())
     if evidence.cluster or not down or followed or _split(nodes):
         return ""
-    flags = ("--lose-data",) if any(peer.slots for peer in lines) else ()
-    subject, them = ("it is", "it") if len(names) == 1 else (f"{listing(names)} are", "them")
-    keys = ", and give up the keys that no other node has" if flags else ""
-    return f"if {subject} gone for good, remove {them}{keys}: {evidence.command('remove-node', *names, *flags)}"
+    if len(names) == 1:
+        advice = "if it is gone for good, remove it"
+    else:
+        advice = f"if {listing(names)} are gone for good, remove them"
+    if any(peer.slots for peer in lines):
+        command = evidence.command("remove-node", *names, "--lose-data")
+        return f"{advice}, and give up the keys that no other node has: {command}"
+    return f"{advice}: {evidence.command('remove-node', *names)}"
 
 
 def _split(nodes: Mapping[str, NodeView]) -> bool:
@@ -249,39 +275,62 @@ def _slots_down(
     down = {peer.id: peer for peer in lines if peer.id not in alive}
     for peer in down.values():
         name = evidence.silent_at(peer)
-        if name in explained or not (theirs := expand(peer.slots) & absent):
+        if name in explained:
             continue
+        theirs = expand(peer.slots) & absent
+        if not theirs:
+            continue
+        repairs = list(_replace_owner(evidence, peer, name))
         # While other nodes do not answer, there is no advice: they may have the keys, and are reported themselves.
-        if ways := dict(_replace_owner(evidence, peer, name)):
-            owner = name or (peer.address if peer.address.host else peer.id[:8])
-            words = f"{owner}, which does not answer, has {slots_text(theirs)}"
-            yield Finding("", "slots-down", words, "; or ".join(ways), turn=max(ways.values()))
+        if not repairs:
+            continue
+        words = f"{name or _address_or_id(peer)}, which does not answer, has {slots_text(theirs)}"
+        choices = "; or ".join(repair.text for repair in repairs)
+        yield Finding("", "slots-down", words, choices, turn=max(repair.turn for repair in repairs))
 
 
-def _replace_owner(evidence: Evidence, owner: Peer, name: str) -> Iterator[tuple[str, Turn]]:
+def _address_or_id(peer: Peer) -> str:
+    if peer.address.host:
+        return str(peer.address)
+    return short_id(peer.id)
+
+
+def _replace_owner(evidence: Evidence, owner: Peer, name: str) -> Iterator[_Repair]:
     """Yield what can be done about a dead primary. Its `name` is "" if it is none of the nodes that were asked."""
     nodes = answering_nodes(evidence.views)
     silent = evidence.views.keys() - nodes.keys()
+    # Without a host, its server has lost all data, and has another node id now.
     if owner.address.host:
-        # Otherwise its server has lost all data, and has another node id now.
-        yield (evidence.start_again, evidence.if_managed(Turn.START)) if name else ("start it again", Turn.FIRST)
+        if name:
+            yield _Repair(evidence.start_again, evidence.if_managed(Turn.START))
+        else:
+            yield _Repair("start it again", Turn.FIRST)
     following = [each for each, view in nodes.items() if view.myself.primary == owner.id]
     if following:
-        replica = best_copy(following, nodes)
-        # `valkey-bootstrap failover` refuses to work if anything else is wrong.
-        takeover, turn = evidence.call("CLUSTER FAILOVER TAKEOVER", node=replica), Turn.FIRST
-        if name and silent == {name}:
-            takeover, turn = evidence.command("failover", replica), Turn.START
-        words = f"let its replica take over, without the writes that it has not received: {takeover}"
-        if not nodes[replica].synced:
-            # The replica was restarted since then. An empty server at the old address would make it empty, too.
-            words = f"before you replace it, let {replica} take over, which has the keys of its last start: {takeover}"
-        if _split(nodes) and not evidence.cluster:
-            words = f"if it does not answer on other machines either (the network may be split), {words}"
-        yield words, turn
+        yield _take_over(evidence, best_copy(following, nodes), only_owner_silent=bool(name) and silent == {name})
     elif not silent:
         forget = evidence.call(f"CLUSTER FORGET {owner.id}")
-        yield f"if its data is lost, make every node forget it: {forget}", Turn.FIRST
+        yield _Repair(f"if its data is lost, make every node forget it: {forget}", Turn.FIRST)
+
+
+def _take_over(evidence: Evidence, replica: str, *, only_owner_silent: bool) -> _Repair:
+    """Return how a replica takes over the slots of its dead primary."""
+    nodes = answering_nodes(evidence.views)
+    # `valkey-bootstrap failover` refuses to work if anything else is wrong.
+    if only_owner_silent:
+        takeover = evidence.command("failover", replica)
+        turn = Turn.START
+    else:
+        takeover = evidence.call("CLUSTER FAILOVER TAKEOVER", node=replica)
+        turn = Turn.FIRST
+    if nodes[replica].synced:
+        words = f"let its replica take over, without the writes that it has not received: {takeover}"
+    else:
+        # The replica was restarted since then. An empty server at the old address would make it empty, too.
+        words = f"before you replace it, let {replica} take over, which has the keys of its last start: {takeover}"
+    if _split(nodes) and not evidence.cluster:
+        words = f"if it does not answer on other machines either (the network may be split), {words}"
+    return _Repair(words, turn)
 
 
 def _half_moved(evidence: Evidence, holders: Collection[str]) -> Iterator[Finding]:
@@ -295,26 +344,31 @@ def _half_moved(evidence: Evidence, holders: Collection[str]) -> Iterator[Findin
     sources = [name for name in holders if names.get(nodes[name].myself.primary or "") not in holders]
     found = [read_opening(name, text) for name in sources for text in nodes[name].myself.open_slots]
     leaving = {(each.slot, each.node) for each in found if each.direction == "migrating"}
-    told = [
+    reported = [
         each for each in found if each.direction == "migrating" or (each.slot, names.get(each.other)) not in leaving
     ]
     for name in sources:
-        if mine := [each for each in told if each.node == name]:
+        mine = [each for each in reported if each.node == name]
+        if mine:
             words = f"has {plural(len(mine), 'slot')} half moved: {listing([str(each.slot) for each in mine], 5)}"
             repair = f"finish the move, unless a command is still at work on it: {evidence.repair_command()}"
-            lines = tuple(
-                f"{each.direction} slot {each.slot} {'to' if each.direction == 'migrating' else 'from'} "
-                f"{names.get(each.other, each.other[:8])}"
-                for each in mine
-            )
+            lines = tuple(_describe_opening(each, names) for each in mine)
             yield Finding(name, "open-slots", words, repair, evidence=lines, turn=Turn.START)
+
+
+def _describe_opening(opening: Opening, names: Mapping[str, str]) -> str:
+    """Return text such as ``migrating slot 7 to valkey1``. `names` has the name of each node id."""
+    other = names.get(opening.other, short_id(opening.other))
+    preposition = "to" if opening.direction == "migrating" else "from"
+    return f"{opening.direction} slot {opening.slot} {preposition} {other}"
 
 
 def epochs(evidence: Evidence) -> Iterator[Finding]:
     nodes = answering_nodes(evidence.views)
     words = "is a replica, but other nodes show it as a primary without slots: they know it with a higher config epoch"
     for holder, replica, leader in trapped_replicas(nodes):
-        known, own = nodes[holder].peers[nodes[replica].id].epoch, nodes[leader].epoch
+        known = nodes[holder].peers[nodes[replica].id].epoch
+        own = nodes[leader].epoch
         repair = f"raise the epoch of its primary: {evidence.repair_command()}"
         line = f"{holder} knows it with epoch {known}, and its primary with {own}"
         yield Finding(replica, "epoch-trap", words, repair, "config epoch", (line,), turn=Turn.START)
@@ -327,11 +381,12 @@ def topology(evidence: Evidence, agreement: Agreement) -> Iterator[Finding]:
         return
     serving = [shard for shard in layout.shards if shard.slots]
     # A primary that does not answer is missing here, but it still counts.
-    if 0 < len(serving) < 3 and len(answering_nodes(evidence.views)) == len(evidence.views):
-        _, flags = failover_needs([len(shard.replicas) for shard in serving])
-        scale = f": `valkey-bootstrap scale {evidence.cluster} {flags}`" if evidence.cluster else ""
+    if 0 < len(serving) < FAILOVER_PRIMARIES and len(answering_nodes(evidence.views)) == len(evidence.views):
         words = "there is no automatic failover: that needs 3 primaries"
-        repair = f"use 3 primaries or more, with replicas{scale}"
+        repair = "use 3 primaries or more, with replicas"
+        if evidence.cluster:
+            _, flags = failover_needs([len(shard.replicas) for shard in serving])
+            repair += f": `valkey-bootstrap scale {evidence.cluster} {flags}`"
         yield Finding("", "few-primaries", words, repair, level="warning", turn=evidence.if_managed(Turn.GROW))
     hosts = _hosts(evidence)
     if len(set(hosts.values())) < 2:
@@ -363,26 +418,26 @@ def _move_apart(evidence: Evidence, layout: Layout, shard: Shard, replica: str, 
 
 def redundancy(evidence: Evidence, agreement: Agreement) -> Iterator[Finding]:
     """Find primaries that have lost their replicas, and nodes that could replace the lost replicas."""
-    nodes = answering_nodes(evidence.views)
     for gap in lost_redundancy(evidence.views, agreement):
         if gap.node in evidence.barred:
             # The replica connects again and again, which looks like copying. `replication` reports the cause.
             continue
-        if gap.spare == gap.node:
-            repair, turn = f"make it a replica again: {evidence.repair_command()}", Turn.START
-        elif gap.spare:
-            how = evidence.call(f"CLUSTER REPLICATE {nodes[gap.primary].id}", node=gap.spare)
-            repair, turn = f"make {gap.spare} a replica of {gap.primary}: {how}", Turn.FIRST
-        elif not gap.primary:
-            repair, turn = f"wait until it is done: {evidence.command('wait')}", Turn.WAIT
-        else:
-            # External servers are started by other means.
-            new = () if evidence.cluster else ("HOST:PORT",)
-            repair, turn = (
-                f"add a replica: {evidence.command('add-node', *new, '--replica-of', gap.primary)}",
-                Turn.GROW,
-            )
-        yield Finding(gap.node, "redundancy", gap.text, repair, level="warning", turn=turn)
+        repair = _restore_redundancy(evidence, gap)
+        yield Finding(gap.node, "redundancy", gap.text, repair.text, level="warning", turn=repair.turn)
+
+
+def _restore_redundancy(evidence: Evidence, gap: Gap) -> _Repair:
+    if gap.spare == gap.node:
+        return _Repair(f"make it a replica again: {evidence.repair_command()}", Turn.START)
+    if gap.spare:
+        primary_id = answering_nodes(evidence.views)[gap.primary].id
+        replicate = evidence.call(f"CLUSTER REPLICATE {primary_id}", node=gap.spare)
+        return _Repair(f"make {gap.spare} a replica of {gap.primary}: {replicate}", Turn.FIRST)
+    if not gap.primary:
+        return _Repair(f"wait until it is done: {evidence.command('wait')}", Turn.WAIT)
+    # External servers are started by other means.
+    new = () if evidence.cluster else ("HOST:PORT",)
+    return _Repair(f"add a replica: {evidence.command('add-node', *new, '--replica-of', gap.primary)}", Turn.GROW)
 
 
 def _hosts(evidence: Evidence) -> Mapping[str, str]:

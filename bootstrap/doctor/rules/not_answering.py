@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 
-from valkey_bootstrap.doctor.evidence import Evidence, Finding, Turn
+from valkey_bootstrap.doctor.evidence import Evidence, Finding, NodeDetails, Turn
 from valkey_bootstrap.doctor.rules.membership import removal
 from valkey_bootstrap.doctor.rules.reachability import certificate, protected
 from valkey_bootstrap.doctor.rules.refusals import MEGABYTE, REPAIR_DISK, explain
@@ -23,6 +23,9 @@ from valkey_bootstrap.reconcile.rules.views import ANSWERS, HIDDEN, LATE, NodeVi
 from valkey_bootstrap.runtimes.servers import Server
 
 NEEDED_COMMANDS = "+info +ping +config|get +cluster +function|list +setrange"
+
+_LAST_LOG_LINES = 2
+"""How many lines from the end of its log show why a server stopped."""
 
 
 def ended(evidence: Evidence) -> Iterator[Finding]:
@@ -39,24 +42,36 @@ def ended(evidence: Evidence) -> Iterator[Finding]:
             words = "the server does not exist any more"
             yield Finding(name, "server-missing", words, evidence.start_again, turn=evidence.if_managed(Turn.START))
         elif server.state == "paused":
-            thaw = f"`docker unpause {server.container}`" if server.container else f"`kill -CONT {server.detail[4:]}`"
-            words = "the server is paused: it accepts connections, but does not answer"
-            yield Finding(name, "server-paused", words, f"resume it: {thaw}", evidence=(server.detail,))
+            yield _paused(name, server)
         elif server.state == "stopped":
             yield _stopped(evidence, name, server)
+
+
+def _paused(name: str, server: Server) -> Finding:
+    if server.container:
+        command = f"docker unpause {server.container}"
+    else:
+        pid = server.detail[len("pid ") :]
+        command = f"kill -CONT {pid}"
+    words = "the server is paused: it accepts connections, but does not answer"
+    return Finding(name, "server-paused", words, f"resume it: `{command}`", evidence=(server.detail,))
 
 
 def _stopped(evidence: Evidence, name: str, server: Server) -> Finding:
     # The engine says whether a container ran out of memory. Its log does not.
     cause, words = cause_in_log(f"{server.log}\n{server.detail}")
-    view, turn = evidence.views.get(name), evidence.if_managed(Turn.START)
+    view = evidence.views.get(name)
+    turn = evidence.if_managed(Turn.START)
     if isinstance(view, NodeView) or (view is not None and view.code not in ("unreachable", "no-connection")):
-        cause, words = "port-taken", "another program answers at its port"
+        cause = "port-taken"
+        words = "another program answers at its port"
     if cause == "died":
-        served = "" if unclaimed_slots(answering_nodes(evidence.views)) else ", and the other nodes serve all slots"
-        words, detail = f"the server is stopped{served}", (server.detail,) if server.detail else ()
+        words = "the server is stopped"
+        if not unclaimed_slots(answering_nodes(evidence.views)):
+            words += ", and the other nodes serve all slots"
+        detail = (server.detail,) if server.detail else ()
         return Finding(name, "server-stopped", words, evidence.start_again, evidence=detail, turn=turn)
-    last = tuple(line.strip() for line in server.log.splitlines()[-2:] if line.strip())
+    last = tuple(line.strip() for line in server.log.splitlines()[-_LAST_LOG_LINES:] if line.strip())
     repair = f"{_death_repair(cause, name, server)}; then {evidence.start_again}"
     return Finding(name, f"server-{cause}", f"the server stopped: {words}", repair, evidence=last, turn=turn)
 
@@ -91,7 +106,8 @@ def _folder_deleted(evidence: Evidence, name: str, replicas: Collection[str], un
         repair = "save its keys before anything changes in the cluster, since that ends it"
         # A replica refuses SYNC while it has no primary.
         if node.myself.role == "primary":
-            where, login = evidence.nodes[name].control, evidence.credentials
+            where = evidence.nodes[name].control
+            login = evidence.credentials
             cli = f"{login.cli_variable}valkey-cli {login.cli_flags()}"
             repair = f"{repair}: `{cli}-h {where.host} -p {where.port} --rdb {name}.rdb`"
         return finding(repair, level="error")
@@ -104,7 +120,7 @@ def _folder_deleted(evidence: Evidence, name: str, replicas: Collection[str], un
         return finding(f"let its replica take over, which ends it: {failover}; then {evidence.start_again}")
     if node.link != "up" and any(view.id == node.myself.primary for view in nodes.values()):
         return finding("let it replicate again before you end it")
-    pid = evidence.details[name].info.get("process_id", "PID") if name in evidence.details else "PID"
+    pid = evidence.details.get(name, NodeDetails()).info.get("process_id", "PID")
     repair = f"end it, since its primary has the same data: `kill -9 {pid}`; then {evidence.start_again}"
     return finding(repair, turn=evidence.if_managed(Turn.START))
 
@@ -134,7 +150,10 @@ def silence(evidence: Evidence) -> Iterator[Finding]:
             yield Finding(name, "no-cluster-mode", "is not in cluster mode", repair, "cluster-enabled")
         elif isinstance(view, NodeView) and view.state == HIDDEN and not evidence.cluster:
             yield _forbidden(evidence, name, FORBIDDEN_STATE)
-        elif isinstance(view, Silent) and name not in down and (finding := _silent(evidence, name, view)):
+        elif isinstance(view, Silent) and name not in down:
+            finding = _silent(evidence, name, view)
+            if finding is None:
+                continue
             if gone and view.code in ("unreachable", *LATE):
                 finding = replace(finding, repair=f"{finding.repair}; or {gone}", turn=max(finding.turn, Turn.STOP))
             yield finding
@@ -200,7 +219,9 @@ def _unreachable(evidence: Evidence, name: str, view: Silent) -> Finding | None:
 
 def _linked(evidence: Evidence, name: str) -> bool:
     """Whether another node has a working link to this node, and does not flag it."""
-    where = evidence.nodes[name].meet if name in evidence.nodes else None
+    if name not in evidence.nodes:
+        return False
+    where = evidence.nodes[name].meet
     peers = (peer for view in answering_nodes(evidence.views).values() for peer in view.peers.values())
     return any(peer.address == where and peer.connected and not peer.faults for peer in peers)
 
@@ -225,20 +246,24 @@ def _login(evidence: Evidence, name: str, view: Silent) -> Finding:
 
 
 def _other_password(evidence: Evidence, name: str, reason: str) -> Finding:
-    words, password = "has another password than the other nodes", "PASSWORD"
+    words = "has another password than the other nodes"
+    new_value = "PASSWORD"
     repair = "give it the password of the other nodes, where FILE has its present one"
     login = replace(evidence.credentials, password_file="FILE")  # noqa: S106
     if "required" in reason:
-        words, password = "requires a password, but other nodes do not", ""
+        words = "requires a password, but other nodes do not"
+        new_value = ""
     elif NEEDLESS_LOGIN in reason:
         words = "requires no password, but other nodes do"
         repair = "give it the password of the other nodes, while VALKEY_BOOTSTRAP_PASSWORD is not set"
         login = replace(evidence.credentials, user=None, password_file="")
-    change = ("CONFIG", "SET", "requirepass", password)
+    change = ("CONFIG", "SET", "requirepass", new_value)
     call = shlex.join(["valkey-bootstrap", "call", *login.flags, "--node", name, *change])
     found = Finding(name, "password-differs", words, f"{repair}: `{call}`{evidence.in_file}", "requirepass", (reason,))
-    saved = " unless `ACL SAVE` stored another one" if evidence.keeps_users else ""
-    return evidence.restart_if_managed(found, f"restores its password{saved}")
+    effect = "restores its password"
+    if evidence.keeps_users:
+        effect += " unless `ACL SAVE` stored another one"
+    return evidence.restart_if_managed(found, effect)
 
 
 _LOG_CAUSES: tuple[tuple[str, str, str], ...] = (
@@ -265,7 +290,7 @@ _LOG_CAUSES: tuple[tuple[str, str, str], ...] = (
 _MODULE = re.compile(r"(failed to load: (?P<reason>.*)\n.*)?Can't load module from (?P<path>\S+): server aborting")
 """What a server logs before it ends because it cannot load a module. What the module itself logs has another form."""
 
-_ACL = re.compile(r"because of ACL errors: (.*?)\.? WARNING: ACL errors")
+_ACL = re.compile(r"because of ACL errors: (?P<lines>.*?)\.? WARNING: ACL errors")
 """What a server logs before it ends because of its ACL file. It quotes no passwords (`ACLLoadFromFile`, acl.c)."""
 
 _STARTING = " is starting oO0OoO0OoO0Oo"
@@ -275,11 +300,14 @@ _STARTING = " is starting oO0OoO0OoO0Oo"
 def cause_in_log(log: str) -> tuple[str, str]:
     """Return the stable name and the text of the cause why a server's last run ended: ``died`` if none is known."""
     log = log.rpartition(_STARTING)[2]
-    if refused := _MODULE.search(log):
-        path, reason = refused["path"], refused["reason"] or "see its log"
+    module_error = _MODULE.search(log)
+    if module_error:
+        path = module_error["path"]
+        reason = module_error["reason"] or "see its log"
         return "module", f"it cannot load the module {path}: {reason.removeprefix(f'{path}: ')}"
-    if refused := _ACL.search(log):
-        lines = re.sub(rf"(/[^:]*/)?{re.escape(ACL_FILE)}:", "line ", refused[1])
+    acl_error = _ACL.search(log)
+    if acl_error:
+        lines = re.sub(rf"(/[^:]*/)?{re.escape(ACL_FILE)}:", "line ", acl_error["lines"])
         return "acl-file", f"it refuses its ACL file: {lines}"
     for mark, cause, words in _LOG_CAUSES:
         if mark.lower() in log.lower():

@@ -6,8 +6,9 @@ import ipaddress
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
+from typing import NamedTuple
 
-from valkey_bootstrap.doctor.evidence import Dial, Evidence, Finding, Turn
+from valkey_bootstrap.doctor.evidence import Dial, Evidence, Finding, Turn, short_id
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.configuration import ANNOUNCE_HOSTNAME
 from valkey_bootstrap.planning.spec import BUS_OFFSET
@@ -53,20 +54,26 @@ def protected(evidence: Evidence, node: str, seen_as: str) -> Finding:
 def certificate(evidence: Evidence, node: str, seen_as: str) -> Finding:
     """The finding for a server whose certificate clients do not accept. `seen_as` contains OpenSSL's message."""
     if "expired" in seen_as.lower():
-        cause, words = "certificate-expired", "its certificate has expired"
+        cause = "certificate-expired"
+        words = "its certificate has expired"
         repair = "install a new one, and restart the server, which reads it only then"
     elif "mismatch" in seen_as.lower():
-        cause, words = "certificate-name", "its certificate is not valid for its address"
+        cause = "certificate-name"
+        words = "its certificate is not valid for its address"
         repair = "use a certificate that lists this address, too (subjectAltName)"
     else:
-        cause, words = "certificate-authority", "its certificate is signed by an authority that is not trusted"
+        cause = "certificate-authority"
+        words = "its certificate is signed by an authority that is not trusted"
         repair = "use certificates of one authority on all nodes, and name that authority with --tls-ca FILE"
     turn = Turn.FIRST
     if evidence.cluster:
         own = f"`valkey-bootstrap create {evidence.cluster} --tls-ca FILE --tls-cert FILE --tls-key FILE`"
-        renewal, turn = evidence.restart(node, "installs its own certificate again"), Turn.STOP
         if cause == "certificate-expired":
-            renewal, turn = f"renew it: `valkey-bootstrap start {evidence.cluster}`", Turn.START
+            renewal = f"renew it: `valkey-bootstrap start {evidence.cluster}`"
+            turn = Turn.START
+        else:
+            renewal = evidence.restart(node, "installs its own certificate again")
+            turn = Turn.STOP
         repair = f"{renewal}; or replace your own certificate: {own}"
     return Finding(node, cause, words, repair, "tls-cert-file", (seen_as,), turn=turn)
 
@@ -88,9 +95,18 @@ def met_themselves(evidence: Evidence) -> Iterator[Finding]:
 def one_way(evidence: Evidence, node: str) -> Iterator[str]:
     """Describe each node that this node has a bus connection to, but that has none to this node (CLUSTER LINKS)."""
     views = answering_nodes(evidence.views)
-    for name, details in evidence.details.items() if node in views else ():
+    if node not in views:
+        return
+    for name, details in evidence.details.items():
         if details.links and details.links.get(views[node].id) == frozenset({"from"}):
             yield f"{node} is connected to the bus port of {name}, but {name} is not connected to that of {node}"
+
+
+class _OwnPort(NamedTuple):
+    """The port on which a dialled server listens."""
+
+    number: int  # 0 if it is not known
+    announce_setting: str  # the setting that announces another port
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,34 +135,42 @@ class _Connections:
             elsewhere = dial.port == "bus" and not dial.source and dial.node not in self.evidence.servers
             if elsewhere and dial.node not in self.missing:
                 continue
-            if finding := self._not_its_own(dial) or self._wrong(dial):
+            finding = self._not_its_own(dial) or self._explain_outcome(dial)
+            if finding:
                 yield finding
 
-    def _wrong(self, dial: Dial) -> Finding | None:
-        if dial.outcome == "open":
-            # A bus port does not say whose it is.
-            lost = dial.port == "bus" and dial.node in self.missing
-            return self._other_port(dial) if lost else self._led_elsewhere(dial)
+    def _explain_outcome(self, dial: Dial) -> Finding | None:
+        if dial.outcome != "open":
+            return self._explain_failure(dial)
+        # A bus port does not say whose it is.
+        if dial.port == "bus" and dial.node in self.missing:
+            return self._other_port(dial)
+        return self._led_elsewhere(dial)
+
+    def _explain_failure(self, dial: Dial) -> Finding:
         if dial.address.loopback and dial.source:
             return self._loopback(dial)
         if dial.outcome == "unresolvable":
             return self._unresolvable(dial)
-        if dial.among_servers and (stale := self._stale(dial)):
-            return stale
-        found = self._other_port(dial)
+        found = self._stale(dial) or self._other_port(dial)
         if found is None and (self._only_from_here(dial) or not dial.among_servers):
             found = self._for_clients(dial)
         return found or self._not_bound(dial) or self._moved(dial) or self._blocked(dial)
 
-    def _own_port(self, dial: Dial) -> tuple[int, str]:
-        """Return the port on which the dialled server listens, 0 if unknown, and the setting that announces another."""
-        bus = dial.port == "bus"
+    def _own_port(self, dial: Dial) -> _OwnPort:
+        if dial.port == "bus":
+            tls = self.evidence.setting(dial.node, "tls-cluster") == "yes"
+            data_port = self._data_port(dial.node, tls=tls)
+            bus_port = data_port + BUS_OFFSET if data_port else 0
+            return _OwnPort(bus_port, "cluster-announce-bus-port")
         # Nodes tell clients with TLS the ports for TLS (`shouldReturnTlsInfo`).
-        tls = self.evidence.setting(dial.node, "tls-cluster") == "yes" if bus else self.evidence.credentials.tls
-        port = int(self.evidence.setting(dial.node, "tls-port" if tls else "port") or 0)
-        if bus:
-            return port and port + BUS_OFFSET, "cluster-announce-bus-port"
-        return port, "cluster-announce-tls-port" if tls else "cluster-announce-port"
+        if self.evidence.credentials.tls:
+            return _OwnPort(self._data_port(dial.node, tls=True), "cluster-announce-tls-port")
+        return _OwnPort(self._data_port(dial.node, tls=False), "cluster-announce-port")
+
+    def _data_port(self, node: str, *, tls: bool) -> int:
+        setting = "tls-port" if tls else "port"
+        return int(self.evidence.setting(node, setting) or 0)
 
     def _only_from_here(self, dial: Dial) -> bool:
         """Return whether external servers can use an address that this machine cannot reach, as in another network."""
@@ -157,7 +181,8 @@ class _Connections:
 
     def _not_its_own(self, dial: Dial) -> Finding | None:
         """The finding for a local process of this tool that announces another address than its own to the nodes."""
-        host, where = dial.address.host, self.evidence.nodes.get(dial.node)
+        host = dial.address.host
+        where = self.evidence.nodes.get(dial.node)
         server = self.evidence.servers.get(dial.node)
         if not self.evidence.cluster or where is None or server is None or server.container:
             return None
@@ -190,13 +215,15 @@ class _Connections:
     def _other_port(self, dial: Dial) -> Finding | None:
         """The finding for a server on this machine that announces a port at which it is not reached."""
         server = self.evidence.servers.get(dial.node)
+        own = self._own_port(dial)
         if server is not None and server.container:
-            return _of_container(self.evidence, dial, server, *self._own_port(dial))
+            return _of_container(self.evidence, dial, server, own)
         local = server is not None or dial.address.loopback
-        announced, (listening, setting) = dial.address.port, self._own_port(dial)
-        if not local or self.evidence.setting(dial.node, setting) != str(announced) or announced == listening:
+        announced = dial.address.port
+        setting = own.announce_setting
+        if not local or self.evidence.setting(dial.node, setting) != str(announced) or announced == own.number:
             return None
-        words = f"announces {'bus ' if dial.port == 'bus' else ''}port {announced}, on which it does not listen"
+        words = f"announces {_port_text(dial)}, on which it does not listen"
         repair = f"announce its own port: {self.evidence.change(f'CONFIG SET {setting} 0', node=dial.node)}"
         return Finding(dial.node, "announced-port-differs", words, repair, setting, (str(dial),))
 
@@ -211,11 +238,16 @@ class _Connections:
             return certificate(self.evidence, dial.node, f"{dial.address}: {words}, tested from {dial.vantage}")
         if dial.node not in self.ids or len(said) != _ID_LENGTH or said == self.ids[dial.node]:
             return None
-        stranger = f"a node of another cluster ({said[:8]})"
-        other = next((name for name, node_id in self.ids.items() if node_id == said), stranger)
         if dial.address.loopback and dial.source:
             return self._loopback(dial)
-        host, repair, turn = dial.address.host, self._announce(dial), self._announce_turn
+        return self._other_server(dial, said)
+
+    def _other_server(self, dial: Dial, reached_id: str) -> Finding:
+        stranger = f"a node of another cluster ({short_id(reached_id)})"
+        other = next((name for name, node_id in self.ids.items() if node_id == reached_id), stranger)
+        host = dial.address.host
+        repair = self._announce(dial)
+        turn = self._announce_turn
         lines = (f"{dial.address} is {other}, tested from {dial.vantage}",)
         if _ip(host) is None:
             words = f"announces {host}, which leads to another server"
@@ -227,20 +259,24 @@ class _Connections:
 
     def _loopback(self, dial: Dial) -> Finding:
         words = f"announces {dial.address.host}, where every other node only reaches itself"
-        repair, turn = self._announce(dial), self._announce_turn
+        repair = self._announce(dial)
+        turn = self._announce_turn
         return Finding(dial.node, "announced-loopback", words, repair, ANNOUNCE_IP, (str(dial),), turn=turn)
 
     def _unresolvable(self, dial: Dial) -> Finding:
         words = f"announces {dial.address.host}, which cannot be resolved everywhere"
         repair = f"{self._announce(dial)}; or make {dial.address.host} known to all nodes and clients"
-        setting, turn = ANNOUNCE_IP, self._announce_turn
+        setting = ANNOUNCE_IP
+        turn = self._announce_turn
         if self._is_hostname(dial):
             # Only clients are sent to host names.
-            setting, repair = ANNOUNCE_HOSTNAME, f"{_MAP_ADDRESSES}; or {repair}"
+            setting = ANNOUNCE_HOSTNAME
+            repair = f"{_MAP_ADDRESSES}; or {repair}"
         return Finding(dial.node, "announce-host-unresolvable", words, repair, setting, (str(dial),), turn=turn)
 
     def _for_clients(self, dial: Dial) -> Finding:
-        server, ip = self.evidence.servers.get(dial.node), _ip(dial.address.host)
+        server = self.evidence.servers.get(dial.node)
+        ip = _ip(dial.address.host)
         inside = server is not None and dial.address.host in server.addresses
         cause = "announced-container-address" if inside or (ip and ip.is_private) else "announced-unreachable"
         what = "its container's address" if inside else dial.address.host
@@ -281,11 +317,15 @@ class _Connections:
         cause = "bus-port-blocked" if dial.port == "bus" else "data-port-blocked"
         words = f"its {dial.port} port {dial.address} {OUTCOME_WORDS[dial.outcome]}: {why}"
         repair = f"open {dial.address} for the other nodes in the firewall, and check that the server listens there"
-        links = one_way(self.evidence, dial.node) if dial.port == "bus" else ()
-        return Finding(dial.node, cause, words, repair, evidence=(f"tested from {dial.vantage}", *links))
+        lines = [f"tested from {dial.vantage}"]
+        if dial.port == "bus":
+            lines += one_way(self.evidence, dial.node)
+        return Finding(dial.node, cause, words, repair, evidence=tuple(lines))
 
     def _stale(self, dial: Dial) -> Finding | None:
         """The finding for an address that the node had before it was restarted."""
+        if not dial.among_servers:
+            return None
         node = answering_nodes(self.evidence.views).get(dial.node)
         now = self.evidence.addresses_now(dial.node)
         if node is None or not now or dial.address.host in now or self._is_hostname(dial):
@@ -302,7 +342,8 @@ class _Connections:
         where = self.evidence.nodes.get(dial.node)
         if self.evidence.cluster or where is None or dial.node not in self.ids or _ip(dial.address.host) is None:
             return None
-        node_id, known = self.ids[dial.node], dial.address.host
+        node_id = self.ids[dial.node]
+        known = dial.address.host
         others = [
             view.peers.get(node_id) for name, view in answering_nodes(self.evidence.views).items() if name != dial.node
         ]
@@ -320,16 +361,23 @@ class _Connections:
         return self.evidence.setting(dial.node, ANNOUNCE_HOSTNAME) == dial.address.host
 
 
-def _of_container(evidence: Evidence, dial: Dial, server: Server, own_port: int, setting: str) -> Finding | None:
-    """The finding for a container's port that is not published, or is published as another port; see `_own_port`."""
-    port, host = dial.address.port, dial.address.host
+def _port_text(dial: Dial) -> str:
+    if dial.port == "bus":
+        return f"bus port {dial.address.port}"
+    return f"port {dial.address.port}"
+
+
+def _of_container(evidence: Evidence, dial: Dial, server: Server, own_port: _OwnPort) -> Finding | None:
+    """The finding for a container's port that is not published, or is published as another port."""
+    host, port = dial.address.host, dial.address.port
     everything = [place for places in server.published.values() for place in places]
     if host in server.addresses or any(place.port == port for place in everything):
         return None
-    bus = dial.port == "bus"
+    setting = own_port.announce_setting
     seen_as = (str(dial), f"{server.container} publishes {_published(server.published)}")
-    if published := server.published.get(own_port):
-        words = f"announces {'bus ' if bus else ''}port {port}, but is published as {published[0].port}"
+    published = server.published.get(own_port.number)
+    if published:
+        words = f"announces {_port_text(dial)}, but is published as {published[0].port}"
         change = evidence.change(f"CONFIG SET {setting} {published[0].port}", node=dial.node)
         repair = f"announce the published port: {change}"
         return Finding(dial.node, "announced-port-differs", words, repair, setting, seen_as)
@@ -338,7 +386,7 @@ def _of_container(evidence: Evidence, dial: Dial, server: Server, own_port: int,
     if server.addresses:
         own = evidence.change(f"CONFIG SET cluster-announce-ip {server.addresses[0]}", node=dial.node)
         repair = f"announce the container's own address, if clients are on this machine: {own}; or {repair}"
-    if bus:
+    if dial.port == "bus":
         words = f"announces the bus port {dial.address}, which is not published"
         return Finding(dial.node, "bus-port-not-published", words, repair, setting, seen_as)
     words = f"announces {dial.address}, but that port is not published"

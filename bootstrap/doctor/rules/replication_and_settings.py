@@ -6,7 +6,7 @@ import re
 from collections import Counter
 from collections.abc import Iterator, Mapping
 
-from valkey_bootstrap.doctor.evidence import Evidence, Finding, Level, NodeDetails, Turn
+from valkey_bootstrap.doctor.evidence import Evidence, Finding, Level, NodeDetails, Turn, short_id
 from valkey_bootstrap.doctor.rules.refusals import REPAIR_DISK, REPAIR_SNAPSHOTS
 from valkey_bootstrap.errors import see_log
 from valkey_bootstrap.planning.configuration import ANNOUNCE_HOSTNAME
@@ -16,8 +16,10 @@ from valkey_bootstrap.reconcile.rules.agreement import Agreement
 from valkey_bootstrap.reconcile.rules.pace import left_by_command
 from valkey_bootstrap.reconcile.rules.views import NodeView, answering_nodes, nameless
 
-_FORBIDDEN = re.compile(r"NOPERM (?:User (\S+) has no permissions|.*)")
+_FORBIDDEN = re.compile(r"NOPERM (?:User (?P<user>\S+) has no permissions|.*)")
 """What a primary replies to a replica whose user may not replicate."""
+
+_LINES_PER_ATTEMPT = 10
 
 NEEDLESS_LOGIN = "without any password configured"
 """What a server that needs no password replies to a login without a user."""
@@ -30,10 +32,12 @@ def replication(evidence: Evidence, agreement: Agreement) -> Iterator[Finding]:
     for name in dict.fromkeys([*(doubt.node for doubt in agreement.of("replication")), *evidence.barred]):
         primary = names.get(nodes[name].myself.primary or "", "")
         lines = _why_no_link(evidence, name)
-        if refused := _refused_login(evidence, name, primary, lines):
+        refused = _refused_login(evidence, name, primary, lines)
+        if refused:
             yield refused
         elif not _explained_elsewhere(evidence, name, primary):
-            words, turn = f"its replication link to {primary or 'its primary'} is down", evidence.if_managed(Turn.START)
+            words = f"its replication link to {primary or 'its primary'} is down"
+            turn = evidence.if_managed(Turn.START)
             yield Finding(name, "replication-down", words, see_log(name), evidence=lines, turn=turn)
 
 
@@ -42,11 +46,12 @@ def _refused_login(evidence: Evidence, replica: str, primary: str, lines: tuple[
 
     `primary` is "" if it does not answer. The first case that applies decides.
     """
-    logged, wrong = "".join(lines), evidence.wrong_logins.get(replica)
-    forbidden = _FORBIDDEN.search(logged)
+    logged = "".join(lines)
+    wrong = evidence.wrong_logins.get(replica)
 
     # Case 1: the replica's user may not replicate.
-    if primary and (user := evidence.barred.get(replica) or (forbidden and (forbidden[1] or DEFAULT_USER))):
+    user = evidence.barred.get(replica) or _forbidden_user(logged)
+    if primary and user:
         words = f"does not allow the user {user} to replicate, and {replica} logs in as that one"
         allow = evidence.change(f"ACL SETUSER {user} +psync +replconf +ping", node=primary)
         return Finding(primary, "replica-forbidden", words, f"allow it: {allow}", "ACL", lines)
@@ -74,6 +79,14 @@ def _refused_login(evidence: Evidence, replica: str, primary: str, lines: tuple[
     return None
 
 
+def _forbidden_user(logged: str) -> str:
+    """Return the user who may not replicate according to a replica's log, "" if the log does not say so."""
+    forbidden = _FORBIDDEN.search(logged)
+    if forbidden is None:
+        return ""
+    return forbidden["user"] or DEFAULT_USER
+
+
 def _explained_elsewhere(evidence: Evidence, replica: str, primary: str) -> bool:
     """Return whether the primary does not answer, or cannot be reached from its replica. Other rules report both."""
     nodes = answering_nodes(evidence.views)
@@ -89,14 +102,16 @@ def _why_no_link(evidence: Evidence, node: str) -> tuple[str, ...]:
 
     A replica tries again every second, and logs up to ten lines each time.
     """
-    lines = _logged(evidence, node, "MASTER", "PRIMARY", "SYNC", "NOPERM")[-10:]
+    lines = _logged(evidence, node, "MASTER", "PRIMARY", "SYNC", "NOPERM")[-_LINES_PER_ATTEMPT:]
     refused = tuple(line for line in lines if "NOPERM" in line or "AUTH" in line)
     return (refused or lines)[-1:]
 
 
 def _logged(evidence: Evidence, node: str, *marks: str) -> tuple[str, ...]:
     """The lines of a node's log that contain one of these words."""
-    lines = evidence.servers[node].log.splitlines() if node in evidence.servers else []
+    if node not in evidence.servers:
+        return ()
+    lines = evidence.servers[node].log.splitlines()
     return tuple(line.strip() for line in lines if any(mark in line for mark in marks))
 
 
@@ -131,12 +146,14 @@ def settings(evidence: Evidence) -> Iterator[Finding]:
     """Find settings that an interrupted formation left, or that differ between nodes."""
     timeouts: dict[str, str] = {}
     for name, details in evidence.details.items():
-        if left := left_by_command(details.settings, evidence.expected.get(name, {})):
+        left = left_by_command(details.settings, evidence.expected.get(name, {}))
+        if left:
             words = "still has temporary settings of a command that was interrupted"
             repair = f"restore them: `{evidence.finishing}`"
             lines = tuple(f"{key} is {details.settings[key]} instead of {value}" for key, value in left.items())
             yield Finding(name, "formation-settings", words, repair, listing(list(left)), lines, "warning", Turn.START)
-        if timeout := details.settings.get("cluster-node-timeout"):
+        timeout = details.settings.get("cluster-node-timeout")
+        if timeout:
             timeouts[name] = left.get("cluster-node-timeout", timeout)
     common, others = _unlike_most(timeouts)
     for name in others:
@@ -150,13 +167,14 @@ def encryption(evidence: Evidence) -> Iterator[Finding]:
 
     A bus port accepts only one of the two. A replica may still reach its primary, if that one has both data ports.
     """
-    for setting in ("tls-cluster", "tls-replication"):
-        known = {name: value for name in evidence.details if (value := evidence.setting(name, setting))}
+    levels: dict[str, Level] = {"tls-cluster": "error", "tls-replication": "warning"}
+    for setting, level in levels.items():
+        values = {name: evidence.setting(name, setting) for name in evidence.details}
+        known = {name: value for name, value in values.items() if value}
         common, others = _unlike_most(known)
         for name in others:
             words = f"has `{setting} {known[name]}`, but most nodes have `{setting} {common}`"
             repair = f"make them equal: {evidence.change(f'CONFIG SET {setting} {common}', node=name)}"
-            level: Level = "error" if setting == "tls-cluster" else "warning"
             yield Finding(name, "tls-differs", words, repair, setting, level=level)
 
 
@@ -177,7 +195,8 @@ def no_failover(evidence: Evidence) -> Iterator[Finding]:
         if view.myself.primary:
             replicas.setdefault(view.myself.primary, set()).add(name)
     names = {view.id: name for name, view in nodes.items()}
-    alone = sorted(names.get(primary, primary[:8]) for primary, followers in replicas.items() if followers <= barred)
+    unprotected = [primary for primary, followers in replicas.items() if followers <= barred]
+    alone = sorted(names.get(primary, short_id(primary)) for primary in unprotected)
     if alone:
         words = f"no replica may take over from {listing(alone, 3)}"
         repair = f"allow it: {evidence.change(f'CONFIG SET {setting} no')}"
@@ -190,9 +209,10 @@ def versions(evidence: Evidence) -> Iterator[Finding]:
     names = {view.id: name for name, view in nodes.items()}
     kinds: dict[str, list[str]] = {}
     for name, view in nodes.items():
-        kinds.setdefault(f"{view.flavor} {view.version[0]}.{view.version[1]}", []).append(name)
+        major, minor = view.version[:2]
+        kinds.setdefault(f"{view.flavor} {major}.{minor}", []).append(name)
         leader = nodes.get(names.get(view.myself.primary or "", ""))
-        if leader is not None and view.version[:2] < leader.version[:2]:
+        if leader is not None and (major, minor) < leader.version[:2]:
             words = "runs an older version than its primary, and may not understand the data that it receives"
             repair = "upgrade replicas before their primaries"
             line = f"{_version(view)}, and {names[leader.id]} is {_version(leader)}"
