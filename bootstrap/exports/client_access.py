@@ -64,15 +64,19 @@ class ClientAccess(LoginFields):
     @property
     def own_authority(self) -> bool:
         """Whether clients have to trust other authorities than those of the system."""
-        known = self.credentials
-        return known.tls and (self.planned or bool(known.ca or known.ca_file))
+        login = self.credentials
+        return login.tls and (self.planned or bool(login.ca or login.ca_file))
 
     @property
     def files(self) -> tuple[str, ...]:
         """The paths of the files on this machine that the program reads."""
-        known = self.credentials
-        files = (known.password_file if known.user else "", known.ca_file if known.tls else "")
-        return tuple(file for file in files if file)
+        login = self.credentials
+        files = []
+        if login.user and login.password_file:
+            files.append(login.password_file)
+        if login.tls and login.ca_file:
+            files.append(login.ca_file)
+        return tuple(files)
 
 
 def make_client_access(
@@ -94,14 +98,21 @@ def make_client_access(
         remap = address_map(source.nodes) if audience == "host" else {}
     elif remap:
         addresses = list(remap.values())
-    first, elsewhere = tuple(addresses[:FIRST_NODES]), audience == "network"
+    return ClientAccess(
+        tuple(addresses[:FIRST_NODES]),
+        remap,
+        _credentials_of(source),
+        planned=isinstance(source, Plan),
+        elsewhere=audience == "network",
+    )
+
+
+def _credentials_of(source: Plan | Reachable | Deployment) -> Credentials:
     if isinstance(source, Plan):
-        credentials = Credentials(user=source.spec.user, tls=source.spec.tls)
-    elif isinstance(source, Deployment):
-        credentials = replace(source.access.credentials, password=None)
-    else:
-        credentials = source.credentials
-    return ClientAccess(first, remap, credentials, isinstance(source, Plan), elsewhere)
+        return Credentials(user=source.spec.user, tls=source.spec.tls)
+    if isinstance(source, Deployment):
+        return replace(source.access.credentials, password=None)
+    return source.credentials
 
 
 def address_map(nodes: Sequence[Addressed]) -> Remap:

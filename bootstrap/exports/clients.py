@@ -33,7 +33,8 @@ def snippet(client: Client, source: ClientAccess | Plan | Reachable, audience: A
 
 
 def snippet_lines(client: Client, access: ClientAccess) -> list[str]:
-    if (write := _WRITERS.get(client)) is None:
+    write = _WRITERS.get(client)
+    if write is None:
         raise UsageError(
             f"the client library {client!r} is not supported", code="no-such-client", hint=f"use {', '.join(CLIENTS)}"
         )

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from valkey_bootstrap.exports.text import indented
 from valkey_bootstrap.planning.addressing import LOOPBACK, Audience
@@ -20,18 +20,12 @@ def compose_file(spec: ClusterSpec, audience: Audience = "host", *, per_node: bo
 
     The audience ``network`` stands for the other services of the file.
     """
-    return "\n".join([*(_containers(spec, audience) if per_node else _container(spec, audience)), ""])
+    write = _container_per_node if per_node else _one_container
+    return "\n".join([*write(spec, audience), ""])
 
 
-def _container(spec: ClusterSpec, audience: Audience) -> Iterator[str]:
+def _one_container(spec: ClusterSpec, audience: Audience) -> Iterator[str]:
     ports = [node.addresses.host.port for node in build_plan(spec, Site.assumed(spec)).nodes]
-    variables = {
-        "NODES": spec.nodes if spec.nodes != ClusterSpec().nodes else None,
-        "REPLICAS": spec.replicas,
-        "BASE_PORT": ports[0] if spec.base_port else None,
-        "ANNOUNCE_HOST": spec.name if audience == "network" else None,
-    }
-    given = [f"  VALKEY_BOOTSTRAP_{name}: {value}" for name, value in variables.items() if value is not None]
     yield "# docker compose up --detach --wait"
     if audience == "host":
         yield f"# Programs on this machine connect to {LOOPBACK}:{ports[0]}. Another service does the same if it has"
@@ -41,7 +35,10 @@ def _container(spec: ClusterSpec, audience: Audience) -> Iterator[str]:
     yield "services:"
     yield f"  {spec.name}:"
     yield f"    image: {TOOL_IMAGE}"
-    yield from indented(["environment:", *given] if given else [])
+    variables = _variables(spec, audience, ports[0])
+    if variables:
+        yield "    environment:"
+        yield from (f"      VALKEY_BOOTSTRAP_{name}: {value}" for name, value in variables.items())
     if audience == "host":
         yield from indented(_published(ports[0], ports[-1]))
     yield "    volumes:"
@@ -51,36 +48,59 @@ def _container(spec: ClusterSpec, audience: Audience) -> Iterator[str]:
     yield f"  {spec.name}-data:"
 
 
-def _containers(spec: ClusterSpec, audience: Audience) -> Iterator[str]:
+def _variables(spec: ClusterSpec, audience: Audience, first_port: int) -> dict[str, int | str]:
+    """Return the variables for a cluster in one container, without their prefix."""
+    variables: dict[str, int | str] = {}
+    if spec.nodes != ClusterSpec().nodes:
+        variables["NODES"] = spec.nodes
+    if spec.replicas is not None:
+        variables["REPLICAS"] = spec.replicas
+    if spec.base_port:
+        variables["BASE_PORT"] = first_port
+    if audience == "network":
+        variables["ANNOUNCE_HOST"] = spec.name
+    return variables
+
+
+def _container_per_node(spec: ClusterSpec, audience: Audience) -> Iterator[str]:
     """Return the lines of a file with one service for each node, and one that forms the cluster and ends.
 
     Behind the address translation of containers, a node has two addresses. The other nodes get the name of its service,
     which stays the same when the container gets another address. Clients on this machine get 127.0.0.1.
     """
     nodes = build_plan(spec, Site.assumed(spec)).nodes
-    where = [f"{node.name}:{node.addresses.host.port}" for node in nodes]
     yield "# docker compose run --rm form"
-    yield "# " + (
-        f"Programs on this machine connect to {nodes[0].addresses.host}."
-        if audience == "host"
-        else f"Other services connect to {where[0]}."
-    )
+    if audience == "host":
+        yield f"# Programs on this machine connect to {nodes[0].addresses.host}."
+    else:
+        yield f"# Other services connect to {_service_address(nodes[0])}."
     yield "services:"
     for node in nodes:
+        yield from _node_service(node, audience)
+    yield from _form_service(spec, nodes)
+    yield "volumes:"
+    yield from (f"  {node.name}:" for node in nodes)
+    yield "  form:"
+
+
+def _node_service(node: PlannedNode, audience: Audience) -> Iterator[str]:
+    yield f"  {node.name}:"
+    yield f"    image: {DEFAULT_IMAGE}"
+    yield "    command: >-"
+    yield "      valkey-server"
+    yield from (f"      --{key} {value}" for key, value in _settings(node, audience).items())
+    if audience == "host":
         port = node.addresses.host.port
-        yield f"  {node.name}:"
-        yield f"    image: {DEFAULT_IMAGE}"
-        yield "    command: >-"
-        yield "      valkey-server"
-        yield from (f"      --{key} {value}" for key, value in _settings(node, audience).items())
-        if audience == "host":
-            yield from indented(_published(port, port))
-        yield "    volumes:"
-        yield f"      - {node.name}:/data"
+        yield from indented(_published(port, port))
+    yield "    volumes:"
+    yield f"      - {node.name}:/data"
+
+
+def _form_service(spec: ClusterSpec, nodes: Sequence[PlannedNode]) -> Iterator[str]:
     yield "  form:"
     yield f"    image: {TOOL_IMAGE}"
     yield f"    entrypoint: valkey-bootstrap form --quiet --replicas {spec.replicas_each}"
-    yield f"    command: {' '.join(where)}"
+    yield f"    command: {' '.join(map(_service_address, nodes))}"
     # If it is killed, the next one finds here which settings it has to restore.
     yield "    volumes:"
     yield "      - form:/data"
@@ -88,8 +108,10 @@ def _containers(spec: ClusterSpec, audience: Audience) -> Iterator[str]:
     yield "      disable: true"
     yield "    depends_on:"
     yield from (f"      - {node.name}" for node in nodes)
-    yield "volumes:"
-    yield from (f"  {name}:" for name in (*(node.name for node in nodes), "form"))
+
+
+def _service_address(node: PlannedNode) -> str:
+    return f"{node.name}:{node.addresses.host.port}"
 
 
 def _settings(node: PlannedNode, audience: Audience) -> dict[str, str]:

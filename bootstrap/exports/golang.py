@@ -9,26 +9,12 @@ _PANIC_ON_ERROR = ("if err != nil {", "\tpanic(err)", "}")
 
 
 def go_redis(access: ClientAccess) -> list[str]:
-    login = access.credentials
-    nodes = ", ".join(quoted(str(each)) for each in access.addresses)
-    fields = {"Addrs": f"[]string{{{nodes}}}"}
-    if login.username:
-        fields["Username"] = quoted(login.username)
-    if login.user:
-        fields["Password"] = "password"  # noqa: S105 -- a variable's name
-    if login.tls:
-        fields["TLSConfig"] = "encryption"
-    # Align the values as gofmt does.
-    width = max(map(len, fields)) + 1
-    options = [f"{f'{name}:':<{width}} {value}," for name, value in fields.items()]
-    if access.remap:
-        options += _dialer(access)
     body = [
         *_password(access),
         *_encryption(access),
-        *_table(access),
+        *_address_map(access),
         "client := redis.NewClusterClient(&redis.ClusterOptions{",
-        *indented(options, "\t"),
+        *indented(_cluster_options(access), "\t"),
         "})",
         "defer client.Close()",
         "ctx := context.Background()",
@@ -39,11 +25,12 @@ def go_redis(access: ClientAccess) -> list[str]:
         *_PANIC_ON_ERROR,
         "fmt.Println(value)",
     ]
-    about = about_files(access, "//")
-    return [
-        *about,
+    comment = about_files(access, "//")
+    if comment:
         # Without an empty line, Go takes the comment for the documentation of the package.
-        *([""] if about else []),
+        comment.append("")
+    return [
+        *comment,
         "package main",
         "",
         "import (",
@@ -56,6 +43,24 @@ def go_redis(access: ClientAccess) -> list[str]:
         *indented(body, "\t"),
         "}",
     ]
+
+
+def _cluster_options(access: ClientAccess) -> list[str]:
+    login = access.credentials
+    nodes = ", ".join(quoted(str(each)) for each in access.addresses)
+    fields = {"Addrs": f"[]string{{{nodes}}}"}
+    if login.username:
+        fields["Username"] = quoted(login.username)
+    if login.user:
+        fields["Password"] = "password"  # noqa: S105 -- a variable's name
+    if login.tls:
+        fields["TLSConfig"] = "encryption"
+    # Align the values as gofmt does.
+    width = max(map(len, fields)) + len(":")
+    options = [f"{name + ':':<{width}} {value}," for name, value in fields.items()]
+    if access.remap:
+        options += _dialer(access)
+    return options
 
 
 def _imports(access: ClientAccess) -> list[str]:
@@ -93,9 +98,8 @@ def _encryption(access: ClientAccess) -> list[str]:
         return []
     if not access.own_authority:
         return ["encryption := &tls.Config{}"]
-    file = quoted(login.ca_file) if login.ca_file else f"os.Getenv({quoted(CA_VARIABLE)})"
     return [
-        f"authorities, err := os.ReadFile({file})",
+        f"authorities, err := os.ReadFile({_ca_file(access)})",
         *_PANIC_ON_ERROR,
         "trusted := x509.NewCertPool()",
         "if !trusted.AppendCertsFromPEM(authorities) {",
@@ -105,11 +109,18 @@ def _encryption(access: ClientAccess) -> list[str]:
     ]
 
 
-def _table(access: ClientAccess) -> list[str]:
+def _ca_file(access: ClientAccess) -> str:
+    login = access.credentials
+    if not login.ca_file:
+        return f"os.Getenv({quoted(CA_VARIABLE)})"
+    return quoted(login.ca_file)
+
+
+def _address_map(access: ClientAccess) -> list[str]:
     if not access.remap:
         return []
-    pairs = (f"{quoted(str(a))}: {quoted(str(b))}," for a, b in access.remap.items())
-    return ["addresses := map[string]string{", *indented(pairs, "\t"), "}"]
+    entries = (f"{quoted(str(announced))}: {quoted(str(reachable))}," for announced, reachable in access.remap.items())
+    return ["addresses := map[string]string{", *indented(entries, "\t"), "}"]
 
 
 def _dialer(access: ClientAccess) -> list[str]:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator, Sequence
 
 from valkey_bootstrap.exports.client_access import ClientAccess
 from valkey_bootstrap.exports.text import CA_VARIABLE, PASSWORD_VARIABLE, about_files, indented, quoted
 from valkey_bootstrap.planning.addressing import Address
+
+_FILE_IMPORTS = ("java.nio.file.Files", "java.nio.file.Path")
 
 
 def jedis(access: ClientAccess) -> list[str]:
@@ -14,8 +16,9 @@ def jedis(access: ClientAccess) -> list[str]:
     login = access.credentials
     options = []
     if login.user:
-        user = [f".user({quoted(login.username)})"] if login.username else []
-        options += [*user, f".password({_password(access)})"]
+        if login.username:
+            options.append(f".user({quoted(login.username)})")
+        options.append(f".password({_password(access)})")
     if login.tls:
         options.append(".sslOptions(encryption)")
     if access.remap:
@@ -23,7 +26,7 @@ def jedis(access: ClientAccess) -> list[str]:
     nodes = ", ".join(f"new HostAndPort({quoted(each.host)}, {each.port})" for each in access.addresses)
     body = [
         *_jedis_encryption(access),
-        *_table(access, "new HostAndPort"),
+        *_address_map(access, "new HostAndPort"),
         "var config = DefaultJedisClientConfig.builder()",
         *indented(options, "    "),
         "    .build();",
@@ -33,19 +36,26 @@ def jedis(access: ClientAccess) -> list[str]:
         '    System.out.println(client.get("key"));',
         "}",
     ]
-    trust = access.own_authority
-    imports = [
-        *(["java.io.ByteArrayInputStream", "java.io.ByteArrayOutputStream"] if trust else []),
-        *_file_imports(access, path=trust),
-        *(["java.security.KeyStore", "java.security.cert.CertificateFactory"] if trust else []),
-        *(["java.util.Map"] if access.remap else []),
-        "java.util.Set",
-        "redis.clients.jedis.DefaultJedisClientConfig",
-        "redis.clients.jedis.HostAndPort",
-        "redis.clients.jedis.RedisClusterClient",
-        *(["redis.clients.jedis.SslOptions"] if login.tls else []),
-    ]
-    return _program(access, "Jedis, 7.2 or newer", imports, body)
+    return _program(access, "Jedis, 7.2 or newer", _jedis_imports(access), body)
+
+
+def _jedis_imports(access: ClientAccess) -> Iterator[str]:
+    if access.own_authority:
+        yield "java.io.ByteArrayInputStream"
+        yield "java.io.ByteArrayOutputStream"
+    if access.own_authority or _reads_password_file(access):
+        yield from _FILE_IMPORTS
+    if access.own_authority:
+        yield "java.security.KeyStore"
+        yield "java.security.cert.CertificateFactory"
+    if access.remap:
+        yield "java.util.Map"
+    yield "java.util.Set"
+    yield "redis.clients.jedis.DefaultJedisClientConfig"
+    yield "redis.clients.jedis.HostAndPort"
+    yield "redis.clients.jedis.RedisClusterClient"
+    if access.credentials.tls:
+        yield "redis.clients.jedis.SslOptions"
 
 
 def _jedis_encryption(access: ClientAccess) -> list[str]:
@@ -71,60 +81,55 @@ def _jedis_encryption(access: ClientAccess) -> list[str]:
 
 def lettuce(access: ClientAccess) -> list[str]:
     """Return a program for Lettuce 6 and 7."""
-    nodes = [_uri(access, each) for each in access.addresses]
-    trust = access.own_authority
-    create = "RedisClusterClient.create(nodes)"
-    resources, closing = [], []
+    return _program(access, "Lettuce, 6 or 7", _lettuce_imports(access), _lettuce_body(access))
+
+
+def _lettuce_body(access: ClientAccess) -> Iterator[str]:
+    if access.credentials.user:
+        yield f"var password = {_password(access)};"
+    yield "var nodes = List.of("
+    yield from _argument_lines([_lettuce_uri(access, each) for each in access.addresses])
     if access.remap:
-        create = "RedisClusterClient.create(resources, nodes)"
-        resources = [
-            *_table(access, "HostAndPort.of"),
-            "var resolver = MappingSocketAddressResolver.create(",
-            "    DnsResolvers.UNRESOLVED, where -> addresses.getOrDefault(where, where));",
-            "var resources = ClientResources.builder().socketAddressResolver(resolver).build();",
-        ]
-        closing = ["resources.shutdown();"]
-    body = [
-        *([f"var password = {_password(access)};"] if access.credentials.user else []),
-        "var nodes = List.of(",
-        *indented([*(f"{node}," for node in nodes[:-1]), f"{nodes[-1]});"]),
-        *resources,
-        f"var client = {create};",
-        *(
-            [
-                f"var encryption = SslOptions.builder().trustManager(new File({_ca_file(access)})).build();",
-                "client.setOptions(ClusterClientOptions.builder().sslOptions(encryption).build());",
-            ]
-            if trust
-            else []
-        ),
-        "try (var connection = client.connect()) {",
-        '    connection.sync().set("key", "value");',
-        '    System.out.println(connection.sync().get("key"));',
-        "}",
-        "client.shutdown();",
-        *closing,
-    ]
-    return _program(access, "Lettuce, 6 or 7", _lettuce_imports(access, trust=trust), body)
+        yield from _address_map(access, "HostAndPort.of")
+        yield "var resolver = MappingSocketAddressResolver.create("
+        yield "    DnsResolvers.UNRESOLVED, where -> addresses.getOrDefault(where, where));"
+        yield "var resources = ClientResources.builder().socketAddressResolver(resolver).build();"
+        yield "var client = RedisClusterClient.create(resources, nodes);"
+    else:
+        yield "var client = RedisClusterClient.create(nodes);"
+    if access.own_authority:
+        yield f"var encryption = SslOptions.builder().trustManager(new File({_ca_file(access)})).build();"
+        yield "client.setOptions(ClusterClientOptions.builder().sslOptions(encryption).build());"
+    yield "try (var connection = client.connect()) {"
+    yield '    connection.sync().set("key", "value");'
+    yield '    System.out.println(connection.sync().get("key"));'
+    yield "}"
+    yield "client.shutdown();"
+    if access.remap:
+        yield "resources.shutdown();"
 
 
-def _lettuce_imports(access: ClientAccess, *, trust: bool) -> list[str]:
-    mapped = bool(access.remap)
-    return [
-        "io.lettuce.core.RedisURI",
-        *(["io.lettuce.core.SslOptions", "io.lettuce.core.cluster.ClusterClientOptions"] if trust else []),
-        "io.lettuce.core.cluster.RedisClusterClient",
-        *(["io.lettuce.core.internal.HostAndPort", "io.lettuce.core.resource.ClientResources"] if mapped else []),
-        *(["io.lettuce.core.resource.DnsResolvers"] if mapped else []),
-        *(["io.lettuce.core.resource.MappingSocketAddressResolver"] if mapped else []),
-        *(["java.io.File"] if trust else []),
-        *_file_imports(access, path=False),
-        "java.util.List",
-        *(["java.util.Map"] if mapped else []),
-    ]
+def _lettuce_imports(access: ClientAccess) -> Iterator[str]:
+    yield "io.lettuce.core.RedisURI"
+    if access.own_authority:
+        yield "io.lettuce.core.SslOptions"
+        yield "io.lettuce.core.cluster.ClusterClientOptions"
+    yield "io.lettuce.core.cluster.RedisClusterClient"
+    if access.remap:
+        yield "io.lettuce.core.internal.HostAndPort"
+        yield "io.lettuce.core.resource.ClientResources"
+        yield "io.lettuce.core.resource.DnsResolvers"
+        yield "io.lettuce.core.resource.MappingSocketAddressResolver"
+    if access.own_authority:
+        yield "java.io.File"
+    if _reads_password_file(access):
+        yield from _FILE_IMPORTS
+    yield "java.util.List"
+    if access.remap:
+        yield "java.util.Map"
 
 
-def _uri(access: ClientAccess, where: Address) -> str:
+def _lettuce_uri(access: ClientAccess, where: Address) -> str:
     login = access.credentials
     parts = f".withHost({quoted(where.host)}).withPort({where.port})"
     if login.tls:
@@ -150,10 +155,9 @@ def _program(access: ClientAccess, version: str, imports: Iterable[str], body: I
     ]
 
 
-def _file_imports(access: ClientAccess, *, path: bool) -> list[str]:
+def _reads_password_file(access: ClientAccess) -> bool:
     login = access.credentials
-    by_path = path or bool(login.user and login.password_file)
-    return ["java.nio.file.Files", "java.nio.file.Path"] if by_path else []
+    return bool(login.user and login.password_file)
 
 
 def _password(access: ClientAccess) -> str:
@@ -165,17 +169,26 @@ def _password(access: ClientAccess) -> str:
 
 def _ca_file(access: ClientAccess) -> str:
     login = access.credentials
-    return quoted(login.ca_file) if login.ca_file else f"System.getenv({quoted(CA_VARIABLE)})"
+    if not login.ca_file:
+        return f"System.getenv({quoted(CA_VARIABLE)})"
+    return quoted(login.ca_file)
 
 
-def _table(access: ClientAccess, make: str) -> list[str]:
+def _address_map(access: ClientAccess, constructor: str) -> list[str]:
     if not access.remap:
         return []
-    pairs = [
-        f"Map.entry({make}({quoted(a.host)}, {a.port}), {make}({quoted(b.host)}, {b.port}))"
-        for a, b in access.remap.items()
+
+    def expression(address: Address) -> str:
+        return f"{constructor}({quoted(address.host)}, {address.port})"
+
+    entries = [
+        f"Map.entry({expression(announced)}, {expression(reachable)})" for announced, reachable in access.remap.items()
     ]
-    return [
-        "var addresses = Map.ofEntries(",
-        *indented([*(f"{pair}," for pair in pairs[:-1]), f"{pairs[-1]});"]),
-    ]
+    return ["var addresses = Map.ofEntries(", *_argument_lines(entries)]
+
+
+def _argument_lines(arguments: Sequence[str]) -> Iterator[str]:
+    """Return a line for each argument of a call. The last line ends the statement."""
+    lines = [f"{argument}," for argument in arguments[:-1]]
+    lines.append(f"{arguments[-1]});")
+    return indented(lines)

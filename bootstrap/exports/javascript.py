@@ -9,16 +9,15 @@ from valkey_bootstrap.exports.text import CA_VARIABLE, PASSWORD_VARIABLE, about_
 def cluster_client(module: str, access: ClientAccess) -> list[str]:
     """Return a program for ioredis or iovalkey. Both libraries have the same interface."""
     nodes = (f"{{ host: {quoted(each.host)}, port: {each.port} }}" for each in access.addresses)
-    reads = bool(access.files) or access.own_authority
-    options = [*_each_connection(access), *_addresses(access)]
+    lines = about_files(access, "//")
+    if access.files or access.own_authority:
+        lines.append('const { readFileSync } = require("node:fs");')
     return [
-        *about_files(access, "//"),
-        *(['const { readFileSync } = require("node:fs");'] if reads else []),
+        *lines,
         f"const {{ Cluster }} = require({quoted(module)});",
         "",
         f"const nodes = [{', '.join(nodes)}];",
-        *(["const client = new Cluster(nodes, {", *indented(options, "  "), "});"] if options else []),
-        *([] if options else ["const client = new Cluster(nodes);"]),
+        *_client(access),
         "",
         "async function main() {",
         '  await client.set("key", "value");',
@@ -34,25 +33,48 @@ def cluster_client(module: str, access: ClientAccess) -> list[str]:
     ]
 
 
-def _each_connection(access: ClientAccess) -> list[str]:
+def _client(access: ClientAccess) -> list[str]:
+    options = [*_connection_options(access), *_address_map(access)]
+    if not options:
+        return ["const client = new Cluster(nodes);"]
+    return ["const client = new Cluster(nodes, {", *indented(options, "  "), "});"]
+
+
+def _connection_options(access: ClientAccess) -> list[str]:
     login = access.credentials
     options = []
     if login.username:
         options.append(f"username: {quoted(login.username)},")
     if login.user:
-        read = f'readFileSync({quoted(login.password_file)}, "utf8").split(/\\r?\\n/)[0]'
-        options.append(f"password: {read if login.password_file else f'process.env.{PASSWORD_VARIABLE}'},")
-    if login.tls:
-        file = quoted(login.ca_file) if login.ca_file else f"process.env.{CA_VARIABLE}"
-        options.append(f"tls: {{ ca: readFileSync({file}) }}," if access.own_authority else "tls: {},")
-    return ["redisOptions: {", *indented(options, "  "), "},"] if options else []
+        options.append(f"password: {_password(access)},")
+    if access.own_authority:
+        options.append(f"tls: {{ ca: readFileSync({_ca_file(access)}) }},")
+    elif login.tls:
+        options.append("tls: {},")
+    if not options:
+        return []
+    return ["redisOptions: {", *indented(options, "  "), "},"]
 
 
-def _addresses(access: ClientAccess) -> list[str]:
+def _password(access: ClientAccess) -> str:
+    login = access.credentials
+    if not login.password_file:
+        return f"process.env.{PASSWORD_VARIABLE}"
+    return f'readFileSync({quoted(login.password_file)}, "utf8").split(/\\r?\\n/)[0]'
+
+
+def _ca_file(access: ClientAccess) -> str:
+    login = access.credentials
+    if not login.ca_file:
+        return f"process.env.{CA_VARIABLE}"
+    return quoted(login.ca_file)
+
+
+def _address_map(access: ClientAccess) -> list[str]:
     if not access.remap:
         return []
-    pairs = (
-        f"{quoted(f'{a.host}:{a.port}')}: {{ host: {quoted(b.host)}, port: {b.port} }},"
-        for a, b in access.remap.items()
-    )
-    return ["natMap: {", *indented(pairs, "  "), "},"]
+    entries = []
+    for announced, reachable in access.remap.items():
+        key = quoted(f"{announced.host}:{announced.port}")
+        entries.append(f"{key}: {{ host: {quoted(reachable.host)}, port: {reachable.port} }},")
+    return ["natMap: {", *indented(entries, "  "), "},"]

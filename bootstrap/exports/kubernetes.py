@@ -46,6 +46,7 @@ _TLS = {
     # seconds after the restart of a node, the others lack its name, and send clients to "?".
     "cluster-preferred-endpoint-type": "hostname",
 }  # fmt: skip
+_MEBIBYTE = 2**20
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,7 +82,7 @@ def kubernetes_file(spec: ClusterSpec, hosting: Hosting) -> str:
         flags=" ".join(["", *map(shlex.quote, hosting.flags)]),
         image=image,
         flavor="redis" if "redis" in image.rpartition("/")[2] else "valkey",
-        memory=f"{-(-memory_bytes(spec.memory) // 2**20)}Mi" if spec.memory else "",
+        memory=_memory_quantity(spec),
         settings=list(_config_lines(spec)),
     )
 
@@ -94,21 +95,43 @@ def _check(spec: ClusterSpec, hosting: Hosting) -> None:
     if not re.fullmatch(r"[1-9]\d*[MGT]i?", hosting.storage):
         raise UsageError(f"--storage {hosting.storage!r} is not a size", hint="write it as in Kubernetes: 500Mi, 10Gi")
     # Some of these characters end a line in YAML.
-    if odd := next((text for text in hosting.flags if not text.isprintable()), None):
-        raise UsageError(f"{odd!r} cannot be written in the file", hint="leave out characters that do not print")
+    for flag in hosting.flags:
+        if not flag.isprintable():
+            raise UsageError(f"{flag!r} cannot be written in the file", hint="leave out characters that do not print")
+
+
+def _memory_quantity(spec: ClusterSpec) -> str:
+    """Return the memory of a server, rounded up to mebibytes; "" if it has no limit."""
+    if not spec.memory:
+        return ""
+    mebibytes = (memory_bytes(spec.memory) + _MEBIBYTE - 1) // _MEBIBYTE
+    return f"{mebibytes}Mi"
 
 
 def _config_lines(spec: ClusterSpec) -> Iterator[str]:
-    unprotected = {"protected-mode": "no"} if spec.insecure else {}
-    settings = {**_SETTINGS, **unprotected, **(_TLS if spec.tls else {}), **spec.settings}
-    for line in (*settings.items(), *(("loadmodule", *module_words(module)) for module in spec.modules)):
-        yield " ".join(word if re.fullmatch(r"[\w./-]+", word) else quoted(word) for word in line)
+    settings = dict(_SETTINGS)
+    if spec.insecure:
+        settings["protected-mode"] = "no"
+    if spec.tls:
+        settings.update(_TLS)
+    settings.update(spec.settings)
+    for key, value in settings.items():
+        yield _config_line(key, value)
+    for module in spec.modules:
+        yield _config_line("loadmodule", *module_words(module))
+
+
+def _config_line(*words: str) -> str:
+    return " ".join(word if re.fullmatch(r"[\w./-]+", word) else quoted(word) for word in words)
 
 
 def _scalar(text: str) -> str:
     """Return a text for YAML, in quotes only if it would be read as something else without them."""
-    plain = re.fullmatch(r"[a-z]([\w./:@-]*\w)?", text) and not re.fullmatch("y|yes|no?|on|off|true|false|null", text)
-    return text if plain else quoted(text)
+    is_word = re.fullmatch(r"[a-z]([\w./:@-]*\w)?", text)
+    is_keyword = re.fullmatch("y|yes|no?|on|off|true|false|null", text)
+    if is_word and not is_keyword:
+        return text
+    return quoted(text)
 
 
 def _checksum(text: str) -> str:

@@ -23,14 +23,15 @@ def cluster_client(module: str, name: str, access: ClientAccess, *, tls: Sequenc
             arguments.append(f"ssl_ca_certs={_ca_file(access)},")
     if access.remap:
         arguments.append("address_remap=lambda where: ADDRESSES.get(where, where),")
-    standard = _standard_imports(access, reads_ca=False)
+    standard_imports = _standard_imports(access, reads_ca=False)
+    if standard_imports:
+        standard_imports.append("")
     return [
         *about_files(access, "#"),
-        *standard,
-        *([""] if standard else []),
+        *standard_imports,
         f"from {module}.cluster import ClusterNode, {name}",
         "",
-        *_table(access.remap),
+        *_address_map(access.remap),
         f"with {name}(",
         *indented(arguments),
         ") as client:",
@@ -70,7 +71,7 @@ def glide(access: ClientAccess) -> list[str]:
         *(f"    {name}," for name in sorted(names)),
         ")",
         "",
-        *_table(access.remap),
+        *_address_map(access.remap),
         "",
         "async def main():",
         "    client = await GlideClusterClient.create(",
@@ -92,7 +93,12 @@ def _standard_imports(access: ClientAccess, *, reads_ca: bool) -> list[str]:
     login = access.credentials
     by_variable = bool(login.user and not login.password_file) or (access.own_authority and not login.ca_file)
     by_path = bool(login.user and login.password_file) or (access.own_authority and reads_ca)
-    return [*(["import os"] if by_variable else []), *(["from pathlib import Path"] if by_path else [])]
+    imports = []
+    if by_variable:
+        imports.append("import os")
+    if by_path:
+        imports.append("from pathlib import Path")
+    return imports
 
 
 def _password(access: ClientAccess) -> str:
@@ -104,11 +110,16 @@ def _password(access: ClientAccess) -> str:
 
 def _ca_file(access: ClientAccess) -> str:
     login = access.credentials
-    return quoted(login.ca_file) if login.ca_file else f"os.environ[{quoted(CA_VARIABLE)}]"
+    if not login.ca_file:
+        return f"os.environ[{quoted(CA_VARIABLE)}]"
+    return quoted(login.ca_file)
 
 
-def _table(remap: Remap) -> list[str]:
+def _address_map(remap: Remap) -> list[str]:
     if not remap:
         return []
-    pairs = [f"({quoted(a.host)}, {a.port}): ({quoted(b.host)}, {b.port})," for a, b in remap.items()]
-    return ["ADDRESSES = {", *indented(pairs), "}", ""]
+    entries = [
+        f"({quoted(announced.host)}, {announced.port}): ({quoted(reachable.host)}, {reachable.port}),"
+        for announced, reachable in remap.items()
+    ]
+    return ["ADDRESSES = {", *indented(entries), "}", ""]

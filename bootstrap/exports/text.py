@@ -25,9 +25,12 @@ def about_files(access: ClientAccess, mark: str) -> list[str]:
     """Return a comment that lists the files to copy, for a program that runs in a place without these files."""
     if not (access.elsewhere and access.files):
         return []
-    what, them = ("This file is", "it") if len(access.files) == 1 else ("These files are", "them")
+    if len(access.files) == 1:
+        advice = "This file is on the machine where the cluster was created: copy or mount it"
+    else:
+        advice = "These files are on the machine where the cluster was created: copy or mount them"
     return [
-        f"{mark} {what} on the machine where the cluster was created: copy or mount {them} where this program runs,",
+        f"{mark} {advice} where this program runs,",
         f"{mark} and correct the path below if it is another one there.",
         *(f"{mark}   {file}" for file in access.files),
     ]
