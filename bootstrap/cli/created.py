@@ -37,11 +37,18 @@ def creation_of(cluster: Cluster) -> Created:
 def tell_ready(cluster: Cluster, output: OutputOptions, ending: str = "") -> None:
     """Write on stderr that a cluster is ready, and with -v how long each phase took."""
     made = creation_of(cluster)
-    state = "started" if not made.proven else "ready" if made.changed else "healthy, nothing was changed"
-    nodes = plural(len(cluster.nodes), "server")
-    which = f'Cluster "{made.plan.name}"' if made.deployment.runtime else f"The cluster of {nodes}"
+    if not made.proven:
+        state = "started"
+    elif made.changed:
+        state = "ready"
+    else:
+        state = "healthy, nothing was changed"
+    if made.deployment.runtime:
+        subject = f'Cluster "{made.plan.name}"'
+    else:
+        subject = f"The cluster of {plural(len(cluster.nodes), 'server')}"
     stderr = style.stderr(output.color)
-    stderr.write(f"{which} is {state} ({made.seconds:.1f}s){ending}")
+    stderr.write(f"{subject} is {state} ({made.seconds:.1f}s){ending}")
     if output.verbose:
         stderr.write("\n".join([*render.timeline_lines(made.timeline, made.seconds), ""]))
 
@@ -53,7 +60,6 @@ def variables_of(cluster: Cluster) -> dict[str, str]:
 def show_created(cluster: Cluster, output: OutputOptions) -> None:
     """Print a cluster that this command created or formed, in the requested format."""
     made = creation_of(cluster)
-    status, login = made.status, made.status.credentials
     if output.talks:
         tell_ready(cluster, output, "\n")
     if output.format == "json":
@@ -64,13 +70,21 @@ def show_created(cluster: Cluster, output: OutputOptions) -> None:
             "phases": [phase.as_dict() for phase in made.timeline.phases],
             **FLOOR,
         }
-        print_lines([render.as_json(status.as_dict() | outcome)])
+        print_lines([render.as_json(made.status.as_dict() | outcome)])
     elif output.format == "env":
         print_lines(render.environment_text(variables_of(cluster)))
     elif output.quiet:
         print_lines([render.hosts_line(cluster.nodes)])
     else:
-        # The engine knows the clusters in containers. Only their passwords and certificates are in the state root.
-        uses_root = made.plan.network is None or login.user is not None or login.tls
-        where = f" --state-root {shlex.quote(output.state_root)}" if output.state_root and uses_root else ""
-        print_lines(render.created_text(status, made.plan, program=style.program(), where=where))
+        where = _state_root_flag(made, output.state_root)
+        print_lines(render.created_text(made.status, made.plan, program=style.program(), where=where))
+
+
+def _state_root_flag(made: Created, state_root: str | None) -> str:
+    """Return ``--state-root`` with a blank before it, or "" if later commands do not need it for this cluster."""
+    login = made.status.credentials
+    # The engine knows the clusters in containers. Only their passwords and certificates are in the state root.
+    uses_root = made.plan.network is None or login.user is not None or login.tls
+    if state_root and uses_root:
+        return f" --state-root {shlex.quote(state_root)}"
+    return ""

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from typing import NamedTuple
 
 from valkey_bootstrap.cli import render, style
 from valkey_bootstrap.cli.output import OutputOptions
@@ -17,13 +19,21 @@ from valkey_bootstrap.reconcile.rules.placeholder import PLACEHOLDER
 from valkey_bootstrap.reconcile.rules.views import NodeView, Peer
 
 
+class _NodeCommand(NamedTuple):
+    node: str
+    command: str
+
+
 def show_plan(plan: Plan, output: OutputOptions) -> None:
     commands = []
     # If nothing is created, the cluster exists, unless it is formed of external servers.
     if output.verbose and (plan.creations or plan.runtime == "none"):
         commands = all_commands(plan)
     if output.format == "json":
-        print_lines([render.as_json(plan.as_dict() | ({"commands": commands} if commands else {}))])
+        document = plan.as_dict()
+        if commands:
+            document["commands"] = commands
+        print_lines([render.as_json(document)])
     elif output.format == "env":
         # The files with password and certificates are created together with the cluster.
         login = Credentials(user=plan.spec.user, tls=plan.spec.tls)
@@ -42,37 +52,61 @@ def all_commands(plan: Plan) -> list[dict[str, str]]:
     They start the servers, change settings so that the cluster forms faster, form it, prove that it works, and restore
     the settings.
     """
-    from valkey_bootstrap.reconcile.proof import PROOF_KEY, dial_commands, inside_dials, proof_commands
-    from valkey_bootstrap.reconcile.tuning import DEFAULTS, own_window
+    from valkey_bootstrap.reconcile.tuning import own_window
 
     ours = bool(plan.creations)
-    found: list[tuple[str, str]] = []
-    if ours:
-        found += [
-            (n.name, f"{n.container.program if n.container else plan.server.path} {n.setting('dir')}/{CONFIG_FILE}")
-            for n in plan.nodes
-        ]
-    window = own_window(plan).temporary
-    keys = [key for key in window if plan.server.has(key)]
+    temporary = {key: value for key, value in own_window(plan).temporary.items() if plan.server.has(key)}
     steps = planned_steps(plan)
-    # Servers that this tool starts get epoch and slots as soon as they answer, before the settings are changed.
-    first = next((at for at, step in enumerate(steps) if isinstance(step, Meet)), len(steps)) if ours else 0
-    found += [(step.node, _text(step)) for step in steps[:first]]
-    found += [(n.name, f"CONFIG SET {key} {window[key]}") for n in plan.nodes for key in keys]
-    found += [(step.node, _text(step)) for step in steps[first:]]
-    found += [(n.name, " ".join(command)) for n in plan.primaries for command in proof_commands(n.slots)]
-    if plan.network is not None:
-        slots = {n.name: n.slots for n in plan.primaries}
-        found += [
-            (source, " ".join(command))
-            for source, targets in inside_dials(plan, plan.layout).items()
-            for _, address in targets
-            for command in dial_commands(covering_key(*slots[source][0], PROOF_KEY), address)
-        ]
+    commands: list[_NodeCommand] = []
+    early = 0
+    if ours:
+        commands += [_start_command(plan, node) for node in plan.nodes]
+        # Servers that this tool starts get epoch and slots as soon as they answer, before the settings are changed.
+        early = next((index for index, step in enumerate(steps) if isinstance(step, Meet)), len(steps))
+    commands += map(_step_command, steps[:early])
     for node in plan.nodes:
-        originals = {key: node.setting(key, DEFAULTS[key]) if ours else "<its value before>" for key in keys}
-        found += [(node.name, f"CONFIG SET {key} {value}") for key, value in originals.items()]
-    return [{"node": node, "command": command} for node, command in found]
+        commands += [_NodeCommand(node.name, f"CONFIG SET {key} {value}") for key, value in temporary.items()]
+    commands += map(_step_command, steps[early:])
+    commands += _proof_commands(plan)
+    commands += _restore_commands(plan, list(temporary), ours=ours)
+    return [command._asdict() for command in commands]
+
+
+def _start_command(plan: Plan, node: PlannedNode) -> _NodeCommand:
+    program = node.container.program if node.container else plan.server.path
+    return _NodeCommand(node.name, f"{program} {node.setting('dir')}/{CONFIG_FILE}")
+
+
+def _step_command(step: Step) -> _NodeCommand:
+    if isinstance(step, Replicate):
+        # Servers choose their node ids when they start, so a plan can only name the primary.
+        return _NodeCommand(step.node, f"CLUSTER REPLICATE <id of {step.primary}>")
+    return _NodeCommand(step.node, " ".join(step.command))
+
+
+def _proof_commands(plan: Plan) -> Iterator[_NodeCommand]:
+    from valkey_bootstrap.reconcile.proof import PROOF_KEY, dial_commands, inside_dials, proof_commands
+
+    for node in plan.primaries:
+        for command in proof_commands(node.slots):
+            yield _NodeCommand(node.name, " ".join(command))
+    if plan.network is None:
+        return
+    slots = {node.name: node.slots for node in plan.primaries}
+    for source, targets in inside_dials(plan, plan.layout).items():
+        for _, address in targets:
+            first, last = slots[source][0]
+            for command in dial_commands(covering_key(first, last, PROOF_KEY), address):
+                yield _NodeCommand(source, " ".join(command))
+
+
+def _restore_commands(plan: Plan, keys: Sequence[str], *, ours: bool) -> Iterator[_NodeCommand]:
+    from valkey_bootstrap.reconcile.tuning import DEFAULTS
+
+    for node in plan.nodes:
+        for key in keys:
+            original = node.setting(key, DEFAULTS[key]) if ours else "<its value before>"
+            yield _NodeCommand(node.name, f"CONFIG SET {key} {original}")
 
 
 def planned_steps(plan: Plan) -> tuple[Step, ...]:
@@ -80,7 +114,8 @@ def planned_steps(plan: Plan) -> tuple[Step, ...]:
 
     `next_steps` decides them, as in a real run, from the views that these servers would report.
     """
-    goal, ours = Goal(plan.nodes), bool(plan.creations)
+    goal = Goal(plan.nodes)
+    ours = bool(plan.creations)
     started = {node.name: _first_view(node, ours=ours) for node in plan.nodes}
     alone = {node.name: _lone_view(node, "master", epoch=node.epoch, slots=node.slots) for node in plan.nodes}
     return (*next_steps(goal, started).steps, *next_steps(goal, alone).steps, *soon(goal, alone))
@@ -99,11 +134,7 @@ def _lone_view(
     node: PlannedNode, role: str, *, primary: str | None = None, epoch: int = 0, slots: tuple[SlotRange, ...] = ()
 ) -> NodeView:
     """Return the view that a server reports when it knows no other node. Its name stands for its node id."""
-    where, flags = node.addresses, frozenset({"myself", role})
+    where = node.addresses
+    flags = frozenset({"myself", role})
     line = Peer(node.name, where.meet, where.bus_port, flags, primary, connected=True, epoch=epoch, slots=slots)
     return NodeView(node.name, "valkey", (0, 0, 0), state="ok", epoch=epoch, peers={node.name: line})
-
-
-def _text(step: Step) -> str:
-    # Servers choose their node ids when they start, so a plan can only name the primary.
-    return f"CLUSTER REPLICATE <id of {step.primary}>" if isinstance(step, Replicate) else " ".join(step.command)

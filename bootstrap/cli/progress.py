@@ -15,15 +15,20 @@ from valkey_bootstrap.events import HEARTBEAT_SECONDS, Event
 if TYPE_CHECKING:
     from rich.live import Live
 
+_NARROWEST_LIVE_TEXT = 20
+_SPINNER_AND_MARGIN_WIDTH = 4
+
 
 class Progress:
     """An observer that is closed at the end of the command. This one shows only warnings and rollbacks."""
 
     def __init__(self, style: Style, remarks: Remarks) -> None:
-        self._style, self._remarks = style, remarks
+        self._style = style
+        self._remarks = remarks
 
     def __call__(self, event: Event) -> None:
-        if text := self._remarks.line(event):
+        text = self._remarks.line(event)
+        if text:
             self._style.write(text)
 
     def close(self) -> None:
@@ -33,12 +38,20 @@ class Progress:
 def choose(output: OutputOptions) -> Progress:
     """Return the observer that the flags ask for. ``auto`` shows live progress if stderr is a terminal with colours."""
     style = stderr(output.color)
-    mode, remarks = output.progress, Remarks(style, details=output.details, state_root=output.state_root)
-    if mode == "auto":
-        live = style.stream.isatty() and style.color
-        mode = "quiet" if output.quiet else "tty" if live else "plain"
-    kind = {"json": JsonProgress, "quiet": Progress, "tty": LiveProgress}.get(mode, PlainProgress)
-    return kind(style, remarks)
+    remarks = Remarks(style, details=output.details, state_root=output.state_root)
+    observers = {"json": JsonProgress, "quiet": Progress, "tty": LiveProgress}
+    observer = observers.get(_progress_mode(output, style), PlainProgress)
+    return observer(style, remarks)
+
+
+def _progress_mode(output: OutputOptions, style: Style) -> str:
+    if output.progress != "auto":
+        return output.progress
+    if output.quiet:
+        return "quiet"
+    if style.stream.isatty() and style.color:
+        return "tty"
+    return "plain"
 
 
 def show_warning(output: OutputOptions, message: str) -> None:
@@ -64,8 +77,11 @@ class Remarks:
     """
 
     def __init__(self, style: Style, *, details: bool, state_root: str | None) -> None:
-        self._style, self._details, self._state_root = style, details, state_root
-        self._known_plan = self._removed = False
+        self._style = style
+        self._details = details
+        self._state_root = state_root
+        self._known_plan = False
+        self._removed = False
 
     def line(self, event: Event) -> str:
         """Return the line to show for an event, "" for none. This must be called for every event, in order."""
@@ -73,7 +89,8 @@ class Remarks:
         warning = self._style.paint("warning:", fg="yellow")
         match event.name:
             case "plan.made":
-                self._known_plan, self._removed = fields["exists"], False
+                self._known_plan = fields["exists"]
+                self._removed = False
             case "phase.started":
                 self._known_plan = False
             case "warning.raised" if self._details or not self._known_plan:
@@ -84,9 +101,14 @@ class Remarks:
                 how_to_stop = " (press Ctrl-C again to stop)" if fields["reason"] == "interrupted" else ""
                 return f'Removing the unfinished cluster "{event.cluster}"{how_to_stop}'
             case "rollback.finished":
-                self._removed, left = True, ", ".join(fields["left"])
-                end = f"{warning} these could not be removed: {left}" if left else "Nothing is left"
-                return end + (f"; logs are in {fields['logs']}" if fields["logs"] else "")
+                self._removed = True
+                left = ", ".join(fields["left"])
+                text = "Nothing is left"
+                if left:
+                    text = f"{warning} these could not be removed: {left}"
+                if fields["logs"]:
+                    text += f"; logs are in {fields['logs']}"
+                return text
             case _:
                 pass
         return ""
@@ -99,7 +121,8 @@ class PlainProgress(Progress):
     _last_line_at = 0.0
 
     def __call__(self, event: Event) -> None:
-        fields, remark = event.fields, self._remarks.line(event)
+        fields = event.fields
+        remark = self._remarks.line(event)
         if event.name == "plan.made":
             self._write(_headline(event))
         elif event.name == "phase.started":
@@ -156,8 +179,10 @@ class LiveProgress(PlainProgress):
                 redirect_stderr=False,
             )
         # Cut the text to the width of the terminal: a wrapped live line would leave its first half behind.
-        room = max(20, self._live.console.width - 4)
-        self._spinner.update(text=Text(text if len(text) <= room else text[: room - 1] + "…"))
+        room = max(_NARROWEST_LIVE_TEXT, self._live.console.width - _SPINNER_AND_MARGIN_WIDTH)
+        if len(text) > room:
+            text = text[: room - 1] + "…"
+        self._spinner.update(text=Text(text))
         self._live.start(refresh=True)
 
     def _write(self, text: str) -> None:
@@ -176,16 +201,19 @@ class LiveProgress(PlainProgress):
 def _headline(event: Event) -> str:
     fields = event.fields
     if fields["runtime"] == "none":
-        verb, where = f"{'Checking' if fields['exists'] else 'Forming'} a cluster", fields["server"]
-    else:
-        verb = f'{"Checking" if fields["exists"] else "Creating"} cluster "{event.cluster}"'
-        where = f"{fields['runtime']}, {fields['server']}"
-    return f"{verb}: {fields['summary']}   {where}"
+        verb = "Checking" if fields["exists"] else "Forming"
+        return f"{verb} a cluster: {fields['summary']}   {fields['server']}"
+    verb = "Checking" if fields["exists"] else "Creating"
+    return f'{verb} cluster "{event.cluster}": {fields["summary"]}   {fields["runtime"]}, {fields["server"]}'
 
 
 def _running(title: str, fields: Mapping[str, Any]) -> str:
-    count = f" ({fields['done']}/{fields['total']})" if fields["total"] else ""
-    return f"{title}{count}" + (f": {fields['reason']}" if fields["reason"] else "")
+    text = title
+    if fields["total"]:
+        text += f" ({fields['done']}/{fields['total']})"
+    if fields["reason"]:
+        text += f": {fields['reason']}"
+    return text
 
 
 def _finished(event: Event, style: Style) -> str:

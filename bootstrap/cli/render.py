@@ -6,7 +6,7 @@ import json
 import shlex
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from valkey_bootstrap.cli.style import Style, columns
 from valkey_bootstrap.planning.addressing import HOST_GATEWAY, Address, NodeAddresses
@@ -18,7 +18,7 @@ from valkey_bootstrap.planning.text import listing, plural
 
 if TYPE_CHECKING:
     from valkey_bootstrap.events import Timeline
-    from valkey_bootstrap.operations.observe.status import Status
+    from valkey_bootstrap.operations.observe.status import NodeStatus, Status
     from valkey_bootstrap.reconcile.nodes import Credentials
     from valkey_bootstrap.runtimes.base import Record
 
@@ -35,6 +35,18 @@ class Addressed(Protocol):
 
 HEADINGS = ("NODE", "ROLE", "ADDRESS", "ANNOUNCED", "SLOTS / PRIMARY", "ZONE")
 
+_MOST_SLOT_RANGES = 2
+"""How many ranges of a primary the table of `status` shows without ``-v``."""
+
+_SHORT_ID_LENGTH = 8
+
+
+class _TimelineRow(NamedTuple):
+    at: float
+    took: str
+    what: str
+    waited_for: str
+
 
 def as_json(document: Any) -> str:
     return json.dumps(document, indent=2)
@@ -42,53 +54,80 @@ def as_json(document: Any) -> str:
 
 def plan_text(plan: Plan, style: Style, commands: Sequence[str] = ()) -> Iterable[str]:
     """Describe a plan for people: what would be created, where each node is placed, and what was assumed."""
-    runtime = f"{plan.runtime}, {what_runs(plan)}" if plan.runtime != "none" else str(plan.server)
-    yield f"{_title(plan)}: {plan.arithmetic}   {runtime}"
+    yield _plan_headline(plan)
     yield ""
     plus = style.paint("+", fg="green")
     yield from (f"  {plus} {line}" for line in _creation_lines(plan))
+    heading, *lines = _plan_table(plan)
+    mark = plus if plan.creations else " "
+    yield f"    {heading}"
+    yield from (f"  {mark} {line}" for line in lines)
+    yield ""
+    yield from _plan_details(plan)
+    yield from _warning_lines(plan.warnings, style)
+    if commands:
+        yield ""
+        yield "commands, in order:"
+        yield from (f"  {command}" for command in commands)
+    yield ""
+    yield f"Plan: {_plan_summary(plan)}. Nothing was changed."
+
+
+def _plan_headline(plan: Plan) -> str:
+    if plan.runtime == "none":
+        return f"Cluster of the given servers: {plan.arithmetic}   {plan.server}"
+    return f'Cluster "{plan.name}": {plan.arithmetic}   {plan.runtime}, {what_runs(plan)}'
+
+
+def _plan_table(plan: Plan) -> list[str]:
     rows: list[Sequence[str]] = [("NODE", "ROLE", "ADDRESS", "ANNOUNCED", "BUS", "SLOTS / PRIMARY", "ZONE")]
     rows += [
         (
             node.name,
             node.role,
-            *_where(node),
+            _address_cell(node),
+            _announced_cell(node),
             str(node.addresses.bus_port),
-            _serves(node.slots, node.primary),
+            _slots_or_primary(node.slots, node.primary),
             node.zone,
         )
         for node in plan.nodes
     ]
-    heading, *lines = columns(rows)
-    yield f"    {heading}"
-    yield from (f"  {plus if plan.creations else ' '} {line}" for line in lines)
-    yield ""
-    details = (
-        ("placement", plan.placement),
-        ("module", plan.modules),
-        ("published", _published(plan)),
-        ("login", [f"clients and nodes log in as {plan.spec.user}"] if plan.spec.user else []),
-        ("note", plan.notes),
-        ("assumed", plan.assumptions),
-    )
-    for label, texts in details:
-        yield from (f"{label}: {text}" for text in texts)
-    yield from (f"{style.paint('warning:', fg='yellow')} {text}" for text in plan.warnings)
-    if commands:
-        yield from ("", "commands, in order:", *(f"  {command}" for command in commands))
-    yield ""
-    what = f"{len(plan.creations)} to create" if plan.creations else "the cluster exists"
+    return columns(rows)
+
+
+def _plan_details(plan: Plan) -> Iterable[str]:
+    yield from (f"placement: {text}" for text in plan.placement)
+    yield from (f"module: {text}" for text in plan.modules)
+    yield from (f"published: {text}" for text in _published(plan))
+    if plan.spec.user:
+        yield f"login: clients and nodes log in as {plan.spec.user}"
+    yield from (f"note: {text}" for text in plan.notes)
+    yield from (f"assumed: {text}" for text in plan.assumptions)
+
+
+def _plan_summary(plan: Plan) -> str:
     if plan.runtime == "none":
-        what = f"form a cluster of {plural(len(plan.nodes), 'server')}"
-    yield f"Plan: {what}. Nothing was changed."
+        return f"form a cluster of {plural(len(plan.nodes), 'server')}"
+    if plan.creations:
+        return f"{len(plan.creations)} to create"
+    return "the cluster exists"
+
+
+def _warning_lines(warnings: Iterable[str], style: Style) -> Iterable[str]:
+    label = style.paint("warning:", fg="yellow")
+    return (f"{label} {text}" for text in warnings)
 
 
 def timeline_lines(timeline: Timeline, seconds: float) -> list[str]:
     """Return a table of the phases: when each began, how long it took, and what it waited for last."""
-    rows = [(phase.started, f"{phase.seconds:.2f}s", phase.title, phase.waited_for) for phase in timeline.phases]
-    rows.append((seconds, "", "Ready", ""))
-    lines = [(f"{at:6.2f}s", took, what, reason) for at, took, what, reason in sorted(rows, key=lambda row: row[0])]
-    return columns([("     at", "took", "what", "waited for"), *lines])
+    rows = [
+        _TimelineRow(phase.started, f"{phase.seconds:.2f}s", phase.title, phase.waited_for) for phase in timeline.phases
+    ]
+    rows.append(_TimelineRow(seconds, took="", what="Ready", waited_for=""))
+    rows.sort(key=lambda row: row.at)
+    cells = [(f"{row.at:6.2f}s", row.took, row.what, row.waited_for) for row in rows]
+    return columns([("     at", "took", "what", "waited for"), *cells])
 
 
 def what_runs(plan: Plan) -> str:
@@ -114,8 +153,11 @@ def _published(plan: Plan) -> Iterable[str]:
     bus_ports = {node.addresses.bus_port for node in plan.nodes}
     ports: dict[str, set[str]] = {}
     for node in plan.nodes:
-        for each in node.container.published if node.container else ():
-            ports.setdefault(each.host, set()).add("bus" if each.port in bus_ports else "data")
+        if not node.container:
+            continue
+        for published in node.container.published:
+            kind = "bus" if published.port in bus_ports else "data"
+            ports.setdefault(published.host, set()).add(kind)
     for host, kinds in ports.items():
         where = "the address that containers call host-gateway" if host == HOST_GATEWAY else host
         yield f"{' and '.join(sorted(kinds, reverse=True))} ports on {where}"
@@ -123,22 +165,33 @@ def _published(plan: Plan) -> Iterable[str]:
         yield "no ports"
 
 
-def _title(plan: Plan) -> str:
-    return f'Cluster "{plan.name}"' if plan.runtime != "none" else "Cluster of the given servers"
-
-
 def status_rows(status: Status) -> list[str]:
-    rows = [(n.name, n.role or "?", *_where(n), _serves(n.slots, n.primary), n.zone) for n in status.nodes]
+    rows = [
+        (
+            node.name,
+            node.role or "?",
+            _address_cell(node),
+            _announced_cell(node),
+            _slots_or_primary(node.slots, node.primary),
+            node.zone,
+        )
+        for node in status.nodes
+    ]
     return columns([HEADINGS, *rows])
 
 
-def _where(node: Addressed) -> tuple[str, str]:
-    """Return the address for clients on this machine, and the announced one. Either is "" if it would be a repetition.
+def _address_cell(node: Addressed) -> str:
+    """Return the address for clients on this machine, or "" if it is the node's name, as for external servers."""
+    address = str(node.addresses.host)
+    return "" if address == node.name else address
 
-    External servers are named by their addresses. Announced addresses are often those that clients use anyway.
-    """
-    address, announced = node.addresses.host, node.addresses.announced
-    return "" if str(address) == node.name else str(address), str(announced) if announced not in (None, address) else ""
+
+def _announced_cell(node: Addressed) -> str:
+    """Return the announced address, or "" if it is the one that clients on this machine use anyway."""
+    announced = node.addresses.announced
+    if announced in (None, node.addresses.host):
+        return ""
+    return str(announced)
 
 
 def status_text(status: Status, style: Style, verbose: int = 0) -> Iterable[str]:
@@ -147,41 +200,72 @@ def status_text(status: Status, style: Style, verbose: int = 0) -> Iterable[str]
     The table fits in 80 columns if names are not too long. With `verbose` it also has every slot range, the announced
     addresses and the node ids.
     """
-    health = style.paint("healthy", fg="green") if status.healthy else style.paint("not healthy", fg="red")
     if len(status.stopped) == len(status.nodes):
         yield stopped_text(status)
         return
-    if not status.healthy:
+    if status.healthy:
+        health = style.paint("healthy", fg="green")
+    else:
+        health = style.paint("not healthy", fg="red")
         yield _serving(status)
     answering = len(status.nodes) - len(status.agreement.of("silent"))
     yield f'Cluster "{status.name}" is {health}: {answering} of {plural(len(status.nodes), "node")} answered'
     yield ""
+    yield from _health_table(status, style, verbose)
+    yield from _paragraph(_problems(status, style))
+    yield from _paragraph(_advice(status))
+    warnings = [str(gap) for gap in status.gaps]
+    if status.unfinished:
+        warnings.append(status.unfinished)
+    yield from _paragraph(_warning_lines(warnings, style))
+
+
+def _paragraph(lines: Iterable[str]) -> list[str]:
+    """Return the lines after an empty line, or nothing if there are none."""
+    found = list(lines)
+    return ["", *found] if found else []
+
+
+def _health_table(status: Status, style: Style, verbose: int) -> list[str]:
     rows: list[Sequence[str]] = [("NODE", "ROLE", "HEALTH", "ADDRESS", "SLOTS / PRIMARY", "ZONE", "ANNOUNCED", "ID")]
-    marks, silent = _health_marks(status), {doubt.node for doubt in status.agreement.of("silent")}
+    marks = _health_marks(status)
+    silent = {doubt.node for doubt in status.agreement.of("silent")}
     for node in status.nodes:
-        # If a primary is down and has no slots, a replica has taken over from it. It will return as a replica.
-        replaced = node.name in silent and node.role == "primary" and not node.slots
-        mark = f"{style.failed} {marks[node.name]}" if node.name in marks else f"{style.done} ok"
-        address, announced = _where(node)
-        serves = _serves(node.slots, node.primary, most=0 if verbose else 2)
-        more = (announced, node.id[:8]) if verbose else ("", "")
-        rows.append((node.name, "-" if replaced else node.role or "?", mark, address, serves, node.zone, *more))
-    yield from columns(rows)
-    if problems := list(_problems(status, style)):
-        yield ""
-        yield from problems
+        role = _role_cell(node, silent=node.name in silent)
+        health = f"{style.done} ok"
+        if node.name in marks:
+            health = f"{style.failed} {marks[node.name]}"
+        if verbose:
+            serves = _slots_or_primary(node.slots, node.primary)
+            details = (_announced_cell(node), node.id[:_SHORT_ID_LENGTH])
+        else:
+            serves = _slots_or_primary(node.slots, node.primary, most=_MOST_SLOT_RANGES)
+            details = ("", "")
+        rows.append((node.name, role, health, _address_cell(node), serves, node.zone, *details))
+    return columns(rows)
+
+
+def _role_cell(node: NodeStatus, *, silent: bool) -> str:
+    # If a primary is down and has no slots, a replica has taken over from it. It will return as a replica.
+    if silent and node.role == "primary" and not node.slots:
+        return "-"
+    return node.role or "?"
+
+
+def _advice(status: Status) -> Iterable[str]:
+    """Name the command that undoes the faults, or else the one that starts the stopped nodes."""
     if status.faults:
-        yield from ("", *status.faults, f"Undo it: `valkey-bootstrap heal {status.name}`")
+        yield from status.faults
+        yield f"Undo it: `valkey-bootstrap heal {status.name}`"
     elif status.stopped and not status.unfinished:
-        yield from ("", f"Start what is stopped: `valkey-bootstrap start {status.name}`")
-    if warnings := [text for text in (*map(str, status.gaps), status.unfinished) if text]:
-        yield from ("", *(f"{style.paint('warning:', fg='yellow')} {text}" for text in warnings))
+        yield f"Start what is stopped: `valkey-bootstrap start {status.name}`"
 
 
 def stopped_text(status: Status) -> str:
     """Describe a cluster whose servers are all stopped, in one line."""
-    rest = f": {status.unfinished}" if status.unfinished else f". Start it: `valkey-bootstrap start {status.name}`"
-    return f'Cluster "{status.name}" is stopped{rest}'
+    if status.unfinished:
+        return f'Cluster "{status.name}" is stopped: {status.unfinished}'
+    return f'Cluster "{status.name}" is stopped. Start it: `valkey-bootstrap start {status.name}`'
 
 
 def _serving(status: Status) -> str:
@@ -189,10 +273,13 @@ def _serving(status: Status) -> str:
     if status.unserved:
         return f"Clients cannot use all slots: {status.unserved}"
     replaced = [name for name in status.stopped if name in status.successors]
-    told = [f"{name} is stopped; {status.successors[name]} took over" for name in replaced]
-    if others := [name for name in status.stopped if name not in replaced]:
-        told.append(f"{listing(others)} {'is' if len(others) == 1 else 'are'} stopped")
-    return " ".join(["All slots are served.", *(f"{text}." for text in told)])
+    others = [name for name in status.stopped if name not in replaced]
+    sentences = ["All slots are served."]
+    sentences += [f"{name} is stopped; {status.successors[name]} took over." for name in replaced]
+    if others:
+        verb = "is" if len(others) == 1 else "are"
+        sentences.append(f"{listing(others)} {verb} stopped.")
+    return " ".join(sentences)
 
 
 def _health_marks(status: Status) -> dict[str, str]:
@@ -207,26 +294,39 @@ def _health_marks(status: Status) -> dict[str, str]:
 def _problems(status: Status, style: Style) -> Iterable[str]:
     """Describe what is wrong. Nodes with the same problem share a line."""
     alike: dict[str, list[str]] = {}
-    # The table and the first line name the stopped nodes.
-    for doubt in (doubt for doubt in status.agreement.doubts if doubt.node not in status.stopped):
-        alike.setdefault(doubt.text, []).extend([doubt.node] if doubt.node else [])
+    for doubt in status.agreement.doubts:
+        # The table and the first line name the stopped nodes.
+        if doubt.node in status.stopped:
+            continue
+        nodes = alike.setdefault(doubt.text, [])
+        if doubt.node:
+            nodes.append(doubt.node)
     for text, nodes in alike.items():
-        yield from style.folded(f"{style.bullet} {listing(nodes, 8)}{': ' if nodes else ''}{text}")
+        prefix = f"{listing(nodes, most=8)}: " if nodes else ""
+        yield from style.folded(f"{style.bullet} {prefix}{text}")
 
 
 # Printed commands read the password from its file or from the environment, and never contain it.
 
 
-def _python_arguments(login: Credentials) -> str:
-    """Return the arguments of redis-py's cluster client for login and TLS."""
-    found = [f', username="{login.username}"'] if login.username else []
-    if login.user:
-        kept = f"open({login.password_file!r}).readline().rstrip('\\n')"
-        found.append(f", password={kept if login.password_file else f'os.environ[{PASSWORD_VARIABLE!r}]'}")
+def _python_client(addresses: NodeAddresses, login: Credentials) -> str:
+    """Return the expression that creates redis-py's cluster client for a node."""
+    host, port = addresses.host.host, addresses.host.port
+    arguments = [f'host="{host}"', f"port={port}"]
+    if login.username:
+        arguments.append(f'username="{login.username}"')
+    if login.user and login.password_file:
+        arguments.append(f"password=open({login.password_file!r}).readline().rstrip('\\n')")
+    elif login.user:
+        arguments.append(f"password=os.environ[{PASSWORD_VARIABLE!r}]")
     if login.tls:
+        arguments.append("ssl=True")
         files = {"ssl_ca_certs": login.ca_file, "ssl_certfile": login.certificate, "ssl_keyfile": login.key}
-        found += [", ssl=True", *(f", {name}={file!r}" for name, file in files.items() if file)]
-    return "".join(found)
+        arguments += [f"{name}={file!r}" for name, file in files.items() if file]
+    if not addresses.routed:
+        # Ports are the same inside and outside of containers.
+        arguments.append(f'address_remap=lambda node: ("{host}", node[1])')
+    return f"redis.cluster.RedisCluster({', '.join(arguments)})"
 
 
 def created_text(status: Status, plan: Plan, *, program: str, where: str) -> Iterable[str]:
@@ -237,60 +337,66 @@ def created_text(status: Status, plan: Plan, *, program: str, where: str) -> Ite
     """
     yield from status_rows(status)
     yield ""
-    first = status.nodes[0].addresses.host
-    # Ports are the same inside and outside of containers.
-    remap = "" if status.nodes[0].addresses.routed else f', address_remap=lambda node: ("{first.host}", node[1])'
-    replica = _replica_with("key", status)
+    first = status.nodes[0].addresses
     login = status.credentials
-    variable, cli = login.cli_variable, f"{plan.server.cli} {login.cli_flags()}"
-    lines = [
-        (
-            "python",
-            f'redis.cluster.RedisCluster(host="{first.host}", port={first.port}{_python_arguments(login)}{remap})',
-        ),
-        ("shell", f"{variable}{cli}-c -h {first.host} -p {first.port}"),
-        *_container_lines(plan, login),
-    ]
+    cli = f"{login.cli_variable}{plan.server.cli} {login.cli_flags()}"
+    commands = {
+        "python": _python_client(first, login),
+        "shell": f"{cli}-c -h {first.host.host} -p {first.host.port}",
+        **_container_commands(plan, login),
+    }
+    replica = _replica_with("key", status)
     if replica:
-        there = f"-h {replica.host} -p {replica.port}"
-        lines.append(("replica", f"(echo READONLY; echo GET key) | {variable}{cli}{there}"))
-    if login.password_file and status.runtime != "none":
-        lines.append(("password", f"cat {shlex.quote(login.password_file)}"))
+        commands["replica"] = f"(echo READONLY; echo GET key) | {cli}-h {replica.host} -p {replica.port}"
     if status.runtime != "none":
-        lines += [
-            ("status", f"{program} status {status.name}{where}"),
-            ("delete", f"{program} delete {status.name}{where}"),
-        ]
-    yield from columns([("", ""), *lines])[1:]
+        if login.password_file:
+            commands["password"] = f"cat {shlex.quote(login.password_file)}"
+        commands["status"] = f"{program} status {status.name}{where}"
+        commands["delete"] = f"{program} delete {status.name}{where}"
+    yield from columns(list(commands.items()), headed=False)
 
 
-def _container_lines(plan: Plan, login: Credentials) -> Iterable[tuple[str, str]]:
+def _container_commands(plan: Plan, login: Credentials) -> dict[str, str]:
     """Return a command for a client in the first node's container, and one for a client in a new container."""
     if plan.network is None or plan.announcement is None:
-        return
-    node, cli = plan.nodes[0], f"{plan.server.cli} {login.cli_flags(f'{DATA_FOLDER}/{CA_FILE}')}"
-    inside = node.addresses.network
-    # A client in a container cannot follow redirections to addresses that only work on this machine.
-    follow = "-c " if inside else ""
-    variable = "-e REDISCLI_AUTH " if login.user else ""
-    yield "exec", f"{login.cli_variable}docker exec {variable}-it {node.name} {cli}{follow}-p {node.port}"
+        return {}
+    commands = {"exec": _docker_exec(plan, login)}
+    inside = plan.nodes[0].addresses.network
     if inside is None:
-        return
-    options = f"--network {plan.network.name} " if plan.announcement.strategy != "gateway" else ""
-    options += "".join(f"--add-host {name}:{address} " for name, address in plan.announcement.mapping)
-    # The client asks for the password, since `docker inspect` would show it as a variable of the container.
-    ask = "--askpass " if login.user else ""
+        return commands
+    options = []
+    if plan.announcement.strategy != "gateway":
+        options.append(f"--network {plan.network.name}")
+    options += [f"--add-host {name}:{address}" for name, address in plan.announcement.mapping]
     if login.ca_file:
-        options += f"-v {shlex.quote(login.ca_file)}:/{CA_FILE}:ro "
-    there = f"{plan.server.cli} {login.cli_flags(f'/{CA_FILE}')}{ask}-c -h {inside.host} -p {inside.port}"
-    yield "network", f"docker run --rm -it {options}{plan.server.path} {there}"
+        options.append(f"-v {shlex.quote(login.ca_file)}:/{CA_FILE}:ro")
+    login_flags = login.cli_flags(f"/{CA_FILE}")
+    if login.user:
+        # The client asks for the password, since `docker inspect` would show it as a variable of the container.
+        login_flags += "--askpass "
+    docker_run = " ".join(["docker run --rm -it", *options])
+    cli = f"{plan.server.cli} {login_flags}-c -h {inside.host} -p {inside.port}"
+    commands["network"] = f"{docker_run} {plan.server.path} {cli}"
+    return commands
+
+
+def _docker_exec(plan: Plan, login: Credentials) -> str:
+    node = plan.nodes[0]
+    options = "-e REDISCLI_AUTH -it" if login.user else "-it"
+    flags = login.cli_flags(f"{DATA_FOLDER}/{CA_FILE}")
+    # A client in a container cannot follow redirections to addresses that only work on this machine.
+    if node.addresses.network:
+        flags += "-c "
+    return f"{login.cli_variable}docker exec {options} {node.name} {plan.server.cli} {flags}-p {node.port}"
 
 
 def _replica_with(key: str, status: Status) -> Address | None:
     """Return the address of a replica that can read a key. Replicas of other primaries would only answer MOVED."""
     slot = key_slot(key)
-    owner = next((n.name for n in status.nodes if any(first <= slot <= last for first, last in n.slots)), None)
-    return next((n.addresses.host for n in status.nodes if owner and n.primary == owner), None)
+    owners = [node.name for node in status.nodes if any(first <= slot <= last for first, last in node.slots)]
+    if not owners:
+        return None
+    return next((node.addresses.host for node in status.nodes if node.primary == owners[0]), None)
 
 
 def environment(name: str, nodes: Sequence[Addressed], login: Credentials) -> dict[str, str]:
@@ -299,12 +405,13 @@ def environment(name: str, nodes: Sequence[Addressed], login: Credentials) -> di
     They name the file with the password, and never contain the password itself.
     """
     first = nodes[0].addresses.host
+    scheme = "rediss" if login.tls else "redis"
     return {
         "VALKEY_CLUSTER_NAME": name,
         "VALKEY_CLUSTER_NODES": hosts_line(nodes),
         "VALKEY_HOST": first.host,
         "VALKEY_PORT": str(first.port),
-        "VALKEY_URL": f"{'rediss' if login.tls else 'redis'}://{first}",
+        "VALKEY_URL": f"{scheme}://{first}",
         "VALKEY_USERNAME": login.user or "",
         "VALKEY_PASSWORD_FILE": login.password_file,
         "VALKEY_CA_FILE": login.ca_file,
@@ -317,8 +424,12 @@ def environment_text(variables: Mapping[str, str]) -> Iterable[str]:
     ``$GITHUB_ENV`` takes quotes literally. So only paths are quoted, and only those that need it.
     """
     for name, value in variables.items():
-        if value:
-            yield f"{name}={shlex.quote(value) if name.endswith('_FILE') else value}"
+        if not value:
+            continue
+        if name.endswith("_FILE"):
+            yield f"{name}={shlex.quote(value)}"
+        else:
+            yield f"{name}={value}"
 
 
 def hosts_line(nodes: Sequence[Addressed]) -> str:
@@ -362,7 +473,7 @@ def record_dict(record: Record) -> dict[str, Any]:
     }
 
 
-def _serves(slots: Sequence[SlotRange], primary: str | None, *, most: int = 0) -> str:
+def _slots_or_primary(slots: Sequence[SlotRange], primary: str | None, *, most: int = 0) -> str:
     """Return the primary of a replica, or the slots of a primary.
 
     Args:
@@ -370,4 +481,6 @@ def _serves(slots: Sequence[SlotRange], primary: str | None, *, most: int = 0) -
     """
     if primary:
         return f"of {primary}"
-    return f"{count(slots)} in {len(slots)} ranges" if 0 < most < len(slots) else format_ranges(slots)
+    if 0 < most < len(slots):
+        return f"{count(slots)} in {len(slots)} ranges"
+    return format_ranges(slots)

@@ -4,65 +4,114 @@ from __future__ import annotations
 
 import shutil
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from valkey_bootstrap.cli.style import Style, columns
-from valkey_bootstrap.planning.slots import count
+from valkey_bootstrap.planning.slots import SLOTS, count
 from valkey_bootstrap.planning.text import listing, plural
 
 if TYPE_CHECKING:
-    from valkey_bootstrap.operations.observe.status import NodeStatus
+    from valkey_bootstrap.operations.observe.status import NodeStatus, Status
     from valkey_bootstrap.operations.observe.watch import Load, Sample
     from valkey_bootstrap.reconcile.rules.history import Incident
 
-Line = tuple[str, dict[str, object]]
-"""A text, and its style for `Style.paint`."""
-
 _FEWEST_INCIDENTS = 3
+_MOST_WARNINGS = 2
+_HEADING_AND_EMPTY_LINES = 3
+"""The heading of the table, the empty line above it, and the one above the incidents."""
+
+_UNLIMITED_HEIGHT = 10_000
+
+_HEADINGS = ("NODE", "ROLE", "SLOTS", "CMD/S", "MEMORY", "KEYS", "LAG", "HEALTH")
+_FIGURE_WIDTHS = (5, 9, 5, 5)
+"""The widths of the columns from CMD/S to LAG. Fixed widths keep the columns still while the figures change."""
+
+_SECOND_SCREEN = "\x1b[?1049h"
+_FIRST_SCREEN = "\x1b[?1049l"
+_HIDE_CURSOR = "\x1b[?25l"
+_SHOW_CURSOR = "\x1b[?25h"
+_GO_TO_ROW = "\x1b[{}H"
+_ERASE_REST_OF_ROW = "\x1b[K"
+
+
+class Line(NamedTuple):
+    """A text, and its style for `Style.paint`."""
+
+    text: str
+    styles: Mapping[str, object] = {}
 
 
 def screen_lines(sample: Sample, height: int) -> list[Line]:
     """Return at most `height` lines. If the nodes do not fit, shards with a problem come first."""
-    status = sample.status
+    head = [_verdict_line(sample.status), _totals_line(sample)]
+    notes = _note_lines(sample)
+    room_for_nodes = height - len(head) - len(notes) - _HEADING_AND_EMPTY_LINES - _FEWEST_INCIDENTS
+    lines = [*head, Line(""), *_table_lines(sample, room_for_nodes), *notes, Line("")]
+    room_for_incidents = max(1, height - len(lines))
+    lines += [Line(incident_line(incident)) for incident in sample.incidents[-room_for_incidents:]]
+    return lines[:height]
+
+
+def _verdict_line(status: Status) -> Line:
     if status.unserved:
         verdict, color = status.unserved, "red"
     elif status.healthy:
         verdict, color = "healthy", "green"
     else:
         verdict, color = "serves all slots, but is not healthy", "yellow"
-    total = _short(
-        sum(sample.loads[n.name].commands_per_second for n in status.nodes if n.slots and n.name in sample.loads)
-    )
-    facts = f"{plural(len(status.nodes), 'node')}, {listing(sorted(sample.versions)) or 'none answers'}"
-    head: list[Line] = [
-        (f'Cluster "{status.name}": {verdict}', {"fg": color, "bold": True}),
-        (f"{facts}, {total} commands/s on primaries", {}),
-    ]
-    notes: list[Line] = [(f"warning: {gap}", {"fg": "yellow"}) for gap in status.gaps[:2]]
+    return Line(f'Cluster "{status.name}": {verdict}', {"fg": color, "bold": True})
+
+
+def _totals_line(sample: Sample) -> Line:
+    nodes = sample.status.nodes
+    loads = [sample.loads[node.name] for node in nodes if node.slots and node.name in sample.loads]
+    commands = _short_number(sum(load.commands_per_second for load in loads))
+    versions = listing(sorted(sample.versions)) or "none answers"
+    return Line(f"{plural(len(nodes), 'node')}, {versions}, {commands} commands/s on primaries")
+
+
+def _note_lines(sample: Sample) -> list[Line]:
+    notes = [Line(f"warning: {gap}", {"fg": "yellow"}) for gap in sample.status.gaps[:_MOST_WARNINGS]]
     moves = [f"{plural(slots, 'slot')} from {source} to {target}" for (source, target), slots in sample.moving.items()]
-    notes += [(f"moving: {listing(moves, 2)}", {"fg": "cyan"})] if moves else []
-    room = height - len(head) - len(notes) - 3 - _FEWEST_INCIDENTS
-    shards = _shards(status.nodes)
-    if len(status.nodes) > room:
+    if moves:
+        notes.append(Line(f"moving: {listing(moves, most=2)}", {"fg": "cyan"}))
+    return notes
+
+
+def _table_lines(sample: Sample, room: int) -> list[Line]:
+    """Return the heading, and `room` lines for the nodes at most. The last one counts the nodes that do not fit."""
+    nodes = sample.status.nodes
+    shown = _nodes_that_fit(nodes, room)
+    cells = [_row(node, sample.loads.get(node.name)) for node in shown]
+    heading, *rows = columns([_HEADINGS, *cells], headed=False)
+    lines = [Line(heading, {"bold": True})]
+    for node, row in zip(shown, rows, strict=True):
+        if node.health == "ok":
+            lines.append(Line(row))
+        else:
+            lines.append(Line(row, {"fg": "red"}))
+    if len(shown) < len(nodes):
+        lines.append(Line(f"and {len(nodes) - len(shown)} more"))
+    return lines
+
+
+def _nodes_that_fit(nodes: Sequence[NodeStatus], room: int) -> list[NodeStatus]:
+    shards = _shards(nodes)
+    most = len(nodes)
+    if most > room:
         shards.sort(key=lambda shard: all(node.health == "ok" for node in shard))
-    nodes = [node for shard in shards for node in shard]
-    shown = nodes if len(nodes) <= room else nodes[: max(0, room - 1)]
-    headings = ("NODE", "ROLE", "SLOTS", "CMD/S", "MEMORY", "KEYS", "LAG", "HEALTH")
-    heading, *rows = columns([headings, *(_row(node, sample.loads.get(node.name)) for node in shown)], headed=False)
-    table: list[Line] = [(heading, {"bold": True})]
-    table += [(row, {} if node.health == "ok" else {"fg": "red"}) for node, row in zip(shown, rows, strict=True)]
-    table += [(f"and {len(nodes) - len(shown)} more", {})] if shown != nodes else []
-    lines = [*head, ("", {}), *table, *notes, ("", {})]
-    recent = sample.incidents[-max(1, height - len(lines)) :]
-    return [*lines, *((incident_line(incident), {}) for incident in recent)][:height]
+        most = max(0, room - 1)
+    return [node for shard in shards for node in shard][:most]
 
 
 def _shards(nodes: Sequence[NodeStatus]) -> list[list[NodeStatus]]:
     """Return each primary with its replicas, in the order of their slots. So a shard stays in place at a failover."""
-    leaders = {node.name: node for node in nodes if node.primary is None}
-    shards = {name: [node] for name, node in sorted(leaders.items(), key=lambda pair: pair[1].slots or ((1 << 14, 0),))}
+    after_all_slots = ((SLOTS, SLOTS),)
+    primaries = [node for node in nodes if node.primary is None]
+    primaries.sort(key=lambda node: node.slots or after_all_slots)
+    shards = {node.name: [node] for node in primaries}
     for node in nodes:
         if node.primary is not None:
             shards.setdefault(node.primary, []).append(node)
@@ -70,33 +119,43 @@ def _shards(nodes: Sequence[NodeStatus]) -> list[list[NodeStatus]]:
 
 
 def _row(node: NodeStatus, load: Load | None) -> tuple[str, ...]:
-    figures = ("", "", "", "")
-    if load is not None:
-        memory = _bytes(load.memory) + (f"/{_bytes(load.limit)}" if load.limit else "")
-        figures = (
-            _short(load.commands_per_second),
-            memory,
-            _short(load.keys),
-            "" if load.lag is None else _bytes(load.lag),
-        )
-    name, slots = f"  {node.name}" if node.primary else node.name, str(count(node.slots) or "")
-    # Fixed widths keep the columns still while the figures change.
-    sized = (text.ljust(width) for text, width in zip(figures, (5, 9, 5, 5), strict=True))
-    return (name, node.role or "?", slots, *sized, node.health)
+    name = f"  {node.name}" if node.primary else node.name
+    slots = str(count(node.slots) or "")
+    figures = (text.ljust(width) for text, width in zip(_figures(load), _FIGURE_WIDTHS, strict=True))
+    return (name, node.role or "?", slots, *figures, node.health)
 
 
-def _short(number: float, base: int = 1000, units: Sequence[str] = ("", "k", "M", "G", "T")) -> str:
-    power = next(power for power in range(len(units)) if number < 999.5 * base**power or power == len(units) - 1)
+def _figures(load: Load | None) -> tuple[str, ...]:
+    """Return the cells from CMD/S to LAG."""
+    if load is None:
+        return ("", "", "", "")
+    memory = _short_bytes(load.memory)
+    if load.limit:
+        memory += f"/{_short_bytes(load.limit)}"
+    lag = "" if load.lag is None else _short_bytes(load.lag)
+    return (_short_number(load.commands_per_second), memory, _short_number(load.keys), lag)
+
+
+def _short_number(number: float, base: int = 1000, units: Sequence[str] = ("", "k", "M", "G", "T")) -> str:
+    """Return a number with a unit and three digits at most, such as 999, 1.2k or 12k."""
+    # 999.5 and 9.95 are the first values that are rounded to one more digit.
+    power = 0
+    while number >= 999.5 * base**power and power < len(units) - 1:
+        power += 1
     scaled = number / base**power
-    return f"{scaled:.{1 if power and scaled < 9.95 else 0}f}{units[power]}"
+    if power and scaled < 9.95:
+        return f"{scaled:.1f}{units[power]}"
+    return f"{scaled:.0f}{units[power]}"
 
 
-def _bytes(number: int) -> str:
-    return _short(number, 1024, "BKMGT")
+def _short_bytes(number: int) -> str:
+    return _short_number(number, base=1024, units="BKMGT")
 
 
 def _cut(text: str, width: int) -> str:
-    return text if len(text) <= width else f"{text[: width - 3]}..."
+    if len(text) <= width:
+        return text
+    return text[: width - len("...")] + "..."
 
 
 def incident_line(incident: Incident) -> str:
@@ -107,39 +166,61 @@ class Screen:
     """Shows samples: on a terminal as a screen, elsewhere as one table and then a line for each change."""
 
     def __init__(self, style: Style, *, terminal: bool) -> None:
-        self._style, self._terminal = style, terminal
+        self._style = style
+        self._terminal = terminal
         self._shown: list[str] = []
+        self._size: tuple[int, int] | None = None
         self._incidents: Sequence[Incident] = ()
 
     @contextmanager
     def opened(self) -> Iterator[None]:
         """Use the terminal's second screen, without a cursor. Afterwards the incidents stay on the first one."""
-        self._send("\x1b[?1049h\x1b[?25l" * self._terminal)
+        if not self._terminal:
+            yield
+            return
+        self._send(_SECOND_SCREEN + _HIDE_CURSOR)
         try:
             yield
         finally:
-            if self._terminal:
-                self._send("\x1b[?25h\x1b[?1049l" + "".join(f"{incident_line(one)}\n" for one in self._incidents))
+            incidents = "".join(f"{incident_line(incident)}\n" for incident in self._incidents)
+            self._send(_SHOW_CURSOR + _FIRST_SCREEN + incidents)
 
     def __call__(self, sample: Sample) -> None:
         self._incidents = sample.incidents
-        if not self._terminal:
-            if self._shown and sample.moving:
-                return
-            lines = [text for text, _ in screen_lines(sample, 10_000)]
-            changing = [lines[0], *map(incident_line, sample.incidents)]
-            self._send("".join(f"{text}\n" for text in (changing if self._shown else lines) if text not in self._shown))
-            self._shown = changing
+        if self._terminal:
+            self._draw(sample)
+        else:
+            self._print_changes(sample)
+
+    def _print_changes(self, sample: Sample) -> None:
+        if self._shown and sample.moving:
             return
-        width, height = shutil.get_terminal_size()
-        lines = [
-            self._style.paint(_cut(text, width - 1), **styles) for text, styles in screen_lines(sample, height - 1)
+        changing = [_verdict_line(sample.status).text, *map(incident_line, sample.incidents)]
+        if self._shown:
+            new = [text for text in changing if text not in self._shown]
+        else:
+            new = [line.text for line in screen_lines(sample, _UNLIMITED_HEIGHT)]
+        self._send("".join(f"{text}\n" for text in new))
+        self._shown = changing
+
+    def _draw(self, sample: Sample) -> None:
+        size = shutil.get_terminal_size()
+        height = size.lines - 1
+        rows = [
+            self._style.paint(_cut(line.text, size.columns - 1), **line.styles) for line in screen_lines(sample, height)
         ]
-        lines += [""] * (height - 1 - len(lines)) + [f"{time.strftime('%H:%M:%S')}  Ctrl-C ends", f"{width} {height}"]
-        # Only lines that have changed are sent, which matters on slow connections. The last one stands for the size.
-        before = self._shown if self._shown[-1:] == lines[-1:] else [None] * len(lines)
-        self._send("".join(f"\x1b[{at + 1}H{text}\x1b[K" for at, text in enumerate(lines[:-1]) if text != before[at]))
-        self._shown = lines
+        rows += [""] * (height - len(rows))
+        rows.append(f"{time.strftime('%H:%M:%S')}  Ctrl-C ends")
+        # Only rows that have changed are sent, which matters on slow connections.
+        resized = size != self._size
+        updates = [
+            _GO_TO_ROW.format(index + 1) + text + _ERASE_REST_OF_ROW
+            for index, text in enumerate(rows)
+            if resized or text != self._shown[index]
+        ]
+        self._send("".join(updates))
+        self._shown = rows
+        self._size = size
 
     def _send(self, text: str) -> None:
         self._style.stream.write(text)

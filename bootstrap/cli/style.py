@@ -26,8 +26,10 @@ class Style:
         self.stream = stream
         self.color = wants_color(stream, choice)
         encoding = (getattr(stream, "encoding", None) or "ascii").lower().replace("-", "")
-        plain = not encoding.startswith("utf")
-        self.done, self.failed, self.bullet = ("ok", "x", "*") if plain else ("✓", "✗", "•")
+        if encoding.startswith("utf"):
+            self.done, self.failed, self.bullet = "✓", "✗", "•"
+        else:
+            self.done, self.failed, self.bullet = "ok", "x", "*"
 
     def paint(self, text: str, **styles: object) -> str:
         return click.style(text, **styles) if self.color else text  # type: ignore[arg-type]
@@ -74,15 +76,27 @@ def program(*, ended: bool = False) -> str:
     Args:
         ended: whether this process will have ended when the command is used.
     """
-    if named := os.environ.get("VALKEY_BOOTSTRAP_PROGRAM"):
+    named = os.environ.get("VALKEY_BOOTSTRAP_PROGRAM")
+    if named:
         return named
-    if os.getpid() == 1 and re.fullmatch("[0-9a-f]{12}", name := socket.gethostname()):
-        # The first process of a container. The host name is the container's id, unless the user chose another one.
+    container = _own_container_id()
+    if container:
         if ended:
-            return f"docker run --rm --volumes-from {name} --entrypoint valkey-bootstrap IMAGE"
-        return f"docker exec {name} valkey-bootstrap"
+            return f"docker run --rm --volumes-from {container} --entrypoint valkey-bootstrap IMAGE"
+        return f"docker exec {container} valkey-bootstrap"
     started = Path(sys.argv[0])
-    return f"python -m {started.parent.name}" if started.name == "__main__.py" else "valkey-bootstrap"
+    if started.name == "__main__.py":
+        return f"python -m {started.parent.name}"
+    return "valkey-bootstrap"
+
+
+def _own_container_id() -> str:
+    """Return the id of the container whose first process this is, "" if there is none or its id is not known."""
+    if os.getpid() != 1:
+        return ""
+    # The host name is the container's id, unless the user chose another one.
+    name = socket.gethostname()
+    return name if re.fullmatch("[0-9a-f]{12}", name) else ""
 
 
 def in_this_program(hint: str, state_root: str | None = None, *, ended: bool = False) -> str:
@@ -90,14 +104,14 @@ def in_this_program(hint: str, state_root: str | None = None, *, ended: bool = F
 
     `ended` is explained in `program`.
     """
-    root = f" --state-root {shlex.quote(state_root)}" if state_root else ""
 
     def adapted(match: re.Match[str]) -> str:
         verb, rest = match.groups()
         # The flag goes right after the verb, since `run` and `call` end with words that are passed on. `form` does not
         # have this flag.
-        where = "" if verb == " form" or "--state-root" in rest else root
-        return f"`{program(ended=ended)}{verb}{where}{rest}`"
+        if state_root and verb != " form" and "--state-root" not in rest:
+            rest = f" --state-root {shlex.quote(state_root)}{rest}"
+        return f"`{program(ended=ended)}{verb}{rest}`"
 
     return re.sub(r"`valkey-bootstrap((?: [a-z][a-z-]*)?)( [^`]*|)`", adapted, hint)
 
@@ -107,6 +121,8 @@ def columns(rows: Sequence[Sequence[str]], *, indent: str = "", headed: bool = T
 
     Lines are never wrapped, since they may be copied from a terminal or piped to a program.
     """
-    kept = [at for at in range(len(rows[0])) if any(row[at] for row in rows[headed:])]
-    widths = {at: max(len(row[at]) for row in rows) for at in kept}
-    return [(indent + "  ".join(row[at].ljust(widths[at]) for at in kept)).rstrip() for row in rows]
+    body = rows[1:] if headed else rows
+    kept = [column for column in range(len(rows[0])) if any(row[column] for row in body)]
+    widths = {column: max(len(row[column]) for row in rows) for column in kept}
+    lines = ("  ".join(row[column].ljust(widths[column]) for column in kept) for row in rows)
+    return [(indent + line).rstrip() for line in lines]
