@@ -88,8 +88,11 @@ class Verbs(click.Group):
         return super().resolve_command(ctx, args)
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
-        create = self.get_command(ctx, "create") if incomplete.startswith("-") else None
-        return super().shell_complete(ctx, incomplete) if create is None else create.shell_complete(ctx, incomplete)
+        if incomplete.startswith("-"):
+            create = self.get_command(ctx, "create")
+            assert create is not None, "it is in VERBS"
+            return create.shell_complete(ctx, incomplete)
+        return super().shell_complete(ctx, incomplete)
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Add the command if it was left out. `verb.typed` returns the words as they were typed."""
@@ -148,7 +151,8 @@ def run_program(argv: Sequence[str] | None) -> int:
     """
     if argv is None:
         streams.prepare()
-    args = list(sys.argv[1:] if argv is None else argv)
+        argv = sys.argv[1:]
+    args = list(argv)
     own = _own_arguments(args)
     args[: len(own)] = old_flags(own)
     for warning in mistyped(os.environ):
@@ -162,7 +166,7 @@ def run_program(argv: Sequence[str] | None) -> int:
     except (signals.Interrupted, Exit) as ending:
         return ending.code
     except (KeyboardInterrupt, click.Abort):
-        return 128 + signal.SIGINT
+        return signals.exit_code_of(signal.SIGINT)
     except Exception:  # noqa: BLE001 - any other exception is a bug, shown with its traceback
         sys.stderr.write(f"{traceback.format_exc()}\n")
         sys.stderr.write(f"error: this is a bug in {PROGRAM}, please report it with the lines above (unexpected)\n")
@@ -179,16 +183,22 @@ def _report(error: BootstrapError, argv: Sequence[str]) -> int:
 
 def _early_output(argv: Sequence[str]) -> OutputOptions:
     """Return how to show errors. This reads the raw arguments, since the error may be that click cannot parse them."""
-    argv = _own_arguments(argv)
+    own = _own_arguments(argv)
+    return OutputOptions(
+        progress=_flag_value(own, "--progress") or os.environ.get(options.environment("progress")) or "auto",
+        color=_flag_value(own, "--color") or os.environ.get(options.environment("color")) or "auto",
+        verbose=sum(word in ("-v", "-vv", "--verbose") for word in own),
+        state_root=_flag_value(own, "--state-root"),
+    )
 
-    def given(flag: str) -> str | None:
-        pairs = zip(argv, [*argv[1:], ""], strict=True)
-        return next((arg.partition("=")[2] or following for arg, following in pairs if arg.split("=")[0] == flag), None)
 
-    progress = given("--progress") or os.environ.get(f"{options.PREFIX}_PROGRESS") or "auto"
-    verbose = sum(arg in ("-v", "-vv", "--verbose") for arg in argv)
-    color = given("--color") or os.environ.get(f"{options.PREFIX}_COLOR") or "auto"
-    return OutputOptions(progress=progress, color=color, verbose=verbose, state_root=given("--state-root"))
+def _flag_value(words: Sequence[str], flag: str) -> str | None:
+    """Return the first value of a flag, which is written as ``--flag=VALUE`` or ``--flag VALUE``."""
+    for word, following in zip(words, [*words[1:], ""], strict=True):
+        name, _, value = word.partition("=")
+        if name == flag:
+            return value or following
+    return None
 
 
 def _own_arguments(argv: Sequence[str]) -> Sequence[str]:

@@ -8,7 +8,7 @@ import shlex
 from codecs import BOM_UTF16_BE, BOM_UTF16_LE
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.planning.spec import RESERVED_SETTINGS
@@ -16,11 +16,21 @@ from valkey_bootstrap.planning.spec import RESERVED_SETTINGS
 MOST_MEGABYTES = 4
 """The size of the largest file that is read. The certificates of all public authorities take about one megabyte."""
 
+_MOST_BYTES = MOST_MEGABYTES * 10**6
+
 REPEATED_SETTINGS = frozenset({"save", "client-output-buffer-limit"})
 """Settings that a server's configuration file may have on several lines, which all count."""
 
 _SERVER_SETTING = re.compile(r"[A-Za-z][\w.-]*\s+[^\s=]")
 """How a line in a server's configuration file begins. In TOML, an equals sign follows the name."""
+
+
+class _Setting(NamedTuple):
+    """A line of a server's configuration file. `where` names the file and the line, for messages."""
+
+    where: str
+    name: str
+    value: str
 
 
 def read_text(file: Path, *, code: str) -> str:
@@ -31,19 +41,19 @@ def read_text(file: Path, *, code: str) -> str:
     """
     try:
         with file.open("rb") as opened:
-            content = opened.read(MOST_MEGABYTES * 10**6 + 1)
+            content = opened.read(_MOST_BYTES + 1)
     except OSError as error:
         raise UsageError(f"`{file}` cannot be read: {error.strerror}", code=code) from error
-    if len(content) > MOST_MEGABYTES * 10**6:
+    if len(content) > _MOST_BYTES:
         raise UsageError(f"`{file}` is larger than {MOST_MEGABYTES} MB: it is probably another file", code=code)
     encoding = "utf-16" if content.startswith((BOM_UTF16_LE, BOM_UTF16_BE)) else "utf-8-sig"
     try:
         return io.TextIOWrapper(io.BytesIO(content), encoding).read()
     except UnicodeDecodeError as error:
-        hint = "convert it to PEM, which is text: see `openssl pkcs12` and `openssl x509`"
-        raise UsageError(
-            f"`{file}` is not text in UTF-8", code=code, hint=hint if code == "bad-certificates" else ""
-        ) from error
+        hint = ""
+        if code == "bad-certificates":
+            hint = "convert it to PEM, which is text: see `openssl pkcs12` and `openssl x509`"
+        raise UsageError(f"`{file}` is not text in UTF-8", code=code, hint=hint) from error
 
 
 def read_first_line(file: Path) -> str:
@@ -66,7 +76,8 @@ def read_config(file: Path) -> tuple[dict[str, Any], tuple[str, ...]]:
     try:
         found = tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
-        if _SERVER_SETTING.match(next((line for _, line in _lines(text)), "")):
+        first_line = next((line for _, line in _lines(text)), "")
+        if _SERVER_SETTING.match(first_line):
             return _server_settings(file, text)
         raise UsageError(f"`{file}` is not TOML: {error}", code="bad-config") from error
     # Flags have hyphens, where fields have underscores.
@@ -92,11 +103,14 @@ def _server_settings(file: Path, text: str) -> tuple[dict[str, Any], tuple[str, 
             settings[name] += f" {value}"
         else:
             settings[name] = value
-    return {"settings": settings, **({"modules": modules} if modules else {})}, tuple(left_out)
+    fields: dict[str, Any] = {"settings": settings}
+    if modules:
+        fields["modules"] = modules
+    return fields, tuple(left_out)
 
 
-def _settings(file: Path, text: str) -> Iterator[tuple[str, str, str]]:
-    """Return the settings of a server's configuration file and of those that it includes: place, name and value."""
+def _settings(file: Path, text: str) -> Iterator[_Setting]:
+    """Return the settings of a server's configuration file and of those that it includes."""
     for number, line in _lines(text):
         where = f"`{file}`, line {number}"
         try:
@@ -107,4 +121,4 @@ def _settings(file: Path, text: str) -> Iterator[tuple[str, str, str]]:
             included = file.parent / " ".join(values)
             yield from _settings(included, read_text(included, code="bad-config"))
         else:
-            yield where, name.lower(), " ".join(values)
+            yield _Setting(where, name.lower(), " ".join(values))

@@ -11,26 +11,34 @@ import click
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.operations.lookup.cluster_query import is_address, quoted
 
+_LEAST_SIMILARITY = 0.8
+"""How much a word must resemble a command. It may be the name of a cluster: "shop" is not meant as `stop`."""
+
 
 def explain(error: click.ClickException, typed: Sequence[str], verbs: Collection[str]) -> UsageError:
     """Return the error for words that click refuses."""
-    if late := late_verb(typed, verbs):
+    late = late_verb(typed, verbs)
+    if late:
         return late
-    if isinstance(error, click.NoSuchOption) and (meant := _changing(typed, error.option_name)):
-        return UsageError(f"`{typed[0]}` has no flag {error.option_name}", hint=f"use {meant}")
+    if isinstance(error, click.NoSuchOption):
+        meant = _changing_command(typed, error.option_name)
+        if meant:
+            return UsageError(f"`{typed[0]}` has no flag {error.option_name}", hint=f"use {meant}")
     context = getattr(error, "ctx", None)
     hint = f"see `{context.command_path} --help`" if context is not None else ""
     return UsageError(error.format_message().rstrip("."), hint=hint)
 
 
-def _changing(typed: Sequence[str], flag: str) -> str:
+def _changing_command(typed: Sequence[str], flag: str) -> str:
     """Return the command that changes what `start` or `restart` were asked to, "" if there is none."""
     if typed[0] not in ("start", "restart", "set"):
         return ""
     if flag in ("--image", "--server"):
         return quoted("upgrade", *typed[1:])
-    words = [word.removeprefix("--set=") for word in typed[1:] if word != "--set"]
-    return quoted("set", *words) if flag in ("--set", "--password-file") else ""
+    if flag in ("--set", "--password-file"):
+        words = [word.removeprefix("--set=") for word in typed[1:] if word != "--set"]
+        return quoted("set", *words)
+    return ""
 
 
 def late_verb(typed: Sequence[str], verbs: Collection[str]) -> UsageError | None:
@@ -46,12 +54,13 @@ def late_verb(typed: Sequence[str], verbs: Collection[str]) -> UsageError | None
 def unknown_verb(typed: Sequence[str], verbs: Collection[str]) -> UsageError:
     """Return the error for a first word that is no command."""
     word, *rest = typed
-    hint = "see `valkey-bootstrap --help`"
+    alike = get_close_matches(word, verbs, n=1, cutoff=_LEAST_SIMILARITY)
     if rest and rest[0] in verbs:
         hint = f"use {quoted(rest[0], '-c', word, *rest[1:])}"
-    # The word may be the name of a cluster: "shop" is not meant as `stop`.
-    elif alike := get_close_matches(word, verbs, n=1, cutoff=0.8):
+    elif alike:
         hint = f"did you mean {quoted(alike[0], *rest)}?"
+    else:
+        hint = "see `valkey-bootstrap --help`"
     return UsageError(f"there is no command {word!r}", hint=hint)
 
 
@@ -114,7 +123,8 @@ def from_valkey_cli(typed: Sequence[str], verbs: Collection[str]) -> UsageError 
         verbs: all commands of this program. If the line may be meant for one of them, the result is None.
     """
     named = typed[:1] == ["--cluster"]
-    verb, *rest = typed[named:] or [""]
+    line = typed[1:] if named else typed
+    verb, *rest = line or [""]
     if verb not in _COMMANDS_HERE:
         return None
     only_there = verb not in verbs and not named
@@ -122,19 +132,31 @@ def from_valkey_cli(typed: Sequence[str], verbs: Collection[str]) -> UsageError 
         return None
     # A password in the hint would stay on the screen.
     rest = [word for before, word in pairwise(["", *rest]) if not {before, word} & _PASSWORDS]
-    message = "this is a command line for `valkey-cli --cluster`"
     if not _COMMANDS_HERE[verb]:
         return UsageError(f"there is no command {verb!r}", hint=f"here use {quoted(*_data_command(verb, rest))}")
-    words = list(_flags_here(rest))
+    command = quoted(*_COMMANDS_HERE[verb], *_arguments_here(verb, rest))
+    return UsageError("this is a command line for `valkey-cli --cluster`", hint=f"here use {command}")
+
+
+def _arguments_here(verb: str, typed: Sequence[str]) -> list[str]:
+    """Translate the words after a command of `valkey-cli --cluster`."""
+    words = list(_flags_here(typed))
     if verb == "add-node":
-        new, known, *more = [*words, "HOST:PORT", "HOST:PORT"][: max(2, len(words))]
-        primary = [] if {"--cluster-replica", "--cluster-slave", "--replica-of"} & {*rest, *more} else ["--primary"]
-        words = ["-c", known, new, *primary, *more]
+        while len(words) < 2:
+            words.append("HOST:PORT")
+        new, known, *more = words
+        as_replica = {"--cluster-replica", "--cluster-slave", "--replica-of"} & {*typed, *more}
+        if as_replica:
+            return ["-c", known, new, *more]
+        return ["-c", known, new, "--primary", *more]
+    address, rest = words[:1], words[1:]
     if verb == "set-timeout":
-        words[1:1] = ["CONFIG", "SET", "cluster-node-timeout"]
+        return [*address, "CONFIG", "SET", "cluster-node-timeout", *rest]
     if verb == "call":
-        words[1:] = sorted(words[1:], key=lambda word: word not in _FLAGS_HERE.values())
-    return UsageError(message, hint=f"here use {quoted(*_COMMANDS_HERE[verb], *words)}")
+        flags = [word for word in rest if word in _FLAGS_HERE.values()]
+        command = [word for word in rest if word not in flags]
+        return [*address, *flags, *command]
+    return words
 
 
 def _has_words_of_valkey_cli(verb: str, words: Sequence[str], *, named: bool) -> bool:
@@ -155,22 +177,27 @@ def _has_words_of_valkey_cli(verb: str, words: Sequence[str], *, named: bool) ->
 def _data_command(verb: str, words: Sequence[str]) -> list[str]:
     """Translate ``backup CLUSTER FOLDER`` and ``import CLUSTER --cluster-from SOURCE``, and the shorter forms."""
     plain = [word for word in words if not word.startswith("--cluster-")]
-    cluster = [] if len(plain) < 2 or not is_address(plain[0]) else ["-c", plain.pop(0)]
+    cluster = []
+    if len(plain) >= 2 and is_address(plain[0]):
+        cluster = ["-c", plain[0]]
+        plain = plain[1:]
     if verb == "backup":
-        return [
-            "save",
-            *cluster,
-            *(["-c", *plain, "FOLDER"] if plain and is_address(plain[0]) else plain or ["FOLDER"]),
-        ]
-    return ["load", *cluster, *(plain or ["SOURCE"]), *["--replace"] * ("--cluster-replace" in words)]
+        if plain and is_address(plain[0]):
+            return ["save", *cluster, "-c", *plain, "FOLDER"]
+        return ["save", *cluster, *(plain or ["FOLDER"])]
+    command = ["load", *cluster, *(plain or ["SOURCE"])]
+    if "--cluster-replace" in words:
+        command.append("--replace")
+    return command
 
 
 def _flags_here(words: Sequence[str]) -> Iterator[str]:
     """Translate options of `valkey-cli --cluster`, and leave out those that are not needed, with their numbers."""
     for before, word in pairwise(["", *words]):
+        of_valkey_cli = "--cluster-" in before or "--cluster-" in word
         if word in _FLAGS_HERE:
             yield _FLAGS_HERE[word]
         elif "=" in word and before != "--cluster-weight":
             yield from ("--weight", word)
-        elif is_address(word) or before in _FLAGS_HERE or not f"{before} {word}".count("--cluster-"):
+        elif is_address(word) or before in _FLAGS_HERE or not of_valkey_cli:
             yield word

@@ -327,11 +327,7 @@ def output_options(*outputs: str, quiet: str = "Print only the addresses of the 
         outputs: the formats of the result; none for a command without a result.
         quiet: the help of ``--quiet``.
     """
-    form = click.option(
-        "--output", "-o", "format", type=click.Choice(outputs), default="text", help="Format of the result."
-    )
-    return apply(
-        *([form] if outputs else []),
+    shared = apply(
         click.option("--quiet", "-q", is_flag=True, help=quiet),
         click.option(
             "--progress", type=click.Choice(("auto", "tty", "plain", "json", "quiet")), default="auto",
@@ -346,6 +342,12 @@ def output_options(*outputs: str, quiet: str = "Print only the addresses of the 
             help="Show details: notes, timings, and tracebacks of errors. -vv also logs every event.",
         ),
     )  # fmt: skip
+    if not outputs:
+        return shared
+    format_option = click.option(
+        "--output", "-o", "format", type=click.Choice(outputs), default="text", help="Format of the result."
+    )
+    return apply(format_option, shared)
 
 
 def read_spec(
@@ -362,25 +364,20 @@ def read_spec(
     Returns:
         The specification, and the names of the fields that the user gave.
     """
-    # The file may be a pipe, so it is read only once.
-    given, left_out = read_config(flags["config"]) if flags.get("config") else ({}, ())
-    for message in left_out:
-        show_warning(output, message)
-    if "state_root" in given:
-        raise UsageError(
-            f"`{flags['config']}` cannot set state_root: other commands do not read this file, and would not find the"
-            " cluster",
-            code="bad-config",
-            hint=f"use --state-root or {environment('state_root')} instead",
-        )
-    in_file = given.get("settings")
+    given: dict[str, Any] = {}
+    if flags.get("config"):
+        # The file may be a pipe, so it is read only once.
+        given = _config_fields(flags["config"], output)
+    settings_in_file = given.get("settings")
     given |= {name: value for name, value in flags.items() if name in SPEC_FLAGS and value not in (None, ())}
-    if (hidden := flags.get("no_publish")) is not None:
-        given["publish"] = not hidden
+    if flags.get("no_publish") is not None:
+        given["publish"] = not flags["no_publish"]
     problems: list[Problem] = []
-    if isinstance(texts := given.get("settings"), tuple):
-        settings, problems = _pairs(texts)
-        given["settings"] = {**(in_file if isinstance(in_file, dict) else {}), **settings}
+    if isinstance(given.get("settings"), tuple):
+        settings, problems = _parse_settings(given["settings"])
+        if isinstance(settings_in_file, dict):
+            settings = settings_in_file | settings
+        given["settings"] = settings
     try:
         spec = parse_spec({**(defaults or {}), **given})
     except SpecError as error:
@@ -390,10 +387,30 @@ def read_spec(
     return spec, frozenset(given)
 
 
-def _pairs(texts: Sequence[str]) -> tuple[dict[str, str], list[Problem]]:
-    pairs = [text.partition("=") for text in texts]
-    wrong = [Problem("settings", f"{key!r} has no value", "use KEY=VALUE") for key, sign, _ in pairs if not sign]
-    return {key.strip().lower(): value for key, sign, value in pairs if sign}, wrong
+def _config_fields(file: Path, output: OutputOptions) -> dict[str, Any]:
+    """Return the fields that the file of ``--config`` sets, and warn of its lines that have no effect."""
+    fields, warnings = read_config(file)
+    for message in warnings:
+        show_warning(output, message)
+    if "state_root" in fields:
+        raise UsageError(
+            f"`{file}` cannot set state_root: other commands do not read this file, and would not find the cluster",
+            code="bad-config",
+            hint=f"use --state-root or {environment('state_root')} instead",
+        )
+    return fields
+
+
+def _parse_settings(texts: Sequence[str]) -> tuple[dict[str, str], list[Problem]]:
+    settings = {}
+    problems = []
+    for text in texts:
+        key, equals_sign, value = text.partition("=")
+        if equals_sign:
+            settings[key.strip().lower()] = value
+        else:
+            problems.append(Problem("settings", f"{key!r} has no value", "use KEY=VALUE"))
+    return settings, problems
 
 
 def read_password(file: Path | None) -> str | None:
@@ -407,7 +424,8 @@ def take_login(flags: dict[str, Any]) -> Login:
     """Remove the login of a new cluster from a command's flags, and return it."""
     from valkey_bootstrap.operations.security.protection import Login
 
-    password_file, acl_file = flags.pop("password_file"), flags.pop("acl_file")
+    password_file = flags.pop("password_file")
+    acl_file = flags.pop("acl_file")
     generate = flags.pop("generate_password")
     acl = read_text(acl_file, code="bad-acl-file") if acl_file else None
     return Login(read_password(password_file), generate, acl)
@@ -421,7 +439,8 @@ def take_certificates(flags: dict[str, Any]) -> Certificates | None:
     passphrase = _passphrase(flags.pop("tls_key_password_file"))
     if not any(files.values()) and passphrase is None:
         return None
-    if missing := [name for name, file in files.items() if file is None]:
+    missing = [name for name, file in files.items() if file is None]
+    if missing:
         flags_missing = " and ".join(f"--{name.replace('_', '-')}" for name in missing)
         raise UsageError(f"{flags_missing} is missing", code="bad-certificates", hint="give all three, or none of them")
     flags["tls"] = True
@@ -435,17 +454,17 @@ def take_credentials(flags: dict[str, Any]) -> Credentials:
 
     password_file = flags.pop("password_file", None)
     password = read_password(password_file)
-    ca, certificate, key = (flags.pop(name, None) for name in ("tls_ca", "tls_cert", "tls_key"))
+    ca = flags.pop("tls_ca", None)
     passphrase_file = flags.pop("tls_key_password_file", None)
     return Credentials(
         password,
         flags.pop("user", None),
         _path(password_file),
         tls=flags.pop("tls", False) or ca is not None,
-        ca=read_text(ca, code="bad-certificates") if ca else "",
+        ca=_trusted_certificates(ca),
         ca_file=_path(ca),
-        certificate=_path(certificate),
-        key=_path(key),
+        certificate=_path(flags.pop("tls_cert", None)),
+        key=_path(flags.pop("tls_key", None)),
         key_password=_passphrase(passphrase_file),
         key_password_file=_path(passphrase_file),
     )
@@ -455,8 +474,10 @@ def take_source_login(flags: dict[str, Any]) -> Credentials:
     """Remove the flags of `source_login_options` from a command's flags, and return them."""
     from valkey_bootstrap.reconcile.nodes import Credentials
 
-    user, password_file, ca = (flags.pop(f"from_{name}") for name in ("user", "password_file", "tls_ca"))
-    trusted = read_text(ca, code="bad-certificates") if ca else ""
+    user = flags.pop("from_user")
+    password_file = flags.pop("from_password_file")
+    ca = flags.pop("from_tls_ca")
+    trusted = _trusted_certificates(ca)
     return Credentials(
         _passphrase(password_file), user, _path(password_file), tls=bool(ca), ca=trusted, ca_file=_path(ca)
     )
@@ -469,6 +490,10 @@ def take_sources(flags: dict[str, Any]) -> dict[str, Any]:
         # The image names a folder that is empty unless the user mounts one.
         places = [place for place in places if not Path(place).is_dir() or any(Path(place).iterdir())]
     return {"from_": places, "from_login": take_source_login(flags)}
+
+
+def _trusted_certificates(file: Path | None) -> str:
+    return read_text(file, code="bad-certificates") if file else ""
 
 
 def _passphrase(file: Path | None) -> str | None:

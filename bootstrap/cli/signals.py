@@ -24,13 +24,20 @@ CARRY_ON = "run the same command again to continue"
 _FLAGS = {**SPEC_FLAGS, "password": "--password-file", "generate": "--generate-password", "acl": "--acl-file"}
 """Field of a specification or of a login -> its flag. Errors name the flag."""
 
+_STDERR_DESCRIPTOR = 2
+
+
+def exit_code_of(signum: int) -> int:
+    """Return the exit code that a shell gives for a process that this signal ended."""
+    return 128 + signum
+
 
 class Interrupted(BaseException):
     """A signal ended the work, which has cleaned up. The exit code is 128 plus the number of the signal."""
 
     def __init__(self, signum: int) -> None:
         super().__init__(signum)
-        self.code = 128 + signum
+        self.code = exit_code_of(signum)
 
 
 @contextmanager
@@ -39,7 +46,7 @@ def until_ctrl_c() -> Iterator[None]:
     try:
         yield
     except Interrupted as interrupted:
-        if interrupted.code != 128 + signal.SIGINT:
+        if interrupted.code != exit_code_of(signal.SIGINT):
             raise
 
 
@@ -110,8 +117,13 @@ class Interruption:
         import asyncio
 
         loop = asyncio.get_running_loop()
-        # A signal may come after the loop has closed. Then there is nothing left to cancel.
-        self._first = lambda: None if loop.is_closed() else loop.call_soon_threadsafe(function)
+
+        def call_in_loop() -> None:
+            # A signal may come after the loop has closed. Then there is nothing left to cancel.
+            if not loop.is_closed():
+                loop.call_soon_threadsafe(function)
+
+        self._first = call_in_loop
         if self.signum:
             function()
 
@@ -129,15 +141,20 @@ class Interruption:
             self._receiver(signum)
             return
         if self.signum:
-            left = f"\nStopped without cleaning up; {self.leave_hint}\n" if self.leave_hint else "\nStopped\n"
-            # The signal may have interrupted a write to stderr. Python then refuses a second one with a RuntimeError.
-            with suppress(RuntimeError, OSError):
-                self._progress.close()
-            with suppress(OSError):
-                os.write(2, left.encode(errors="replace"))
-            os._exit(128 + signum)
+            self._end_process(signum)
         self.signum = signum
         self._first()
+
+    def _end_process(self, signum: int) -> None:
+        message = "\nStopped\n"
+        if self.leave_hint:
+            message = f"\nStopped without cleaning up; {self.leave_hint}\n"
+        # The signal may have interrupted a write to stderr. Python then refuses a second one with a RuntimeError.
+        with suppress(RuntimeError, OSError):
+            self._progress.close()
+        with suppress(OSError):
+            os.write(_STDERR_DESCRIPTOR, message.encode(errors="replace"))
+        os._exit(exit_code_of(signum))
 
 
 def report(error: BootstrapError, output: OutputOptions) -> int:
@@ -159,26 +176,31 @@ def error_lines(error: BootstrapError, style: Style, state_root: str | None = No
     problems = error.problems if isinstance(error, SpecError) else ()
     message = error.message
     if len(problems) == 1:
-        message = _problem(problems[0])
+        message = _problem_text(problems[0])
     elif problems:
         message = f"{len(problems)} problems with the given options"
     lines = [f"{style.paint('error:', fg='red', bold=True)} {message} ({error.code})"]
     if len(problems) > 1:
-        lines += ["", *(f"  {_problem(problem)}" for problem in problems)]
-    elif error.nodes and not (len(error.nodes) == 1 and next(iter(error.nodes.values())) in message):
-        lines += ["", *_nodes(error.nodes)]
-    if hints := [problem.hint for problem in problems if problem.hint] or ([error.hint] if error.hint else []):
-        lines += [
-            "",
-            *(
-                f"{style.paint('hint:', fg='cyan')} {in_this_program(hint, state_root, ended=True)}"
-                for hint in dict.fromkeys(hints)
-            ),
-        ]
+        lines += ["", *(f"  {_problem_text(problem)}" for problem in problems)]
+    elif error.nodes and not _repeats_message(error.nodes, message):
+        lines += ["", *_node_lines(error.nodes)]
+    hints = [problem.hint for problem in problems if problem.hint]
+    if not hints and error.hint:
+        hints = [error.hint]
+    if hints:
+        label = style.paint("hint:", fg="cyan")
+        lines.append("")
+        lines += [f"{label} {in_this_program(hint, state_root, ended=True)}" for hint in dict.fromkeys(hints)]
     return lines
 
 
-def _nodes(nodes: Mapping[str, str]) -> Iterator[str]:
+def _repeats_message(nodes: Mapping[str, str], message: str) -> bool:
+    """Return whether there is only one node, and the message already says what was seen on it."""
+    texts = list(nodes.values())
+    return len(texts) == 1 and texts[0] in message
+
+
+def _node_lines(nodes: Mapping[str, str]) -> Iterator[str]:
     """Describe what was seen on each node. Nodes with equal texts share a line; a log is written below its node."""
     alike: dict[str, list[str]] = {}
     for node, text in nodes.items():
@@ -186,11 +208,11 @@ def _nodes(nodes: Mapping[str, str]) -> Iterator[str]:
     for text, names in alike.items():
         first, *rest = text.splitlines() or [""]
         if rest:
-            yield f"  {listing(names, 8)}:"
+            yield f"  {listing(names, most=8)}:"
             yield from (f"    {line}".rstrip() for line in (first, *rest) if line.strip())
         else:
-            yield f"  {listing(names, 8)}: {first}"
+            yield f"  {listing(names, most=8)}: {first}"
 
 
-def _problem(problem: Problem) -> str:
+def _problem_text(problem: Problem) -> str:
     return f"{_FLAGS.get(problem.field, problem.field)}: {problem.message}"

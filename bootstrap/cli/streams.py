@@ -24,15 +24,22 @@ def prepare() -> None:
     - stdout gets the result when the work is done. If it cannot be written, the command ends with an error.
     - Characters that the encoding of a stream lacks are escaped.
     """
+    # The order matters, since a new file gets the lowest free descriptor.
+    _occupy_descriptor(sys.stdin)
+    out = _occupy_descriptor(sys.stdout)
+    err = _occupy_descriptor(sys.stderr)
+    sys.stdout = _text_stream(sys.stdout, _Output(out, _result_lost))
+    sys.stderr = _text_stream(sys.stderr, _Output(err, lambda _: None))
+
+
+def _occupy_descriptor(stream: TextIO | None) -> int:
+    """Return the descriptor of a standard stream, and open it if it is closed."""
+    if stream is not None:
+        return stream.fileno()
     # A stream is None if its descriptor was closed before the start. Opening a file occupies that descriptor. Otherwise
     # the next socket to a server would get it, and would receive what this program prints. The file is opened for
     # reading only, so that writing to it fails.
-    _, out, err = (
-        os.open(os.devnull, os.O_RDONLY) if stream is None else stream.fileno()
-        for stream in (sys.stdin, sys.stdout, sys.stderr)
-    )
-    sys.stdout = _text_stream(sys.stdout, _Output(out, _result_lost))
-    sys.stderr = _text_stream(sys.stderr, _Output(err, lambda _: None))
+    return os.open(os.devnull, os.O_RDONLY)
 
 
 class _Output(io.FileIO):
@@ -73,5 +80,7 @@ def _result_lost(error: OSError) -> None:
     if isinstance(error, BrokenPipeError):
         # The reader has read enough, as in `| head`.
         raise Exit(0)
-    reason = "it is closed" if error.errno == errno.EBADF else mid_sentence(error.strerror or str(error))
+    reason = mid_sentence(error.strerror or str(error))
+    if error.errno == errno.EBADF:
+        reason = "it is closed"
     raise BootstrapError(f"the result cannot be written to stdout: {reason}", code="result-lost") from error

@@ -20,6 +20,8 @@ VARIABLES = (
 _MEANT = {**{name: name for name in VARIABLES}, "CLUSTER": "NAME", "PORT": "BASE_PORT", "SETTINGS": "SET"}
 """What people write -> the variable."""
 
+_LEAST_SIMILARITY = 0.68
+
 
 def mistyped(names: Iterable[str]) -> Iterator[str]:
     """Return a warning for each variable that has no effect, but resembles one that has.
@@ -28,6 +30,7 @@ def mistyped(names: Iterable[str]) -> Iterator[str]:
     """
     for name in names:
         word = name.removeprefix(PREFIX)
-        unknown = word != name and word not in VARIABLES
-        for alike in get_close_matches(word, _MEANT, n=1, cutoff=0.68) if unknown else ():
+        if not name.startswith(PREFIX) or word in VARIABLES:
+            continue
+        for alike in get_close_matches(word, _MEANT, n=1, cutoff=_LEAST_SIMILARITY):
             yield f"the variable {name} has no effect: did you mean {PREFIX}{_MEANT[alike]}?"

@@ -35,6 +35,8 @@ T = TypeVar("T")
 
 PROGRAM = "valkey-bootstrap"
 
+EXIT_NOT_HEALTHY = 7
+
 
 class Exit(Exception):
     """Ends the program with this exit code, without an error message."""
@@ -49,7 +51,9 @@ class Frame:
 
     def __init__(self, flags: dict[str, Any]) -> None:
         # Printed commands repeat --state-root, unless they find the folder in the environment, too.
-        root = None if from_environment("state_root") else click.get_current_context().params.get("state_root")
+        root = None
+        if not from_environment("state_root"):
+            root = click.get_current_context().params.get("state_root")
         taken = {name: flags.pop(name) for name in ("format", "progress", "color", "quiet", "verbose") if name in flags}
         self.output = OutputOptions(**taken, state_root=root)
         self.stdout = style.stdout(self.output.color)
@@ -85,7 +89,10 @@ class Frame:
         if self.output.format == "json":
             print_lines([render.as_json(document)])
             return
-        print_lines(quiet if self.output.quiet and quiet is not None else text)
+        if self.output.quiet and quiet is not None:
+            print_lines(quiet)
+        else:
+            print_lines(text)
         for line in told:
             self.output.tell(line)
 
@@ -116,7 +123,8 @@ class ClusterFrame(Frame):
         # A command without flags for a login refuses external servers, and does not connect to them.
         self._only_managed = "password_file" not in flags
         self._credentials = options.take_credentials(flags)
-        self._runtime, self._state_root = flags.pop("runtime"), flags.pop("state_root")
+        self._runtime = flags.pop("runtime")
+        self._state_root = flags.pop("state_root")
         self._external: tuple[str, ...] = ()
 
     def on_cluster(
@@ -160,13 +168,18 @@ def take_clusters(flags: dict[str, Any]) -> tuple[tuple[str, ...], str]:
     Returns:
         The given clusters, and the one that the environment names. The latter counts if the command line names none.
     """
-    words, named = flags.pop("words", ()), flags.pop("cluster")
-    default = from_environment("cluster")
-    given = tuple(dict.fromkeys(words if default or named is None else (*words, named)))
+    words = flags.pop("words", ())
+    named = flags.pop("cluster")
+    default = ""
+    if from_environment("cluster"):
+        default = named
+    elif named is not None:
+        words = (*words, named)
+    given = tuple(dict.fromkeys(words))
     if "" in given:
         # Without this, `delete "$NAME"` would delete the only cluster if the variable is not set.
         raise UsageError("the name of the cluster is empty", hint="leave it out, or check the variable that holds it")
-    return given, named if default else ""
+    return given, default
 
 
 def refuse_several(given: Sequence[str]) -> None:
@@ -189,7 +202,7 @@ def no_node(nodes: Sequence[Node], flag: str = "") -> UsageError:
         flag: the flag that takes the node, "" for a plain word.
     """
     message = f"{flag} is missing" if flag else "no node is given"
-    return UsageError(message, hint=f"nodes: {listing([node.name for node in nodes], 12)}")
+    return UsageError(message, hint=f"nodes: {listing([node.name for node in nodes], most=12)}")
 
 
 def typed() -> tuple[str, ...]:
