@@ -17,7 +17,7 @@ from valkey_bootstrap.planning.plan import FORMAT_VERSION
 
 if TYPE_CHECKING:
     from valkey_bootstrap.api import Cluster
-    from valkey_bootstrap.operations.lookup.call import Answer
+    from valkey_bootstrap.operations.lookup.call import Answer, Which
 
 
 @click.command(
@@ -45,17 +45,25 @@ def call(
     The exit code is 5 if a node refused the command or did not answer.
     """
     frame = ClusterFrame(flags, *nodes)
-    if late := late_options(command, typed(), _own_flags()):
+    late = late_options(command, typed(), _own_flags())
+    if late:
         raise late
     if command and is_address(command[0]):
         raise misplaced(typed(), command[0])
     if sum((primaries, replicas, bool(nodes))) > 1:
         raise UsageError("--primaries, --replicas and --node cannot be combined", hint="give only one of them")
 
+    chosen: Which | tuple[str, ...]
+    if primaries:
+        chosen = "primaries"
+    elif replicas:
+        chosen = "replicas"
+    else:
+        chosen = nodes or "owner"
+
     async def work(cluster: Cluster) -> tuple[str, list[Answer]]:
         if command[:1] == (cluster.name,):
             raise misplaced(typed(), cluster.name)
-        chosen = "primaries" if primaries else "replicas" if replicas else nodes or "owner"
         answers = await cluster.call(*command, which=chosen, timeout=timeout)
         if all(answer.error for answer in answers):
             stopped = (await cluster.status()).stopped
@@ -71,7 +79,7 @@ def call(
 
     name, answers = frame.on_cluster(work)
     document = {"format_version": FORMAT_VERSION, "name": name, "command": list(command)}
-    frame.show(document | {"nodes": [answer.as_dict() for answer in answers]}, _answers(answers, frame.stdout))
+    frame.show(document | {"nodes": [answer.as_dict() for answer in answers]}, _answers_text(answers, frame.stdout))
     if any(answer.error for answer in answers):
         raise Exit(NodeFailed.exit_code)
 
@@ -82,21 +90,25 @@ def _own_flags() -> set[str]:
     return {*found, *options.CLUSTER_FLAGS}
 
 
-def _answers(answers: Sequence[Answer], stdout: style.Style) -> Iterator[str]:
-    texts = [list(reply_lines(answer.reply)) if not answer.error else [_error(answer, stdout)] for answer in answers]
+def _answers_text(answers: Sequence[Answer], stdout: style.Style) -> Iterator[str]:
+    texts = [_answer_lines(answer, stdout) for answer in answers]
     width = max((len(answer.node) for answer in answers), default=0)
-    alone = all(len(text) == 1 for text in texts)
+    one_line_each = all(len(text) == 1 for text in texts)
     for answer, text in zip(answers, texts, strict=True):
-        front = f"{stdout.paint(f'{answer.node:<{width}}', bold=True)}  {answer.role or 'unknown':<7}"
-        if alone:
+        name = stdout.paint(answer.node.ljust(width), bold=True)
+        role = answer.role or "unknown"
+        front = f"{name}  {role:<7}"
+        if one_line_each:
             yield f"{front}  {text[0]}"
         else:
             yield front.rstrip()
             yield from (f"    {line}" for line in text)
 
 
-def _error(answer: Answer, stdout: style.Style) -> str:
-    return f"{stdout.paint('error:', fg='red')} {answer.error}"
+def _answer_lines(answer: Answer, stdout: style.Style) -> list[str]:
+    if answer.error:
+        return [f"{stdout.paint('error:', fg='red')} {answer.error}"]
+    return list(reply_lines(answer.reply))
 
 
 def reply_lines(reply: object) -> Iterator[str]:
@@ -108,7 +120,8 @@ def reply_lines(reply: object) -> Iterator[str]:
             yield "(empty)"
         for number, each in enumerate(reply, 1):
             front = f"{number}) "
-            for index, line in enumerate(reply_lines(each)):
-                yield f"{' ' * len(front) if index else front}{line}"
+            for line in reply_lines(each):
+                yield f"{front}{line}"
+                front = " " * len(front)
     else:
         yield from str(reply).splitlines() or [""]

@@ -51,14 +51,24 @@ def completion(context: click.Context, shell: str | None, only_print: bool) -> N
 def _install(shell: str, script: str) -> Path:
     home = Path.home()
     configuration = Path(os.environ.get("XDG_CONFIG_HOME") or home / ".config")
-    file = configuration / (f"fish/completions/{PROGRAM}.fish" if shell == "fish" else f"{PROGRAM}/completion.{shell}")
+    if shell == "fish":
+        file = configuration / f"fish/completions/{PROGRAM}.fish"
+    else:
+        file = configuration / f"{PROGRAM}/completion.{shell}"
     file.parent.mkdir(parents=True, exist_ok=True)
     file.write_text(script)
-    if shell != "fish":
-        start = home / ".bashrc" if shell == "bash" else Path(os.environ.get("ZDOTDIR") or home) / ".zshrc"
-        line = "[ ! -f {0} ] || . {0}\n".format(shlex.quote(str(file))).encode()
-        with start.open("a+b") as opened:
-            opened.seek(0)
-            if line not in opened.read():
-                opened.write(b"\n" + line)
+    if shell == "bash":
+        _source_at_start(file, home / ".bashrc")
+    elif shell == "zsh":
+        _source_at_start(file, Path(os.environ.get("ZDOTDIR") or home) / ".zshrc")
     return file
+
+
+def _source_at_start(script: Path, start_file: Path) -> None:
+    """Add a line that reads the script to a shell's start file, unless it has this line."""
+    path = shlex.quote(str(script))
+    line = f"[ ! -f {path} ] || . {path}\n".encode()
+    with start_file.open("a+b") as opened:
+        opened.seek(0)
+        if line not in opened.read():
+            opened.write(b"\n" + line)

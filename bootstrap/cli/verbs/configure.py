@@ -47,14 +47,15 @@ def set_values(
     """
     pairs = [word.partition("=") for word in flags["words"] if "=" in word]
     settings = {key.strip().lower(): value for key, _, value in pairs}
-    flags["words"] = words = tuple(word for word in flags["words"] if "=" not in word)
-    if len(words) > 1:
+    flags["words"] = tuple(word for word in flags["words"] if "=" not in word)
+    if len(flags["words"]) > 1:
         raise UsageError("a setting and its value are one word", hint="use KEY=VALUE, such as maxmemory=100mb")
     if sum(map(bool, (settings or unset, new_password, generate, retire_old))) > 1:
         raise UsageError("settings, a new password and --retire-old each need a command of their own")
     frame = ClusterFrame(flags)
     if new_password or generate or retire_old:
-        _set_password(frame, read_first_line(new_password) if new_password else None, retire=retire_old)
+        password = read_first_line(new_password) if new_password else None
+        _set_password(frame, password, retire=retire_old)
         return
 
     async def work(cluster: Cluster) -> Settings:
@@ -76,9 +77,11 @@ def _set_password(frame: ClusterFrame, password: str | None, *, retire: bool) ->
             await cluster.change_password(password, observer=frame.progress)
         return await cluster.status(), protected and not retire
 
-    status, both = frame.on_cluster(work)
-    told = [f"The password is in {file}" for file in (status.credentials.password_file,) if file]
-    if both:
+    status, old_one_works = frame.on_cluster(work)
+    told = []
+    if status.credentials.password_file:
+        told.append(f"The password is in {status.credentials.password_file}")
+    if old_one_works:
         told.append(
             f"The old one works, too. When no client needs it: `valkey-bootstrap set {status.name} --retire-old`"
         )
@@ -92,7 +95,7 @@ def _setting_rows(settings: Settings) -> Iterator[Sequence[str]]:
         for pair in values.items():
             nodes.setdefault(pair, []).append(name)
     for (key, value), names in nodes.items():
-        yield key, harmless(value) or '""', f"set by hand on {listing(names, 2)}; lost at a restart"
+        yield key, harmless(value) or '""', f"set by hand on {listing(names, most=2)}; lost at a restart"
 
 
 @click.command(short_help="Move a cluster to another server version.")

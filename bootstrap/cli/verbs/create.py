@@ -39,7 +39,9 @@ def create(dry_run: bool, survey: bool, retain: bool, timeout: float, **flags: A
     If a cluster of this name exists, it is started or completed if necessary, and checked.
     """
     flags["name"] = take_name(flags)
-    frame, login, certificates = Frame(flags), options.take_login(flags), options.take_certificates(flags)
+    frame = Frame(flags)
+    login = options.take_login(flags)
+    certificates = options.take_certificates(flags)
     sources = options.take_sources(flags)
     spec, given = options.read_spec(flags, frame.output)
     if survey and not dry_run:
@@ -50,7 +52,8 @@ def create(dry_run: bool, survey: bool, retain: bool, timeout: float, **flags: A
         spec = with_user(spec, login)
         if sources["from_"]:
             frame.output.tell("note: a dry run does not read the data of --from")
-        show_plan(frame.run(lambda: _surveyed_plan(spec, given)) if survey else _assumed_plan(spec), frame.output)
+        plan = frame.run(lambda: _surveyed_plan(spec, given)) if survey else _assumed_plan(spec)
+        show_plan(plan, frame.output)
         return
     from valkey_bootstrap import api
 
@@ -99,7 +102,8 @@ def form(
     """
     if not (servers or shards):
         raise UsageError("no server is given", hint="give the HOST:PORT of each, or --shard HOST:PORT,HOST:PORT")
-    frame, login = Frame(flags), options.take_credentials(flags)
+    frame = Frame(flags)
+    login = options.take_credentials(flags)
     if dry_run:
         from valkey_bootstrap.operations.forming.form import plan_form
         from valkey_bootstrap.operations.lookup.server_addresses import parse_servers
@@ -138,7 +142,9 @@ def announce(ports: tuple[int, ...], host: str | None, timeout: float, **flags: 
 
 def take_name(flags: dict[str, Any]) -> str | None:
     """Remove the plain words from the command's flags, and return the new cluster's name, which they or a flag give."""
-    words, named, line = flags.pop("words"), flags["name"], typed()
+    words = flags.pop("words")
+    named = flags["name"]
+    line = typed()
     if words and line[0].startswith("-"):
         from valkey_bootstrap.cli.app import COMMANDS
 
@@ -147,7 +153,10 @@ def take_name(flags: dict[str, Any]) -> str | None:
         raise late_verb(line, COMMANDS) or UsageError(f"there is no command {words[0]!r}", hint=right)
     refuse_count(words, flags["nodes"])
     # A plain word overrides a name that comes from the environment.
-    given = words if named is None or (words and from_environment("name")) else (*words, named)
+    overridden = words and from_environment("name")
+    given = list(words)
+    if named is not None and not overridden:
+        given.append(named)
     refuse_several(given)
     return given[0] if given else None
 
@@ -168,5 +177,8 @@ async def _surveyed_plan(spec: ClusterSpec, given: frozenset[str]) -> Plan:
     choice = await choose_runtime(spec)
     record = await record_of(spec.name, choice.runtime)
     plan = await plan_creation(spec, access_with(), choice.runtime, record, given)
-    creations = plan.creations if record is None else ()
-    return replace(plan, notes=(*filter(None, (choice.reason,)), *plan.notes), creations=creations)
+    if choice.reason:
+        plan = replace(plan, notes=(choice.reason, *plan.notes))
+    if record is not None:
+        plan = replace(plan, creations=())
+    return plan

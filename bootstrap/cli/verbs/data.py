@@ -28,11 +28,11 @@ def save(folder: str, same_moment: bool, timeout: float, **flags: Any) -> None:
     saved = frame.on_cluster(
         lambda cluster: cluster.save(folder, same_moment=same_moment, timeout=timeout, observer=frame.progress)
     )
-    pause = "" if saved.paused is None else f"; writes were paused for {saved.paused * 1000:.0f} ms"
-    size = f"{sum(saved.files.values()) / 1e6:.1f} MB"
-    frame.show(
-        saved.as_dict(), told=[f'Saved {plural(saved.keys, "key")} of "{saved.name}" in {folder}: {size}{pause}']
-    )
+    megabytes = sum(saved.files.values()) / 1e6
+    line = f'Saved {plural(saved.keys, "key")} of "{saved.name}" in {folder}: {megabytes:.1f} MB'
+    if saved.paused is not None:
+        line += f"; writes were paused for {saved.paused * 1000:.0f} ms"
+    frame.show(saved.as_dict(), told=[line])
 
 
 @click.command(short_help="Load data into a running cluster.")
@@ -50,13 +50,12 @@ def load(sources: tuple[str, ...], replace: bool, timeout: float, **flags: Any) 
     SOURCE is a folder of `save`, a snapshot such as dump.rdb, HOST:PORT of a running server or cluster, or a text file
     with one command on each line. Sources are not changed, and all are checked before anything is loaded.
     """
-    login, frame = options.take_source_login(flags), ClusterFrame(flags)
+    login = options.take_source_login(flags)
+    frame = ClusterFrame(flags)
     done = frame.on_cluster(
         lambda cluster: cluster.load(*sources, replace=replace, login=login, timeout=timeout, observer=frame.progress)
     )
-    told = (
-        [f"Kept {plural(done.existing, 'key')} that the cluster had; --replace overwrites them"]
-        if done.existing
-        else []
-    )
+    told = []
+    if done.existing:
+        told.append(f"Kept {plural(done.existing, 'key')} that the cluster had; --replace overwrites them")
     frame.show(done.as_dict(), told=told)

@@ -55,7 +55,8 @@ class _Deletion:
     """Deletes clusters, and collects what happened. After an error with one cluster, the others are still deleted."""
 
     def __init__(self, runtime: RuntimeKind, state_root: str | None) -> None:
-        self._runtime, self._state_root = runtime, state_root
+        self._runtime = runtime
+        self._state_root = state_root
         self.deleted: list[str] = []
         self.notes: list[str] = []
         self.errors: list[BootstrapError] = []
@@ -90,8 +91,11 @@ class _Deletion:
             existed = await deletion
         except BootstrapError as error:
             self.errors.append(error)
+            return
+        if existed:
+            self.deleted.append(name)
         else:
-            (self.deleted if existed else self._missing).append(name)
+            self._missing.append(name)
 
     async def _explain_missing(self, query: ClusterQuery) -> None:
         """A name without a cluster gets a note. It is an error only if it looks like a typing mistake."""
@@ -104,9 +108,12 @@ class _Deletion:
             if similar_name(name, others):
                 self.errors.append(error)
                 continue
-            hint = f" ({error.hint})" if others else ""
-            hint += "; if it is in containers, start Docker first" if inventory.stopped_engine else ""
-            self.notes.append(f'There is no cluster "{name}": nothing to delete{hint}')
+            note = f'There is no cluster "{name}": nothing to delete'
+            if others:
+                note += f" ({error.hint})"
+            if inventory.stopped_engine:
+                note += "; if it is in containers, start Docker first"
+            self.notes.append(note)
 
     async def _name_of(self, query: ClusterQuery) -> str:
         """Return the name of the cluster that is meant. If a name is given, the cluster need not exist."""

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from valkey_bootstrap.cli import options, render, style
-from valkey_bootstrap.cli.verb import ClusterFrame, Exit
+from valkey_bootstrap.cli.verb import EXIT_NOT_HEALTHY, ClusterFrame, Exit
 from valkey_bootstrap.exports.client_access import make_client_access
 from valkey_bootstrap.exports.clients import CLIENTS, snippet_lines
 from valkey_bootstrap.planning.text import listing, plural
@@ -43,15 +43,17 @@ def doctor(quick: bool, client: Client | None, **flags: Any) -> None:
     """
     frame = ClusterFrame(flags)
     found = frame.on_cluster(lambda cluster: cluster.doctor(quick=quick, observer=frame.progress), every_seed=True)
+    document: object = found.as_dict()
     # Programs get the same commands however this one was started, unless they say what it is called.
-    named = os.environ.get(options.environment("program"))
+    if os.environ.get(options.environment("program")):
+        document = _with_own_commands(document)
     frame.show(
-        _with_own_commands(found.as_dict()) if named else found.as_dict(),
-        frame.with_own_commands(_text(found, client, frame.stdout)),
+        document,
+        frame.with_own_commands(_diagnosis_text(found, client, frame.stdout)),
         quiet=[f"{finding.node or found.status.name} {finding.cause}" for finding in found.findings],
     )
     if not found.healthy:
-        raise Exit(7)
+        raise Exit(EXIT_NOT_HEALTHY)
 
 
 def _with_own_commands(value: object) -> object:
@@ -59,20 +61,23 @@ def _with_own_commands(value: object) -> object:
         return {key: _with_own_commands(each) for key, each in value.items()}
     if isinstance(value, list):
         return [_with_own_commands(each) for each in value]
-    return style.in_this_program(value) if isinstance(value, str) else value
+    if isinstance(value, str):
+        return style.in_this_program(value)
+    return value
 
 
-def _text(found: Diagnosis, client: Client | None, stdout: style.Style) -> Iterator[str]:
-    name, nodes = found.status.name, len(found.status.nodes)
-    if len(found.status.stopped) == nodes and {finding.cause for finding in found.findings} == {"server-stopped"}:
+def _diagnosis_text(found: Diagnosis, client: Client | None, stdout: style.Style) -> Iterator[str]:
+    causes = {finding.cause for finding in found.findings}
+    if len(found.status.stopped) == len(found.status.nodes) and causes == {"server-stopped"}:
         yield render.stopped_text(found.status)
         return
     for finding in _joined(found.findings):
-        yield from _finding(finding, stdout)
+        yield from _finding_lines(finding, stdout)
         yield ""
     # Nodes that moved announce their new addresses once they are introduced again.
-    if found.remap and all(finding.cause != "stale-address" for finding in found.findings):
-        library, access = client or "redis-py", make_client_access(found.status, remap=found.remap)
+    if found.remap and "stale-address" not in causes:
+        library = client or "redis-py"
+        access = make_client_access(found.status, remap=found.remap)
         yield f"Clients on this machine need an address map to reach the cluster, as in {library}:"
         yield ""
         yield from (f"    {line}".rstrip() for line in snippet_lines(library, access))
@@ -81,10 +86,19 @@ def _text(found: Diagnosis, client: Client | None, stdout: style.Style) -> Itera
         yield "Clients on this machine need no address map: they can reach the announced addresses"
     for place in found.evidence.untried:
         yield f"not tried {place}"
-    errors, warnings = len(found.errors), len(found.findings) - len(found.errors)
-    counts = ", ".join(plural(count, what) for count, what in ((errors, "error"), (warnings, "warning")) if count)
+    yield _summary_line(found)
+
+
+def _summary_line(found: Diagnosis) -> str:
+    errors = len(found.errors)
+    warnings = len(found.findings) - errors
+    counts = [plural(len(found.status.nodes), "node")]
+    if errors:
+        counts.append(plural(errors, "error"))
+    if warnings:
+        counts.append(plural(warnings, "warning"))
     state = "is healthy" if found.healthy else "is not healthy"
-    yield f'Cluster "{name}" {state}: {plural(nodes, "node")}{", " if counts else ""}{counts}'
+    return f'Cluster "{found.status.name}" {state}: {", ".join(counts)}'
 
 
 def _joined(findings: Iterable[Finding]) -> Iterator[Finding]:
@@ -93,13 +107,16 @@ def _joined(findings: Iterable[Finding]) -> Iterator[Finding]:
     for finding in findings:
         alike.setdefault(replace(finding, node="", evidence=()), []).append(finding)
     for first, *others in alike.values():
-        yield replace(first, node=listing([first.node, *(each.node for each in others)], 8))
+        yield replace(first, node=listing([first.node, *(each.node for each in others)], most=8))
 
 
-def _finding(finding: Finding, stdout: style.Style) -> Iterator[str]:
-    error = finding.level == "error"
-    mark = stdout.paint(stdout.failed, fg="red") if error else stdout.paint("!", fg="yellow")
-    node = f"{stdout.paint(finding.node, bold=True)}{': ' if finding.node else ''}"
+def _finding_lines(finding: Finding, stdout: style.Style) -> Iterator[str]:
+    mark = stdout.paint("!", fg="yellow")
+    if finding.level == "error":
+        mark = stdout.paint(stdout.failed, fg="red")
+    node = stdout.paint(finding.node, bold=True)
+    if finding.node:
+        node += ": "
     yield f"{mark} {node}{finding.text} ({finding.cause})"
     rows = [("setting", finding.setting), *(("seen", line) for line in finding.evidence), ("repair", finding.repair)]
     for title, text in rows:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, get_args
+from typing import TYPE_CHECKING, Any, NamedTuple, get_args
 
 import click
 
@@ -97,7 +97,8 @@ def export(client: Client, audience: Audience, kind: str, no_files: bool, **flag
     elif kind == "compose":
         from valkey_bootstrap.exports.compose import compose_file
 
-        frame, spec = Frame(flags), _new_cluster(flags, *_OF_FILES, "base_port")
+        frame = Frame(flags)
+        spec = _new_cluster(flags, *_OF_FILES, "base_port")
         text = compose_file(spec, audience, per_node=bool(flags["per_node"]))
         document = {"name": spec.name, "audience": audience, "compose": text}
     else:
@@ -111,12 +112,18 @@ def export(client: Client, audience: Audience, kind: str, no_files: bool, **flag
     frame.show({"format_version": FORMAT_VERSION, **document}, text.splitlines())
 
 
-def _typed_options() -> Iterator[tuple[str, str, Any]]:
-    """Yield the parameters that the command line gives: the name, the flag and the value of each."""
+class _TypedOption(NamedTuple):
+    name: str
+    flag: str
+    value: Any
+
+
+def _typed_options() -> Iterator[_TypedOption]:
+    """Yield the parameters that the command line gives."""
     context = click.get_current_context()
     for each in context.command.params:
         if each.name and context.get_parameter_source(each.name) is click.core.ParameterSource.COMMANDLINE:
-            yield each.name, each.opts[0], context.params[each.name]
+            yield _TypedOption(each.name, each.opts[0], context.params[each.name])
 
 
 def _refuse_other_formats(kind: str) -> None:
@@ -134,7 +141,8 @@ def _new_cluster(flags: dict[str, Any], *fields: str) -> ClusterSpec:
     names, default = take_clusters(flags)
     refuse_several(names)
     given = {"name": next(iter(names), default or None), **{name: flags[name] for name in fields}}
-    return options.read_spec(given, OutputOptions())[0]
+    spec, _ = options.read_spec(given, OutputOptions())
+    return spec
 
 
 def _kubernetes_file(flags: dict[str, Any], output: OutputOptions) -> tuple[str, str]:
@@ -158,7 +166,13 @@ def _same_flags(spec: ClusterSpec) -> Iterator[str]:
         yield from ("--name", spec.name)
     if spec.tls:
         yield "--tls"
-    for name, flag, value in _typed_options():
-        if name in (*_OF_SERVERS, *_OF_HOSTING):
-            for each in value if isinstance(value, tuple) else [value]:
-                yield from [flag] if each is True else [flag, each]
+    for option in _typed_options():
+        if option.name not in (*_OF_SERVERS, *_OF_HOSTING):
+            continue
+        if option.value is True:
+            yield option.flag
+        elif isinstance(option.value, tuple):
+            for value in option.value:
+                yield from (option.flag, value)
+        else:
+            yield from (option.flag, option.value)

@@ -29,7 +29,9 @@ def stop(nodes: tuple[str, ...], **flags: Any) -> None:
         return cluster.name, await cluster.stop(*nodes, observer=frame.progress)
 
     name, stopped = frame.on_cluster(work)
-    what = f'Stopped {plural(len(stopped), "server")} of "{name}"' if stopped else "Already stopped"
+    what = "Already stopped"
+    if stopped:
+        what = f'Stopped {plural(len(stopped), "server")} of "{name}"'
     document = {"format_version": FORMAT_VERSION, "name": name, "stopped": list(stopped)}
     frame.show(document, told=[f"{what}. Start again: `valkey-bootstrap start {name}`"])
 
@@ -80,7 +82,8 @@ def failover(node: str | None, timeout: float, **flags: Any) -> None:
     NODE is the replica that takes over. If NODE is a primary, its most up-to-date replica takes over. No data is lost
     if the primary runs. If it is dead, writes that the replica had not received are lost.
     """
-    frame = ClusterFrame(flags, *([node] if node else []))
+    nodes = [node] if node else []
+    frame = ClusterFrame(flags, *nodes)
 
     async def work(cluster: Cluster) -> Status:
         if not node:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sys
-from contextlib import nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -37,7 +36,8 @@ if TYPE_CHECKING:
 @options.output_options("text", quiet="Print only the logs.")
 def logs(node: str | None, follow: bool, tail: int | None, export: str | None, **flags: Any) -> None:
     """Print the log of one node, or the logs of all nodes with the name of the node before each line."""
-    frame = ClusterFrame(flags, *([node] if node else []))
+    nodes = [node] if node else []
+    frame = ClusterFrame(flags, *nodes)
 
     async def work(deployment: Deployment) -> None:
         if export is None:
@@ -46,7 +46,10 @@ def logs(node: str | None, follow: bool, tail: int | None, export: str | None, *
         written = await _export(deployment, export)
         frame.output.tell(f"Logs are in {written}" if written else "There are no logs")
 
-    with until_ctrl_c() if follow else nullcontext():
+    if follow:
+        with until_ctrl_c():
+            frame.on_deployment(work)
+    else:
         frame.on_deployment(work)
 
 
@@ -55,8 +58,12 @@ async def show_logs(deployment: Deployment, ref: str | None, *, follow: bool, ta
     from valkey_bootstrap.operations.lookup.logs import runtime_with_logs
 
     runtime = runtime_with_logs(deployment)
-    nodes = [await find_node(deployment, ref)] if ref is not None else list(deployment.nodes)
-    width = max(len(node.name) for node in nodes) if ref is None else 0
+    if ref is None:
+        nodes = list(deployment.nodes)
+        width = max(len(node.name) for node in nodes)
+    else:
+        nodes = [await find_node(deployment, ref)]
+        width = 0
     if follow:
         await together(partial(follow_log, runtime, deployment.name, node, tail, width) for node in nodes)
         return

@@ -12,7 +12,7 @@ from valkey_bootstrap.cli.signals import CARRY_ON, Interrupted
 from valkey_bootstrap.cli.verb import ClusterFrame, no_node, refuse_count, typed
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.operations.lookup.cluster_query import corrected, is_address, quoted, with_option
-from valkey_bootstrap.planning.slots import SLOTS, expand, format_ranges
+from valkey_bootstrap.planning.slots import SLOTS, SlotRange, expand, format_ranges
 from valkey_bootstrap.planning.text import plural
 
 if TYPE_CHECKING:
@@ -60,16 +60,18 @@ def add_node(new: tuple[str, ...], count: int | None, primary: bool, replica_of:
     For a cluster that this tool did not create, start the servers yourself, empty and in cluster mode, and give their
     HOST:PORT. The functions and users of the cluster are copied to them.
     """
-    if word := next((word for word in new if not is_address(word)), ""):
-        right = corrected(typed(), word, "-c", word)
-        raise UsageError(f"{word!r} is not HOST:PORT", code="bad-address", hint=f"if you mean the cluster, use {right}")
+    no_address = next((word for word in new if not is_address(word)), "")
+    if no_address:
+        hint = f"if you mean the cluster, use {corrected(typed(), no_address, '-c', no_address)}"
+        raise UsageError(f"{no_address!r} is not HOST:PORT", code="bad-address", hint=hint)
     if len(new) == 2 and flags["cluster"] is None and not replica_of:
         # `valkey-cli --cluster add-node` takes the new node, and then one of the cluster.
-        right = quoted("add-node", "-c", new[1], *(word for word in typed()[1:] if word != new[1]))
-        raise UsageError("the cluster is not given", hint=f"if {new[1]} belongs to it, use {right}")
+        member = new[1]
+        right = quoted("add-node", "-c", member, *(word for word in typed()[1:] if word != member))
+        raise UsageError("the cluster is not given", hint=f"if {member} belongs to it, use {right}")
     if new and count is not None:
         raise UsageError("--count cannot be combined with HOST:PORT", hint="leave out --count")
-    _run(
+    _change_shape(
         lambda cluster, how: cluster.add_node(*new, number=count or 1, primary=primary, replica_of=replica_of, **how),
         flags,
         *replica_of,
@@ -95,7 +97,7 @@ def remove_node(nodes: tuple[str, ...], fewer_replicas: bool, lose_data: bool, *
             raise no_node(cluster.nodes)
         return await cluster.remove_node(*nodes, fewer_replicas=fewer_replicas, lose_data=lose_data, **how)
 
-    _run(remove, flags, *nodes)
+    _change_shape(remove, flags, *nodes)
 
 
 @click.command(short_help="Spread the slots evenly over the primaries.")
@@ -113,10 +115,10 @@ def rebalance(weights: tuple[str, ...], threshold: float, **flags: Any) -> None:
 
     Clients can read and write during the move.
     """
-    found = dict(map(_weight, weights))
+    found = dict(map(_parse_weight, weights))
     if len(found) < len(weights):
         raise UsageError("a weight is given twice", hint="give each node once")
-    _run(lambda cluster, how: cluster.rebalance(found, threshold=threshold, **how), flags, *found)
+    _change_shape(lambda cluster, how: cluster.rebalance(found, threshold=threshold, **how), flags, *found)
 
 
 @click.command(short_help="Move slots to other primaries.")
@@ -146,17 +148,17 @@ def reshard(
 
     Clients can read and write during the move.
     """
-    chosen = _slots(slots) if slots is not None else frozenset[int]()
+    chosen = _parse_slots(slots) if slots is not None else frozenset[int]()
 
     async def move(cluster: Cluster, how: Changing) -> ShapeChange:
         if not targets:
             raise no_node(cluster.nodes, "--to")
         return await cluster.reshard(*targets, slots=chosen, count=count or 0, sources=sources, **how)
 
-    missing = (
-        "; if this tool did not start the servers, with the number of slots that are still missing" if count else ""
-    )
-    _run(move, flags, *targets, *sources, again=f"{CARRY_ON}{missing}")
+    again = CARRY_ON
+    if count:
+        again += "; if this tool did not start the servers, with the number of slots that are still missing"
+    _change_shape(move, flags, *targets, *sources, again=again)
 
 
 @click.command(short_help="Change the number of nodes of a cluster.")
@@ -184,10 +186,10 @@ def scale(nodes: int | None, replicas: int | None, **flags: Any) -> None:
         raise UsageError(
             "--nodes is missing", hint=f"give the new number of nodes: {with_option(typed(), '--nodes', 'N')}"
         )
-    _run(lambda cluster, how: cluster.scale(nodes, replicas, **how), flags)
+    _change_shape(lambda cluster, how: cluster.scale(nodes, replicas, **how), flags)
 
 
-def _run(
+def _change_shape(
     change: Callable[[Cluster, Changing], Awaitable[ShapeChange]],
     flags: dict[str, Any],
     *nodes: str,
@@ -199,7 +201,9 @@ def _run(
         nodes: every NODE that the command line names.
         again: how to continue after an interrupt.
     """
-    dry_run, timeout, at_once = flags.pop("dry_run"), flags.pop("timeout"), flags.pop("slots_at_once")
+    dry_run = flags.pop("dry_run")
+    timeout = flags.pop("timeout")
+    at_once = flags.pop("slots_at_once")
     frame = ClusterFrame(flags, *nodes)
     how: Changing = {"dry_run": dry_run, "timeout": timeout, "slots_at_once": at_once, "observer": frame.progress}
     try:
@@ -216,7 +220,9 @@ def _run(
 
 
 def _ending(made: ShapeChange) -> str:
-    what = "already has this shape: nothing was changed" if not made.changed else f"has {_shape(made)}"
+    what = "already has this shape: nothing was changed"
+    if made.changed:
+        what = f"has {_shape(made)}"
     return f'Cluster "{made.deployment.name}" {what} ({made.seconds:.1f}s)\n'
 
 
@@ -232,13 +238,14 @@ def _shape(made: ShapeChange) -> str:
 def change_text(made: ShapeChange, stdout: style.Style) -> Iterator[str]:
     """Describe for people what would change."""
     colors = {"+": "green", "~": "yellow", "-": "red"}
-    rows = [(each.node, each.address, each.text) for each in made.changes]
-    for change, line in zip(made.changes, style.columns(rows, headed=False) if rows else (), strict=True):
-        yield f"  {stdout.paint(change.sign, fg=colors[change.sign])} {line}"
+    if made.changes:
+        rows = [(change.node, change.address, change.text) for change in made.changes]
+        for change, line in zip(made.changes, style.columns(rows, headed=False), strict=True):
+            yield f"  {stdout.paint(change.sign, fg=colors[change.sign])} {line}"
     if made.moves:
         yield ""
         yield "slots to move:"
-        rows = [(f"{m.source} -> {m.target}", str(m.count), format_ranges(m.slots)) for m in made.moves]
+        rows = [(f"{move.source} -> {move.target}", str(move.count), format_ranges(move.slots)) for move in made.moves]
         yield from (f"    {line}" for line in style.columns(rows, headed=False))
     if made.changes or made.moves:
         yield ""
@@ -250,28 +257,37 @@ def change_text(made: ShapeChange, stdout: style.Style) -> Iterator[str]:
     )
 
 
-def _weight(text: str) -> tuple[str, float]:
+def _parse_weight(text: str) -> tuple[str, float]:
     from fractions import Fraction
 
     node, _, number = text.rpartition("=")
     try:
-        found = Fraction(number)
+        weight = Fraction(number)
     except (ValueError, ZeroDivisionError):
-        found = Fraction(-1)
-    if not node or found < 0:
+        weight = None
+    if not node or weight is None or weight < 0:
         raise UsageError(f"--weight {text!r} is not NODE=N", code="bad-weight", hint="such as valkey0=2")
-    return node, float(found)
+    return node, float(weight)
 
 
-def _slots(text: str) -> frozenset[int]:
-    pairs = []
+def _parse_slots(text: str) -> frozenset[int]:
+    ranges = []
     for part in text.split(","):
-        first, _, last = part.partition("-")
-        try:
-            pair = int(first), int(last or first)
-        except ValueError:
-            pair = (1, 0)
-        if not 0 <= pair[0] <= pair[1] < SLOTS:
+        slot_range = _parse_range(part)
+        if slot_range is None:
             raise UsageError(f"--slots {text!r}: {part!r} is no range", code="bad-slots", hint="such as 0-99,500")
-        pairs.append(pair)
-    return expand(pairs)
+        ranges.append(slot_range)
+    return expand(ranges)
+
+
+def _parse_range(text: str) -> SlotRange | None:
+    """Return the slots of ``FIRST-LAST`` or of a single number, None if the text is no range of slots."""
+    start, _, end = text.partition("-")
+    try:
+        first = int(start)
+        last = int(end or start)
+    except ValueError:
+        return None
+    if not 0 <= first <= last < SLOTS:
+        return None
+    return first, last

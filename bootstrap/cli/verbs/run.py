@@ -25,7 +25,8 @@ if TYPE_CHECKING:
 
     from valkey_bootstrap.api import Cluster
 
-FORWARDED_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
+_IGNORABLE_SIGNALS = (signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
+FORWARDED_SIGNALS = (signal.SIGINT, signal.SIGTERM, *_IGNORABLE_SIGNALS)
 TERMINAL_SIGNALS = (signal.SIGINT, signal.SIGQUIT)
 """The signals that a terminal sends to all processes of its foreground group."""
 
@@ -64,14 +65,17 @@ def run(command: tuple[str, ...], timeout: float, **flags: Any) -> None:
     The exit code is that of the command. It is 126 or 127 if the command cannot be run, and 128 + N if signal N ended
     it.
     """
-    frame, login, certificates = Frame(flags), options.take_login(flags), options.take_certificates(flags)
-    child, sources = Child(command), options.take_sources(flags)
+    frame = Frame(flags)
+    login = options.take_login(flags)
+    certificates = options.take_certificates(flags)
+    child = Child(command)
+    sources = options.take_sources(flags)
     from valkey_bootstrap import api
 
     embedded = api.embedded_spec(None, {})
     spec, given = options.read_spec(flags, frame.output, {"name": embedded.name, "base_port": embedded.base_port})
     # Signals that were ignored when this program started stay ignored, also by the command: `nohup` keeps its effect.
-    ignored = {each for each in FORWARDED_SIGNALS[2:] if signal.getsignal(each) is signal.SIG_IGN}
+    ignored = {each for each in _IGNORABLE_SIGNALS if signal.getsignal(each) is signal.SIG_IGN}
     frame.interruption.signals = tuple(each for each in FORWARDED_SIGNALS if each not in ignored)
     observer = created.observe_creation(frame)
 
@@ -88,23 +92,25 @@ def run(command: tuple[str, ...], timeout: float, **flags: Any) -> None:
                 **sources,
             ) as cluster:
                 frame.progress.close()
-                code = await _run(child, cluster, frame.interruption, frame.output)
+                code = await _run_child(child, cluster, frame.interruption, frame.output)
         except BootstrapError as failure:
             if not code:
                 raise
             # The cluster was not deleted. The exit code stays that of the command.
             signals.report(failure, frame.output)
             return code
-        made = created.creation_of(cluster).made
-        ending = f'Deleted cluster "{cluster.name}"' if made else f'Kept cluster "{cluster.name}": it was there before'
-        frame.output.tell(ending)
+        if created.creation_of(cluster).made:
+            frame.output.tell(f'Deleted cluster "{cluster.name}"')
+        else:
+            frame.output.tell(f'Kept cluster "{cluster.name}": it was there before')
         return code
 
-    if code := frame.run(work, leave_hint=signals.CARRY_ON):
-        raise Exit(code)
+    exit_code = frame.run(work, leave_hint=signals.CARRY_ON)
+    if exit_code:
+        raise Exit(exit_code)
 
 
-async def _run(child: Child, cluster: Cluster, interruption: signals.Interruption, output: OutputOptions) -> int:
+async def _run_child(child: Child, cluster: Cluster, interruption: signals.Interruption, output: OutputOptions) -> int:
     """Run the command, and return its exit code. Signals go to the command meanwhile."""
     import anyio.lowlevel
 
@@ -135,10 +141,10 @@ class Child:
     """
 
     def __init__(self, argv: Sequence[str]) -> None:
-        _check(argv)
+        _check_command(argv)
         self._argv = argv
         self._process: Process | None = None
-        self._early: list[int] = []
+        self._early_signals: list[int] = []
 
     def __str__(self) -> str:
         return textwrap.shorten(shlex.join(self._argv), 100, placeholder=" ...")
@@ -146,7 +152,7 @@ class Child:
     def signal(self, signum: int) -> None:
         """Pass a signal on to the command, or keep it until the command has started. Signal handlers may call this."""
         if self._process is None:
-            self._early.append(signum)
+            self._early_signals.append(signum)
         elif self._process.returncode is None and not _sent_by_terminal(self._process.pid, signum):
             self._send(self._process.pid, signum)
 
@@ -161,10 +167,12 @@ class Child:
             self._process = await anyio.open_process(self._argv, stdin=None, stdout=None, stderr=None, env=environment)
         except OSError as error:
             raise _refused(self._argv[0], error) from error
-        while self._early:
-            self._send(self._process.pid, self._early.pop(0))
+        while self._early_signals:
+            self._send(self._process.pid, self._early_signals.pop(0))
         code = await self._process.wait()
-        return 128 - code if code < 0 else code
+        if code < 0:
+            return signals.exit_code_of(-code)
+        return code
 
     @staticmethod
     def _send(pid: int, signum: int) -> None:
@@ -193,15 +201,16 @@ def _sent_by_terminal(pid: int, signum: int) -> bool:
         os.close(terminal)
 
 
-def _check(argv: Sequence[str]) -> None:
+def _check_command(argv: Sequence[str]) -> None:
     if not argv:
         raise UsageError("there is no command to run", hint="put it at the end: `valkey-bootstrap run -- pytest`")
     program = argv[0]
     if shutil.which(program):
         return
-    found = program if "/" in program and Path(program).exists() else shutil.which(program, os.F_OK)
+    is_path = "/" in program
+    found = program if is_path and Path(program).exists() else shutil.which(program, os.F_OK)
     if found is None:
-        where = "" if "/" in program else " on the PATH"
+        where = "" if is_path else " on the PATH"
         raise NoSuchCommand(f"there is no command `{program}`{where}", hint="give its path, or install it")
     if Path(found).is_dir():
         raise CannotRun(f"`{found}` is a folder", hint="give the path of a program in it")

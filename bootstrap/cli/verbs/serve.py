@@ -54,8 +54,10 @@ def serve(timeout: float, healthy_file: Path | None, **flags: Any) -> None:
     frame = Frame(flags)
     if words:
         _check_plain_name(words[0], frame.output)
-    login, certificates = options.take_login(flags), options.take_certificates(flags)
-    output, sources = frame.output, options.take_sources(flags)
+    login = options.take_login(flags)
+    certificates = options.take_certificates(flags)
+    sources = options.take_sources(flags)
+    output = frame.output
     spec, given = options.read_spec({**flags, "runtime": "process"}, output)
     mark = HealthyFile(healthy_file)
     from valkey_bootstrap.api import Cluster, access_with, sources_of
@@ -141,7 +143,9 @@ class _Foreground:
     def __init__(self, made: Created, mark: HealthyFile, output: OutputOptions) -> None:
         from valkey_bootstrap.reconcile.deployment import managed
 
-        self._deployment, self._mark, self._output = made.deployment, mark, output
+        self._deployment = made.deployment
+        self._mark = mark
+        self._output = output
         self._runtime = managed(made.deployment).runtime
         self._followed: set[str] = set()
         self._ended: set[str] = set()
@@ -166,14 +170,18 @@ class _Foreground:
             if node.name not in self._followed:
                 self._followed.add(node.name)
                 self._group.start_soon(self._follow, node, width)
-        if ended := sorted(set(seen.ended) - self._ended):
+        ended = sorted(set(seen.ended) - self._ended)
+        if ended:
             again = f"`valkey-bootstrap start {self._deployment.name}`"
             self._output.tell(f"{listing(ended)} ended; start again: {again}")
-        if bool(seen.problem) != bool(self._problem):
-            self._output.tell(f"Not healthy: {seen.problem}" if seen.problem else "Healthy again")
-        self._ended, self._problem = set(seen.ended), seen.problem
+        if seen.problem and not self._problem:
+            self._output.tell(f"Not healthy: {seen.problem}")
+        elif self._problem and not seen.problem:
+            self._output.tell("Healthy again")
+        self._ended = set(seen.ended)
+        self._problem = seen.problem
 
     async def _follow(self, node: Node, width: int) -> None:
-        await follow_log(self._runtime, self._deployment.name, node, 0, width)
+        await follow_log(self._runtime, self._deployment.name, node, tail=0, width=width)
         # The node was removed. A new node may get its name.
         self._followed.discard(node.name)

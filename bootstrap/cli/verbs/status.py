@@ -9,7 +9,7 @@ import click
 
 from valkey_bootstrap.cli import options, render
 from valkey_bootstrap.cli.signals import until_ctrl_c
-from valkey_bootstrap.cli.verb import ClusterFrame, Exit, Frame, refuse_count
+from valkey_bootstrap.cli.verb import EXIT_NOT_HEALTHY, ClusterFrame, Exit, Frame, refuse_count
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
@@ -26,18 +26,21 @@ def list_clusters(runtime: str, state_root: str | None, **flags: Any) -> None:
     inventory = frame.run(lambda: runtimes.list_clusters(runtime, state_root=state_root))
     reporter = Reporter("", frame.progress)
     records = [each.record for each in inventory.found if not each.record.error]
-    for unreadable in (each.record.error for each in inventory.found if each.record.error):
-        reporter.warn(unreadable.message)
+    for each in inventory.found:
+        if each.record.error:
+            reporter.warn(each.record.error.message)
     for error in inventory.errors:
         reporter.warn(f"{error.message}: some clusters are not listed")
     if inventory.stopped_engine:
         frame.output.tell("note: Docker does not run: clusters in containers are not listed")
-    none = "There is no cluster. Create one: `valkey-bootstrap --nodes 6 --replicas 1`"
+    told = []
+    if not inventory.errors and not inventory.found:
+        told.append("There is no cluster. Create one: `valkey-bootstrap --nodes 6 --replicas 1`")
     frame.show(
         {"format_version": FORMAT_VERSION, "clusters": [render.record_dict(record) for record in records]},
         render.records_text(records) if records else (),
         quiet=[record.name for record in records],
-        told=() if inventory.errors or inventory.found else [none],
+        told=told,
     )
 
 
@@ -63,7 +66,7 @@ def status(exit_code: bool, watch: bool, **flags: Any) -> None:
     found = frame.on_deployment(read_status)
     frame.show_status(found)
     if exit_code and not found.healthy:
-        raise Exit(7)
+        raise Exit(EXIT_NOT_HEALTHY)
 
 
 def _watch(frame: ClusterFrame) -> None:
