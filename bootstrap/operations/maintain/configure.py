@@ -36,9 +36,11 @@ from valkey_bootstrap.reconcile.deployment import Deployment, Managed, managed
 from valkey_bootstrap.reconcile.nodes import ServerError
 from valkey_bootstrap.reconcile.rules.agreement import agree
 from valkey_bootstrap.reconcile.rules.commands import config_set
-from valkey_bootstrap.reconcile.rules.views import Views, answering_nodes
+from valkey_bootstrap.reconcile.rules.views import NodeView, answering_nodes
 from valkey_bootstrap.reconcile.tuning import read_settings
 from valkey_bootstrap.runtimes.stored_state import UnfinishedSet
+
+_PASSWORD_SETTINGS = ("requirepass", "masterauth", "primaryauth")
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,6 +61,63 @@ class Settings:
         """Return the JSON form."""
         found = {"settings": self.configured, "by_hand": self.by_hand}
         return {"format_version": FORMAT_VERSION, "name": self.name, **found}
+
+
+@dataclass(frozen=True, slots=True)
+class _Request:
+    """What the user asks for: the `given` values, and the defaults of the settings in `unset`."""
+
+    given: Mapping[str, str]
+    unset: tuple[str, ...]
+
+    @property
+    def keys(self) -> set[str]:
+        return {*self.given, *self.unset}
+
+    @property
+    def known_values(self) -> dict[str, str]:
+        """The new values that are known beforehand: the given ones, and this tool's own defaults."""
+        defaults = {key: DEFAULT_SETTINGS[key] for key in self.unset if key in DEFAULT_SETTINGS}
+        return {**defaults, **self.given}
+
+    @property
+    def unknown_defaults(self) -> set[str]:
+        """The settings that get the servers' default, which this tool does not know."""
+        return set(self.unset) - DEFAULT_SETTINGS.keys()
+
+
+@dataclass(frozen=True, slots=True)
+class _Survey:
+    """What the running servers say about a request, before anything is changed.
+
+    Args:
+        running: the clients of the servers that run.
+        views: what these servers report. All of them answer.
+        first: the node that tries the settings first: a replica, if one runs.
+        fixed: the requested settings that a server only takes when it starts.
+        live: the known values of the other settings, which `CONFIG SET` changes.
+    """
+
+    running: Clients
+    views: Mapping[str, NodeView]
+    first: str
+    fixed: set[str]
+    live: Mapping[str, str]
+
+
+@dataclass(frozen=True, slots=True)
+class _Trial:
+    """What is left to do after one node has taken the settings.
+
+    Args:
+        live: the values for `CONFIG SET`, including the defaults that a restarted server has shown.
+        restarted: the nodes that restarted for the trial.
+        outdated: the nodes that still have to restart.
+    """
+
+    live: Mapping[str, str]
+    restarted: Sequence[str] = ()
+    outdated: Sequence[str] = ()
 
 
 def _own(deployment: Deployment) -> Managed:
@@ -83,32 +142,235 @@ async def configure(
 ) -> Settings:
     """Give all nodes these settings, take back those of `unset`, and record that."""
     own = _own(deployment)
-    _refuse_keys(own.name, given, unset)
-    about_memory = not {*given, *unset}.isdisjoint(MEMORY_SETTINGS)
-    intent = Intent("set maxmemory=VALUE" if about_memory else "set KEY=VALUE")
-    async with changing(own, intent, reporter) as change, change.cluster.clients() as clients:
+    request = _Request(given, tuple(unset))
+    _refuse_keys(own.name, request)
+    async with changing(own, _intent(request), reporter) as change, change.cluster.clients() as clients:
         cluster = change.cluster
         before = RollingRestart(change, cluster, await plan_again(cluster, reporter), clients, timeout)
         settings = with_changes(cluster.spec.settings, given, unset)
-        after = replace(before, plan=await prepared(await plan_with(cluster, settings=settings), cluster.runtime))
-        stopped = cluster.addresses.keys() - cluster.record.running
-        if stopped and saves_every_write(settings) != saves_every_write(cluster.spec.settings):
-            message = "appendonly only changes while all servers run: they have to write their keys to other files"
-            raise Conflict(message, code="not-running", hint=f"start them first: {cluster.command('start')}")
-        for key in given.keys() & WARNED_SETTINGS.keys():
-            reporter.warn(f"{key} {given[key]} {WARNED_SETTINGS[key]}")
-        if saves_nothing(settings) and not saves_nothing(cluster.spec.settings):
-            reporter.warn("these servers save nothing from now on: they lose their keys when they stop")
+        after = await _with_settings(before, settings)
+        _refuse_appendonly_while_stopped(cluster, settings)
+        _warn_of_risks(cluster, request, settings, reporter)
         await warn_if_served(cluster, reporter)
         if cluster.record.running:
-            # This tool's own defaults are known, and those of the servers are not.
-            known = {key: DEFAULT_SETTINGS[key] for key in unset if key in DEFAULT_SETTINGS}
-            request = UnfinishedSet(given, tuple(unset), runs={})
-            await _change_running(before, after, {**known, **given}, set(unset) - known.keys(), request)
+            await _change_running(before, after, request)
         else:
             await _change_stopped(after)
-        await _record_unfinished(change, _other_unfinished(change, {*given, *unset}))
+        await _record_unfinished(change, _other_unfinished(change, request.keys))
         return await _listed(await cluster.refreshed(), await change.final_state())
+
+
+def _refuse_keys(cluster: str, request: _Request) -> None:
+    for key in (*request.given, *request.unset):
+        if key in _PASSWORD_SETTINGS:
+            hint = f"write it into a file, and run `valkey-bootstrap set {cluster} --password-file FILE`"
+            raise UsageError("a password needs a flag of its own, which keeps it secret", code="bad-setting", hint=hint)
+        reason = _why_unchangeable(key, request)
+        if reason:
+            raise UsageError(f"{key} cannot be changed: {reason.partition(';')[0]}", code="bad-setting")
+
+
+def _why_unchangeable(key: str, request: _Request) -> str | None:
+    if key in request.given and key in request.unset:
+        return "it is set and taken back in one command"
+    if key in FILE_SETTINGS:
+        return "servers would start without their keys"
+    return RESERVED_SETTINGS.get(key)
+
+
+def _intent(request: _Request) -> Intent:
+    if request.keys.isdisjoint(MEMORY_SETTINGS):
+        return Intent("set KEY=VALUE")
+    return Intent("set maxmemory=VALUE")
+
+
+async def _with_settings(before: RollingRestart, settings: Mapping[str, str]) -> RollingRestart:
+    """Return the restart after which servers have these settings."""
+    plan = await plan_with(before.cluster, settings=settings)
+    return replace(before, plan=await prepared(plan, before.cluster.runtime))
+
+
+def _refuse_appendonly_while_stopped(cluster: Managed, settings: Mapping[str, str]) -> None:
+    stopped = cluster.addresses.keys() - cluster.record.running
+    if stopped and saves_every_write(settings) != saves_every_write(cluster.spec.settings):
+        message = "appendonly only changes while all servers run: they have to write their keys to other files"
+        raise Conflict(message, code="not-running", hint=f"start them first: {cluster.command('start')}")
+
+
+def _warn_of_risks(cluster: Managed, request: _Request, settings: Mapping[str, str], reporter: Reporter) -> None:
+    for key in request.given.keys() & WARNED_SETTINGS.keys():
+        reporter.warn(f"{key} {request.given[key]} {WARNED_SETTINGS[key]}")
+    if saves_nothing(settings) and not saves_nothing(cluster.spec.settings):
+        reporter.warn("these servers save nothing from now on: they lose their keys when they stop")
+
+
+async def warn_if_served(cluster: Managed, reporter: Reporter) -> None:
+    try:
+        async with cluster.runtime.claim(f"{cluster.name}.serve"):
+            pass
+    except Conflict:
+        reporter.warn(
+            "`serve` runs this cluster, and applies its own flags and variables at each start: change these, too"
+        )
+
+
+async def _change_running(before: RollingRestart, after: RollingRestart, request: _Request) -> None:
+    """Change the settings of a cluster in which servers run."""
+    survey = await _survey_servers(after, request)
+    # 1. One node tries.
+    trial = await _try_on_one_node(before, after, request, survey)
+    # 2. The record changes.
+    await _record_settings(after, request, survey, trial)
+    # 3. The other nodes follow.
+    await _change_other_nodes(after, survey, trial)
+
+
+async def _survey_servers(after: RollingRestart, request: _Request) -> _Survey:
+    """Ask the running servers how they can take the settings, and refuse a request that they cannot follow."""
+    cluster = after.cluster
+    running = after.clients.only(cluster.record.running)
+    views = await running.poll_patiently()
+    nodes = answering_nodes(views)
+    if views.keys() != nodes.keys():
+        raise not_healthy(cluster, agree(views, cluster.announced), len(views))
+    _refuse_fewer_databases(request, nodes)
+    first = min(nodes, key=lambda name: nodes[name].myself.role == "primary")
+    fixed = await _fixed_keys(first, running, [*request.known_values, *request.unknown_defaults])
+    if "appendonly" in request.known_values and (fixed or request.unknown_defaults):
+        raise UsageError(
+            "appendonly needs a command of its own: servers must not restart meanwhile", code="bad-setting"
+        )
+    live = {key: value for key, value in request.known_values.items() if key not in fixed}
+    return _Survey(running, nodes, first, fixed, live)
+
+
+async def _try_on_one_node(before: RollingRestart, after: RollingRestart, request: _Request, survey: _Survey) -> _Trial:
+    """Let one node take the settings: by a restart if that is needed, otherwise by `CONFIG SET`."""
+    outdated = await _outdated(after, survey.fixed)
+    if survey.fixed:
+        stopped = [name for name in after.cluster.addresses if name not in survey.views]
+        outdated += stopped
+
+    if outdated:
+        candidates = outdated
+    elif await _outdated(after, request.unknown_defaults):
+        # No command tells the default of a setting, so a server is restarted without it, and then asked.
+        candidates = [survey.first]
+    else:
+        await _try_live(survey)
+        return _Trial(survey.live)
+
+    await _check_restart(before, after, candidates)
+    await warn_of_lost_settings(after.change, survey.running.only(candidates), request.keys)
+    restarted = await after.try_first(candidates, before)
+    defaults = await read_settings(restarted[0], after.clients, request.unknown_defaults - survey.fixed) or {}
+    return _Trial({**survey.live, **defaults}, restarted, [name for name in outdated if name not in restarted])
+
+
+async def _try_live(survey: _Survey) -> None:
+    """Give the live values to the first node. Raises `UsageError` if it refuses them."""
+    if not survey.live:
+        return
+    reply = (await survey.running.run(survey.first, config_set(survey.live)))[0]
+    if not isinstance(reply, ServerError):
+        return
+    key, _, reason = re.sub(r".*argument '(.*?)'\) - ", r"\1\n", reply.text).rpartition("\n")
+    what = f"{key}={survey.live[key]}" if key in survey.live else "the settings"
+    raise UsageError(f"{survey.first} refuses {what}: {reason}; nothing was changed", code="bad-setting")
+
+
+async def _check_restart(before: RollingRestart, after: RollingRestart, names: Collection[str]) -> None:
+    """Raise `Conflict` unless these nodes can restart safely, with the old settings and with the new ones."""
+    views = await after.clients.poll_patiently()
+    refuse_unhealthy(after.cluster, views, names, patient=True)
+    lone_primaries(after.plan, names, views)
+    await before.check(names, views)
+
+
+async def _record_settings(after: RollingRestart, request: _Request, survey: _Survey, trial: _Trial) -> None:
+    """Record the new settings, and that they have not reached all nodes yet."""
+    # Once the record says so, a server starts from its append-only file. So that file has to be written first.
+    if trial.live.get("appendonly", "").lower() == "yes":
+        await switch_on_appending(survey.running)
+    runs = {name: view.run for name, view in survey.views.items()}
+    unfinished = UnfinishedSet(request.given, request.unset, runs)
+    await _record_unfinished(after.change, [*_other_unfinished(after.change, request.keys), unfinished])
+    await after.cluster.runtime.amend(after.plan)
+
+
+async def _change_other_nodes(after: RollingRestart, survey: _Survey, trial: _Trial) -> None:
+    """Give all running nodes the live values and the new configuration file, and restart the outdated nodes."""
+    running = survey.running
+    if trial.live:
+        keys = listing(list(trial.live), 3)
+        total = plural(len(running.names), "node")
+        with after.reporter.phase("set", f"Setting {keys}", f"Set {keys} on {total}"):
+            await running.run_checked({name: [config_set(trial.live)] for name in running.names})
+    await write_configuration(after.plan, after.cluster, running)
+    if trial.outdated:
+        await after.run(trial.outdated)
+    elif survey.fixed and not trial.restarted:
+        # A killed command may have restarted the last server, and not have seen it join.
+        await after.settle()
+
+
+def _refuse_fewer_databases(request: _Request, nodes: Mapping[str, NodeView]) -> None:
+    default = "1" if "cluster-databases" in request.unknown_defaults else ""
+    wanted = request.known_values.get("cluster-databases", default)
+    if not wanted.isdecimal():
+        return
+    for name, view in nodes.items():
+        lost = [database for database in view.keys if int(database.removeprefix("db")) >= int(wanted)]
+        if lost:
+            hint = "move them to another database, or delete them"
+            raise Conflict(f"{name} has keys in {listing(lost)}, which would be gone", code="data-loss", hint=hint)
+
+
+async def _fixed_keys(name: str, clients: Clients, keys: Collection[str]) -> set[str]:
+    """Return the settings that a server only takes when it starts. It says so when it is given their present values."""
+    present = await read_settings(name, clients, keys) or {}
+    for key in keys:
+        if key not in present:
+            hint = await _suggest_setting(name, clients, key)
+            raise UsageError(f"{name} has no setting {key}", code="bad-setting", hint=hint)
+    replies = await clients.run(name, *(("CONFIG", "SET", *pair) for pair in present.items()))
+    return {key for key, reply in zip(present, replies, strict=True) if "can't set" in str(reply)}
+
+
+async def _suggest_setting(name: str, clients: Clients, misspelt: str) -> str:
+    """Return a hint that names the node's most similar setting. It is empty if none is similar."""
+    replies = await clients.run_checked({name: [("CONFIG", "GET", "*")]})
+    (keys_and_values,) = replies[name]
+    similar = get_close_matches(misspelt, keys_and_values[::2])
+    return f"did you mean {similar[0]}?" if similar else ""
+
+
+async def _outdated(after: RollingRestart, keys: Collection[str]) -> list[str]:
+    """Return the running nodes that would have another value for one of these settings after a restart."""
+    if not keys:
+        return []
+    cluster = after.cluster
+    wanted = after.plan.spec.settings
+    running = after.clients.only(cluster.record.running)
+    present = await present_settings(cluster, running, also=wanted)
+    differing = {name: set(map(usual_name, deviations(values, wanted))) for name, values in present.items()}
+    asked = set(map(usual_name, keys))
+    return [name for name in running.names if asked & differing.get(name, asked)]
+
+
+async def _change_stopped(after: RollingRestart) -> None:
+    """Let one server start with the new settings, stop it again, and record them."""
+    plan = after.plan
+    name = (plan.replicas or plan.primaries)[0].name
+    with after.reporter.phase("trial", f"Trying {name}", f"Tried {name}"):
+        try:
+            await after.start([name])
+        except BootstrapError as error:
+            error.hint = "nothing was changed"
+            raise
+        finally:
+            await to_the_end(partial(after.stop, [name]))
+    await after.cluster.runtime.amend(plan)
 
 
 def _other_unfinished(change: Change[Managed], keys: Collection[str]) -> list[UnfinishedSet]:
@@ -126,130 +388,3 @@ def _other_unfinished(change: Change[Managed], keys: Collection[str]) -> list[Un
 async def _record_unfinished(change: Change[Managed], unfinished: Sequence[UnfinishedSet]) -> None:
     if tuple(unfinished) != change.stored.unfinished_sets:
         await change.record(replace(change.stored, unfinished_sets=tuple(unfinished)))
-
-
-def _refuse_keys(cluster: str, given: Mapping[str, str], unset: Collection[str]) -> None:
-    for key in (*given, *unset):
-        if key in ("requirepass", "masterauth", "primaryauth"):
-            hint = f"write it into a file, and run `valkey-bootstrap set {cluster} --password-file FILE`"
-            raise UsageError("a password needs a flag of its own, which keeps it secret", code="bad-setting", hint=hint)
-        reason = "servers would start without their keys" if key in FILE_SETTINGS else RESERVED_SETTINGS.get(key)
-        if key in given and key in unset:
-            reason = "it is set and taken back in one command"
-        if reason:
-            raise UsageError(f"{key} cannot be changed: {reason.partition(';')[0]}", code="bad-setting")
-
-
-async def warn_if_served(cluster: Managed, reporter: Reporter) -> None:
-    try:
-        async with cluster.runtime.claim(f"{cluster.name}.serve"):
-            pass
-    except Conflict:
-        reporter.warn(
-            "`serve` runs this cluster, and applies its own flags and variables at each start: change these, too"
-        )
-
-
-async def _change_running(
-    before: RollingRestart,
-    after: RollingRestart,
-    given: Mapping[str, str],
-    unset: Collection[str],
-    request: UnfinishedSet,
-) -> None:
-    cluster, running = after.cluster, after.clients.only(after.cluster.record.running)
-    views = await running.poll_patiently()
-    if views.keys() != answering_nodes(views).keys():
-        raise not_healthy(cluster, agree(views, cluster.announced), len(views))
-    _refuse_fewer_databases(given, unset, views)
-    request = replace(request, runs={name: view.run for name, view in answering_nodes(views).items()})
-    first = min(answering_nodes(views), key=lambda name: answering_nodes(views)[name].myself.role == "primary")
-    fixed = await _fixed_keys(first, running, [*given, *unset])
-    live = {key: value for key, value in given.items() if key not in fixed}
-    if "appendonly" in given and (fixed or unset):
-        raise UsageError(
-            "appendonly needs a command of its own: servers must not restart meanwhile", code="bad-setting"
-        )
-
-    # 1. One node tries. No command tells the default of a setting, so a server is restarted without it, and then asked.
-    restarting = await _outdated(after, fixed) + [name for name in cluster.addresses if fixed and name not in views]
-    trying = restarting or ([first] if await _outdated(after, unset) else [])
-    tried: list[str] = []
-    if trying:
-        views = await after.clients.poll_patiently()
-        refuse_unhealthy(cluster, views, trying, patient=True)
-        lone_primaries(after.plan, trying, views)
-        await before.check(trying, views)
-        await warn_of_lost_settings(after.change, running.only(trying), {*given, *unset})
-        tried = await after.try_first(trying, before)
-        live |= await read_settings(tried[0], after.clients, set(unset) - fixed) or {}
-    elif live and isinstance(refusal := (await running.run(first, config_set(live)))[0], ServerError):
-        key, reason = re.sub(r".*argument '(.*?)'\) - ", r"\1\n", refusal.text).rpartition("\n")[::2]
-        what = f"{key}={live[key]}" if key in live else "the settings"
-        raise UsageError(f"{first} refuses {what}: {reason}; nothing was changed", code="bad-setting")
-
-    # 2. The record changes. From then on, a server starts from its append-only file if the record says so.
-    if live.get("appendonly", "").lower() == "yes":
-        await switch_on_appending(running)
-    await _record_unfinished(
-        after.change, [*_other_unfinished(after.change, {*request.given, *request.unset}), request]
-    )
-    await cluster.runtime.amend(after.plan)
-
-    # 3. The other nodes follow.
-    if live:
-        keys, total = listing(list(live), 3), plural(len(running.names), "node")
-        with after.reporter.phase("set", f"Setting {keys}", f"Set {keys} on {total}"):
-            await running.run_checked({name: [config_set(live)] for name in running.names})
-    await write_configuration(after.plan, cluster, running)
-    if rest := [name for name in restarting if name not in tried]:
-        await after.run(rest)
-    elif fixed and not tried:
-        # A killed command may have restarted the last server, and not have seen it join.
-        await after.settle()
-
-
-def _refuse_fewer_databases(given: Mapping[str, str], unset: Collection[str], views: Views) -> None:
-    wanted = given.get("cluster-databases", "1" if "cluster-databases" in unset else "")
-    for name, view in answering_nodes(views).items() if wanted.isdecimal() else ():
-        if lost := [database for database in view.keys if int(database.removeprefix("db")) >= int(wanted)]:
-            hint = "move them to another database, or delete them"
-            raise Conflict(f"{name} has keys in {listing(lost)}, which would be gone", code="data-loss", hint=hint)
-
-
-async def _fixed_keys(name: str, clients: Clients, keys: Collection[str]) -> set[str]:
-    """Return the settings that a server only takes when it starts. It says so when it is given their present values."""
-    present = await read_settings(name, clients, keys) or {}
-    for key in (key for key in keys if key not in present):
-        (everything,) = (await clients.run_checked({name: [("CONFIG", "GET", "*")]}))[name]
-        hint = next((f"did you mean {meant}?" for meant in get_close_matches(key, everything[::2])), "")
-        raise UsageError(f"{name} has no setting {key}", code="bad-setting", hint=hint)
-    replies = await clients.run(name, *(("CONFIG", "SET", *pair) for pair in present.items()))
-    return {key for key, reply in zip(present, replies, strict=True) if "can't set" in str(reply)}
-
-
-async def _outdated(after: RollingRestart, keys: Collection[str]) -> list[str]:
-    """Return the running nodes that would have another value for one of these settings after a restart."""
-    if not keys:
-        return []
-    cluster, wanted = after.cluster, after.plan.spec.settings
-    running = after.clients.only(cluster.record.running)
-    present = await present_settings(cluster, running, also=wanted)
-    differing = {name: set(map(usual_name, deviations(values, wanted))) for name, values in present.items()}
-    asked = set(map(usual_name, keys))
-    return [name for name in running.names if asked & differing.get(name, asked)]
-
-
-async def _change_stopped(after: RollingRestart) -> None:
-    """Let one server start with the new settings, stop it again, and record them."""
-    cluster, plan = after.cluster, after.plan
-    name = (plan.replicas or plan.primaries)[0].name
-    with after.reporter.phase("trial", f"Trying {name}", f"Tried {name}"):
-        try:
-            await after.start([name])
-        except BootstrapError as error:
-            error.hint = "nothing was changed"
-            raise
-        finally:
-            await to_the_end(partial(after.stop, [name]))
-    await cluster.runtime.amend(plan)
