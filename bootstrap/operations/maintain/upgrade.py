@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Collection
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import PurePath
 from typing import Any
@@ -16,13 +16,14 @@ from valkey_bootstrap.operations.observe.status import Status, make_status
 from valkey_bootstrap.operations.reshape.failover import best_replica
 from valkey_bootstrap.operations.security.protection import write_configuration
 from valkey_bootstrap.operations.servers.unsaved_settings import warn_of_lost_settings
-from valkey_bootstrap.operations.state.frame import changing
+from valkey_bootstrap.operations.state.frame import Change, changing
 from valkey_bootstrap.operations.state.table import Condition, Intent
 from valkey_bootstrap.planning.configuration import ANNOUNCE_HOSTNAME, ENDPOINT_TYPE
 from valkey_bootstrap.planning.plan import FORMAT_VERSION, Plan, PlannedNode, UnfinishedChange
 from valkey_bootstrap.planning.site import ServerInfo
 from valkey_bootstrap.planning.spec import Pull
 from valkey_bootstrap.planning.text import listing
+from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment, Managed, managed
 from valkey_bootstrap.reconcile.rules.migrations import reads_keys_of
 from valkey_bootstrap.reconcile.rules.views import Views, answering_nodes
@@ -46,7 +47,9 @@ class Upgrade:
 
     def as_dict(self) -> dict[str, Any]:
         """Return the JSON form: that of `status`, if there is one, with ``server`` and ``steps[]``."""
-        document = self.status.as_dict() if self.status else {"format_version": FORMAT_VERSION, "name": self.name}
+        document: dict[str, Any] = {"format_version": FORMAT_VERSION, "name": self.name}
+        if self.status:
+            document = self.status.as_dict()
         return document | {"server": self.server, "steps": [{"node": node, "text": text} for node, text in self.steps]}
 
 
@@ -59,56 +62,51 @@ class UpgradeTarget:
     pull: Pull = "missing"
 
 
+@dataclass(frozen=True, slots=True)
+class _Survey:
+    """What an upgrade finds before it changes anything.
+
+    Args:
+        plan: the plan with the new server.
+        running: node -> the server that it runs now. Only the nodes that answer are here.
+        outdated: the nodes that have to restart.
+    """
+
+    plan: Plan
+    views: Views
+    running: Mapping[str, ServerInfo]
+    outdated: Sequence[str]
+
+
 async def upgrade(
     deployment: Deployment, target: UpgradeTarget, reporter: Reporter, *, timeout: float, dry_run: bool = False
 ) -> Upgrade:
     """Restart all nodes that run another server. The record names the old one until all have the new one."""
     own = managed(deployment, "upgrade them")
     async with changing(own, Intent("upgrade"), reporter) as change, change.cluster.clients() as clients:
-        cluster, record = change.cluster, change.cluster.record
-        resumed = change.state.has(Condition.UPGRADING)
-        new = replace(cluster, runtime=cluster.runtime.with_server(_path(cluster, target), pull=target.pull))
+        cluster = change.cluster
+        upgraded = _with_new_server(cluster, target)
         if not dry_run:
-            await new.runtime.fetch(record, reporter)
-        plan, views = await plan_with(new), await clients.poll_patiently()
-        path, flag = plan.server.path, "image" if target.image else "server"
-        plan = replace(plan, spec=replace(plan.spec, image=target.image, server=target.server and path))
-        running = {name: ServerInfo(view.flavor, view.version, "") for name, view in answering_nodes(views).items()}
-        # Another build of the same version cannot be told from the old one, so that all nodes restart again.
-        rebuilt = str(plan.server) == record.server and path != record.server_path
-        names = [name for name in views if rebuilt or str(running.get(name)) != str(plan.server)]
-        refuse_unhealthy(cluster, views, names if resumed else (), patient=True)
-        _refuse_unreadable(plan.server, running.values(), record.server_modules)
-        steps = _steps(plan, names, views)
-        if stuck := {str(old) for old in running.values() if not reads_keys_of(plan.server, old)}:
-            reporter.warn(f"this cannot be undone: {listing(sorted(stuck))} cannot read what {plan.server} writes")
+            await upgraded.runtime.fetch(cluster.record, reporter)
+        survey = await _survey_servers(upgraded, target, clients)
+        _refuse_unsafe(change, survey)
+        steps = _describe_steps(survey)
+        _warn_if_irreversible(survey, reporter)
+        server = str(survey.plan.server)
         if dry_run:
-            return Upgrade(cluster.name, str(plan.server), steps)
+            return Upgrade(cluster.name, server, steps)
 
-        after = RollingRestart(
-            change, new, await prepared(plan, new.runtime), clients, timeout, tuple(running.values())
-        )
-        await after.check(names, views)
-        await warn_of_lost_settings(change, clients.only(running.keys() & names))
-        old = replace(cluster, runtime=cluster.runtime.with_server((await plan_with(cluster)).server.path))
-        before = replace(after, cluster=old, plan=await prepared(await plan_with(old), old.runtime))
+        plan = await prepared(survey.plan, upgraded.runtime)
+        after = RollingRestart(change, upgraded, plan, clients, timeout, tuple(survey.running.values()))
+        await _check_restarts(after, survey)
+        before = await _with_old_server(cluster, after)
         mixed = replace(after, plan=_beside_older(after.plan, before.plan))
-        command = shlex.join(["upgrade", f"--{flag}", path])
-        await cluster.runtime.amend(replace(before.plan, underway=UnfinishedChange(command, ())))
-        if running and running.keys() <= set(names) and before.plan.server != plan.server:
-            tried = await mixed.try_first(names, before)
-            names = [name for name in names if name not in tried]
-        try:
-            views = await (mixed.run(names) if names else mixed.settle())
-            if mixed.plan != after.plan:
-                await clients.run_checked({name: [("CONFIG", "SET", ENDPOINT_TYPE, "ip")] for name in clients.names})
-                await write_configuration(after.plan, new, clients)
-                views = await after.settle()
-        except BootstrapError as error:
-            error.hint = "; ".join(filter(None, (error.hint, "then run the same command again")))
-            raise
+
+        await _record_underway(cluster, before.plan, target, survey.plan.server)
+        remaining = await _try_on_one_node(before, mixed, survey)
+        views = await _upgrade_other_nodes(mixed, after, remaining)
         await cluster.runtime.amend(after.plan)
-        return Upgrade(cluster.name, str(plan.server), steps, make_status(cluster, await change.final_state(), views))
+        return Upgrade(cluster.name, server, steps, make_status(cluster, await change.final_state(), views))
 
 
 async def finish_upgrade(cluster: Managed, reporter: Reporter, *, timeout: float) -> None:
@@ -119,17 +117,100 @@ async def finish_upgrade(cluster: Managed, reporter: Reporter, *, timeout: float
     await upgrade(cluster, target, reporter, timeout=timeout)
 
 
-def _path(cluster: Managed, target: UpgradeTarget) -> str:
-    in_containers = cluster.record.network is not None
-    wanted, other = (target.image, target.server) if in_containers else (target.server, target.image)
-    if not wanted or other:
-        runs, flag = ("in containers", "--image IMAGE") if in_containers else ("as local processes", "--server PATH")
-        hint = f"name its new server: `valkey-bootstrap upgrade {cluster.name} {flag}`"
-        raise UsageError(f'"{cluster.name}" runs {runs}, with {cluster.record.server_path}', hint=hint)
+def _with_new_server(cluster: Managed, target: UpgradeTarget) -> Managed:
+    """Return the cluster with a runtime that starts the new server."""
+    path = _new_server_path(cluster, target)
     if cluster.spec.ephemeral:
         message = f'the data of "{cluster.name}" would be deleted with its containers, since it has no volumes'
         raise Conflict(message, code="data-loss", hint="create another cluster with this image")
-    return wanted
+    return replace(cluster, runtime=cluster.runtime.with_server(path, pull=target.pull))
+
+
+def _new_server_path(cluster: Managed, target: UpgradeTarget) -> str:
+    """Return the image or the binary. Raises `UsageError` unless the target names only the cluster's kind."""
+    if cluster.record.network is not None:
+        if target.image and not target.server:
+            return target.image
+        raise _wrong_target(cluster, runs="in containers", flag="--image IMAGE")
+    if target.server and not target.image:
+        return target.server
+    raise _wrong_target(cluster, runs="as local processes", flag="--server PATH")
+
+
+def _wrong_target(cluster: Managed, *, runs: str, flag: str) -> UsageError:
+    hint = f"name its new server: `valkey-bootstrap upgrade {cluster.name} {flag}`"
+    return UsageError(f'"{cluster.name}" runs {runs}, with {cluster.record.server_path}', hint=hint)
+
+
+async def _survey_servers(upgraded: Managed, target: UpgradeTarget, clients: Clients) -> _Survey:
+    """Plan the cluster with the new server, and find the nodes that do not run it."""
+    record = upgraded.record
+    plan = await plan_with(upgraded)
+    views = await clients.poll_patiently()
+    new = plan.server
+    plan = replace(plan, spec=replace(plan.spec, image=target.image, server=target.server and new.path))
+    running = {name: ServerInfo(view.flavor, view.version, "") for name, view in answering_nodes(views).items()}
+    # Another build of the same version cannot be told from the old one, so that all nodes restart again.
+    rebuilt = str(new) == record.server and new.path != record.server_path
+    outdated = [name for name in views if rebuilt or str(running.get(name)) != str(new)]
+    return _Survey(plan, views, running, outdated)
+
+
+def _refuse_unsafe(change: Change[Managed], survey: _Survey) -> None:
+    """Raise `Conflict` if the cluster is not healthy, or if the new server cannot read its data."""
+    cluster = change.cluster
+    resumed = change.state.has(Condition.UPGRADING)
+    may_be_silent = survey.outdated if resumed else ()
+    refuse_unhealthy(cluster, survey.views, may_be_silent, patient=True)
+    _refuse_unreadable(survey.plan.server, survey.running.values(), cluster.record.server_modules)
+
+
+def _refuse_unreadable(new: ServerInfo, running: Collection[ServerInfo], modules: Collection[str]) -> None:
+    for old in running:
+        if not reads_keys_of(old, new):
+            hint = "choose a newer version" if old.flavor == new.flavor else f"stay with {old.flavor}"
+            raise Conflict(f"{new} cannot read the data of {old}", code="older-server", hint=hint)
+    missing = {PurePath(path).name for path in modules} - {PurePath(path).name for path in new.modules}
+    if missing:
+        message = f"{new.path} lacks modules that the data may need: {listing(sorted(missing))}"
+        raise Conflict(message, code="older-server", hint="choose an image that has them")
+
+
+def _describe_steps(survey: _Survey) -> tuple[tuple[str, str], ...]:
+    """Return the nodes in the order in which they restart, each with what happens to it."""
+    views = survey.views
+    at_once, following = restart_order(survey.outdated, views)
+    alone = lone_primaries(survey.plan, survey.outdated, views)
+
+    def describe(name: str) -> str:
+        if name in alone:
+            return "restarts in place: it has no replica, so its slots are away for 2 s and the time to load its data"
+        if name in at_once or not answering_nodes(views)[name].myself.slots:
+            return "restarts"
+        return f"hands over to {best_replica(name, views) or 'its replica'}, and restarts"
+
+    return tuple((name, describe(name)) for name in (*at_once, *following))
+
+
+def _warn_if_irreversible(survey: _Survey, reporter: Reporter) -> None:
+    new = survey.plan.server
+    too_old = {str(old) for old in survey.running.values() if not reads_keys_of(new, old)}
+    if too_old:
+        reporter.warn(f"this cannot be undone: {listing(sorted(too_old))} cannot read what {new} writes")
+
+
+async def _check_restarts(after: RollingRestart, survey: _Survey) -> None:
+    """Say what would be lost or missing when the outdated nodes restart."""
+    await after.check(survey.outdated, survey.views)
+    await warn_of_lost_settings(after.change, after.clients.only(survey.running.keys() & survey.outdated))
+
+
+async def _with_old_server(cluster: Managed, after: RollingRestart) -> RollingRestart:
+    """Return the restart after which nodes run the recorded server again."""
+    old_path = (await plan_with(cluster)).server.path
+    old = replace(cluster, runtime=cluster.runtime.with_server(old_path))
+    plan = await prepared(await plan_with(old), old.runtime)
+    return replace(after, cluster=old, plan=plan)
 
 
 def _beside_older(new: Plan, old: Plan) -> Plan:
@@ -138,34 +219,51 @@ def _beside_older(new: Plan, old: Plan) -> Plan:
     Before Valkey 8.1, a server can announce an address for clients only as its host name. As long as one of these runs,
     all others have to announce and prefer host names, too.
     """
-
-    def both(node: PlannedNode, was: PlannedNode) -> PlannedNode:
-        kept = {key: was.setting(key) for key in (ANNOUNCE_HOSTNAME, ENDPOINT_TYPE)}
-        by_name = was.setting(ENDPOINT_TYPE) == "hostname"
-        return replace(node, settings=tuple((dict(node.settings) | kept).items())) if by_name else node
-
-    return replace(new, nodes=tuple(map(both, new.nodes, old.nodes)))
+    return replace(new, nodes=tuple(map(_keep_host_name, new.nodes, old.nodes)))
 
 
-def _refuse_unreadable(new: ServerInfo, running: Collection[ServerInfo], modules: Collection[str]) -> None:
-    for old in running:
-        if not reads_keys_of(old, new):
-            hint = "choose a newer version" if old.flavor == new.flavor else f"stay with {old.flavor}"
-            raise Conflict(f"{new} cannot read the data of {old}", code="older-server", hint=hint)
-    if missing := {PurePath(path).name for path in modules} - {PurePath(path).name for path in new.modules}:
-        message = f"{new.path} lacks modules that the data may need: {listing(sorted(missing))}"
-        raise Conflict(message, code="older-server", hint="choose an image that has them")
+def _keep_host_name(new: PlannedNode, old: PlannedNode) -> PlannedNode:
+    kept = {key: old.setting(key) for key in (ANNOUNCE_HOSTNAME, ENDPOINT_TYPE)}
+    if kept[ENDPOINT_TYPE] != "hostname":
+        return new
+    settings = dict(new.settings) | kept
+    return replace(new, settings=tuple(settings.items()))
 
 
-def _steps(plan: Plan, names: Collection[str], views: Views) -> tuple[tuple[str, str], ...]:
-    """Return the nodes in the order in which they restart, each with what happens to it."""
-    (at_once, following), alone = restart_order(names, views), lone_primaries(plan, names, views)
+async def _record_underway(cluster: Managed, old_plan: Plan, target: UpgradeTarget, new: ServerInfo) -> None:
+    """Record the command that finishes this upgrade. `finish_upgrade` reads it."""
+    flag = "--image" if target.image else "--server"
+    command = shlex.join(["upgrade", flag, new.path])
+    await cluster.runtime.amend(replace(old_plan, underway=UnfinishedChange(command, ())))
 
-    def step(name: str) -> str:
-        if name in alone:
-            return "restarts in place: it has no replica, so its slots are away for 2 s and the time to load its data"
-        if name in at_once or not answering_nodes(views)[name].myself.slots:
-            return "restarts"
-        return f"hands over to {best_replica(name, views) or 'its replica'}, and restarts"
 
-    return tuple((name, step(name)) for name in (*at_once, *following))
+async def _try_on_one_node(before: RollingRestart, mixed: RollingRestart, survey: _Survey) -> Sequence[str]:
+    """Try the new server on one node, unless a node runs it already. Return the nodes that still have to restart."""
+    none_upgraded = survey.running.keys() <= set(survey.outdated)
+    if survey.running and none_upgraded and before.plan.server != survey.plan.server:
+        tried = await mixed.try_first(survey.outdated, before)
+        return [name for name in survey.outdated if name not in tried]
+    return survey.outdated
+
+
+async def _upgrade_other_nodes(mixed: RollingRestart, after: RollingRestart, names: Sequence[str]) -> Views:
+    """Restart these nodes with the new server, and return the views of the last poll."""
+    try:
+        if names:
+            views = await mixed.run(names)
+        else:
+            views = await mixed.settle()
+        if mixed.plan != after.plan:
+            views = await _stop_preferring_host_names(after)
+    except BootstrapError as error:
+        error.hint = "; ".join(filter(None, (error.hint, "then run the same command again")))
+        raise
+    return views
+
+
+async def _stop_preferring_host_names(after: RollingRestart) -> Views:
+    """End what `_beside_older` began, now that no older server runs."""
+    clients = after.clients
+    await clients.run_checked({name: [("CONFIG", "SET", ENDPOINT_TYPE, "ip")] for name in clients.names})
+    await write_configuration(after.plan, after.cluster, clients)
+    return await after.settle()
