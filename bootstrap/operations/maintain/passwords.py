@@ -45,8 +45,7 @@ async def change_password(deployment: Deployment, password: str | None, reporter
     """Let all nodes accept a new password beside the old one, and use it themselves. None generates one."""
     own = managed(deployment, "change their password")
     with_user(own.spec, Login(password))
-    intent = Intent("set --generate-password") if password is None else Intent("set --password-file", digest(password))
-    async with changing(own, intent, reporter) as change:
+    async with changing(own, _intent(password), reporter) as change:
         plan = await plan_again(change.cluster, reporter)
         await warn_if_served(change.cluster, reporter)
         if change.cluster.spec.user is None:
@@ -55,14 +54,20 @@ async def change_password(deployment: Deployment, password: str | None, reporter
         return await with_stored_login(change.cluster)
 
 
+def _intent(password: str | None) -> Intent:
+    if password is None:
+        return Intent("set --generate-password")
+    return Intent("set --password-file", digest(password))
+
+
 async def _add_password(change: Change[Managed], plan: Plan, password: str | None) -> None:
-    cluster, runtime = change.cluster, change.cluster.runtime
+    cluster = change.cluster
+    runtime = cluster.runtime
     async with cluster.clients() as clients:
         await _require_all(cluster, clients)
         files = (await load_secrets(plan, runtime, cluster.access, clients, starting=())).files
         present = files[PASSWORD_FILE].decode()
-        # With two passwords, this call repeats the one that added the second.
-        new = present if change.stored.two_passwords else password or token_urlsafe(PASSWORD_BYTES)
+        new = _new_password(change, present, password)
         total = plural(len(clients.names), "node")
         with change.reporter.phase("password", "Adding the password", f"Added the password on {total}"):
             await _change_user(cluster, clients, f"#{digest(new)}", saving=ACL_FILE in files)
@@ -74,10 +79,18 @@ async def _add_password(change: Change[Managed], plan: Plan, password: str | Non
             await write_configuration(plan, cluster, clients)
 
 
+def _new_password(change: Change[Managed], present: str, given: str | None) -> str:
+    if change.stored.two_passwords:
+        # This call repeats the one that added the second password.
+        return present
+    return given or token_urlsafe(PASSWORD_BYTES)
+
+
 async def retire_old_password(deployment: Deployment, reporter: Reporter) -> Managed:
     """Let no node accept the password from before `change_password`. Clients that are logged in stay so."""
     async with changing(managed(deployment, "change their password"), Intent("set --retire-old"), reporter) as change:
-        runtime, name = change.cluster.runtime, change.cluster.name
+        runtime = change.cluster.runtime
+        name = change.cluster.name
         plan = await plan_again(change.cluster, reporter)
         stored = await runtime.stored_secrets(name)
         new = newest_of_two_passwords(stored)
@@ -104,7 +117,8 @@ async def retire_old_password(deployment: Deployment, reporter: Reporter) -> Man
 
 async def _set_first_password(change: Change[Managed], password: str | None) -> Managed:
     """Protect a cluster that had no password. Servers cannot accept clients with and without one at the same time."""
-    cluster, runtime = change.cluster, change.cluster.runtime
+    cluster = change.cluster
+    runtime = cluster.runtime
     stored = await runtime.stored_secrets(cluster.name)
     begun = stored.files.get(PASSWORD_FILE, b"").decode()
     new = password or begun or token_urlsafe(PASSWORD_BYTES)
@@ -135,8 +149,10 @@ async def _require_all(cluster: Managed, clients: Clients) -> None:
 
 async def _change_user(cluster: Managed, clients: Clients, *rules: str, saving: bool) -> None:
     """Change the cluster's own user on all nodes. With `saving`, also in their ACL files, and in that for new nodes."""
-    change = ("ACL", "SETUSER", cluster.spec.user or DEFAULT_USER, *rules)
-    await _run_secretly(clients, [change, ("ACL", "SAVE")] if saving else [change])
+    commands: list[Command] = [("ACL", "SETUSER", cluster.spec.user or DEFAULT_USER, *rules)]
+    if saving:
+        commands.append(("ACL", "SAVE"))
+    await _run_secretly(clients, commands)
     if saving:
         users = await cluster.runtime.read(cluster.name, clients.names[0], ACL_FILE)
         await cluster.runtime.store_secrets(cluster.name, {ACL_FILE: users})

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
+from typing import NamedTuple
 
 import anyio
 
@@ -33,7 +34,7 @@ from valkey_bootstrap.reconcile.loop import Loop
 from valkey_bootstrap.reconcile.rules.agreement import Agreement, DoubtKind, agree, summarize
 from valkey_bootstrap.reconcile.rules.next_steps import Goal
 from valkey_bootstrap.reconcile.rules.topology import current_layout, lost_nodes
-from valkey_bootstrap.reconcile.rules.views import Silent, Views, answering_nodes
+from valkey_bootstrap.reconcile.rules.views import Silent, View, Views, answering_nodes
 from valkey_bootstrap.reconcile.tuning import fast_window, in_use, own_window
 
 Tell = Callable[[str], None]
@@ -66,17 +67,30 @@ def refuse_unhealthy(cluster: Managed, views: Views, names: Collection[str], *, 
 
     With `patient`, doubts that pass by themselves are no obstacle: `RollingRestart.run` waits for their end.
     """
-    agreement, silent = agree(views, cluster.announced), views.keys() - answering_nodes(views).keys()
+    agreement = agree(views, cluster.announced)
+    silent = views.keys() - answering_nodes(views).keys()
     # A server that runs a script does not stop before the script ends.
-    busy = any(isinstance(view := views[name], Silent) and view.code == "busy" for name in names)
+    busy = any(_is_busy(views[name]) for name in names)
     if silent and silent <= set(names) and (patient or not busy):
         return
-    if not agreement.only(*(_PASSING if patient else ())):
+    tolerated = _PASSING if patient else ()
+    if not agreement.only(*tolerated):
         raise not_healthy(cluster, agreement, len(views))
 
 
-def restart_order(names: Collection[str], views: Views) -> tuple[list[str], list[str]]:
-    """Return the nodes that restart at once, and those that follow one by one, replicas before primaries.
+def _is_busy(view: View) -> bool:
+    return isinstance(view, Silent) and view.code == "busy"
+
+
+class RestartOrder(NamedTuple):
+    """The nodes that restart at once, and those that follow one by one."""
+
+    at_once: list[str]
+    following: list[str]
+
+
+def restart_order(names: Collection[str], views: Views) -> RestartOrder:
+    """Return the order in which these nodes restart: replicas before primaries.
 
     A primary can hand over only while all nodes agree. So nodes that do not answer come first, and so do replicas
     that cannot follow a primary that answers. Those of a silent one may have the last copy of its keys.
@@ -86,7 +100,8 @@ def restart_order(names: Collection[str], views: Views) -> tuple[list[str], list
     stuck = {name for name, view in nodes.items() if view.link == "down" and view.myself.primary in ids}
     working = {name: view.myself.role for name, view in nodes.items() if name not in stuck}
     following = sorted((name for name in names if name in working), key=lambda name: working[name] == "primary")
-    return [name for name in names if name not in working], following
+    at_once = [name for name in names if name not in working]
+    return RestartOrder(at_once, following)
 
 
 def lone_primaries(plan: Plan, names: Collection[str], views: Views) -> list[str]:
@@ -130,11 +145,14 @@ class RollingRestart:
 
     async def check(self, names: Collection[str], views: Views) -> None:
         """Say before a server stops what would be lost or missing, such as keys, a password or a certificate."""
-        runtime, record = self.cluster.runtime, self.cluster.record
+        runtime = self.cluster.runtime
+        record = self.cluster.record
         await save_again(runtime, record, self.clients)
-        if alone := lone_primaries(self.plan, record.running.intersection(names), views):
-            has, its = ("has", "its") if len(alone) == 1 else ("have", "their")
-            self.reporter.warn(f"{listing(alone)} {has} no replica: {its} slots are not available during the restart")
+        alone = lone_primaries(self.plan, record.running.intersection(names), views)
+        if len(alone) == 1:
+            self.reporter.warn(f"{listing(alone)} has no replica: its slots are not available during the restart")
+        elif alone:
+            self.reporter.warn(f"{listing(alone)} have no replica: their slots are not available during the restart")
         await load_secrets(self.plan, runtime, self.cluster.access, self.clients.only(record.running), starting=())
 
     async def run(self, names: Collection[str]) -> Views:
@@ -161,7 +179,10 @@ class RollingRestart:
             # An older server may not understand the file that a newer one writes.
             known = {name: await self.cluster.runtime.read(self.plan.name, name, NODES_FILE) for name in first}
             try:
-                await (self._restart(at_once, tell) if at_once else self._in_turn(first[0], tell))
+                if at_once:
+                    await self._restart(at_once, tell)
+                else:
+                    await self._in_turn(first[0], tell)
             except BootstrapError as error:
                 await to_the_end(partial(before.put_back, known, tell))
                 error.hint = f"{listing(first)} runs as before, and no other node was touched"
@@ -175,24 +196,34 @@ class RollingRestart:
     async def put_back(self, known: Mapping[str, bytes], tell: Tell) -> None:
         """Start nodes with the `nodes.conf` that they had, and record that no change is underway."""
         await self.stop(list(known))
-        for name in filter(known.get, known):
-            await self.cluster.runtime.put(self.plan.name, name, {NODES_FILE: known[name]})
+        for name, content in known.items():
+            if content:
+                await self.cluster.runtime.put(self.plan.name, name, {NODES_FILE: content})
         await self._restart(list(known), tell)
         await self.cluster.runtime.amend(self.plan)
 
     async def _in_turn(self, name: str, tell: Tell) -> Views:
-        views = await self.clients.poll_patiently()
-        nodes = answering_nodes(views)
-        if name in nodes and nodes[name].myself.slots and (replica := best_replica(name, views)) is not None:
-            # The old primary need not be in sync again: it stops now, and may be too old to read a full copy.
-            handed_over = Goal(self.plan.nodes, promoted(current_layout(nodes), replica))
-            views = await self.reach(handed_over, tell, may_remain=("replication", "hidden"))
+        views = await self._hand_over(name, tell)
         # Clients may have written the first keys meanwhile.
-        alone, began = lone_primaries(self.plan, [name], views), anyio.current_time()
+        alone = lone_primaries(self.plan, [name], views)
+        began = anyio.current_time()
         views = await self._restart([name], tell)
         if alone:
             self.reporter.warn(f"the slots of {name} were not available for {anyio.current_time() - began:.1f} s")
         return views
+
+    async def _hand_over(self, name: str, tell: Tell) -> Views:
+        """Let the best replica take over, if this node has slots and a replica. Return the views of the last poll."""
+        views = await self.clients.poll_patiently()
+        nodes = answering_nodes(views)
+        if name not in nodes or not nodes[name].myself.slots:
+            return views
+        replica = best_replica(name, views)
+        if replica is None:
+            return views
+        # The old primary need not be in sync again: it stops now, and may be too old to read a full copy.
+        handed_over = Goal(self.plan.nodes, promoted(current_layout(nodes), replica))
+        return await self.reach(handed_over, tell, may_remain=("replication", "hidden"))
 
     async def _restart(self, names: Sequence[str], tell: Tell) -> Views:
         """Restart servers at the same time, and wait until every node agrees."""
@@ -228,9 +259,8 @@ class RollingRestart:
         plainest = min((self.plan.server, *self.others), key=lambda server: server.has("cluster-ping-interval"))
         with anyio.move_on_after(self.timeout):
             # The settings are changed again after each restart: the restarted server has its configured ones.
-            async with fast_window(
-                own_window(replace(self.plan, server=plainest), in_use), self.clients, self.reporter
-            ):
+            window = own_window(replace(self.plan, server=plainest), in_use)
+            async with fast_window(window, self.clients, self.reporter):
                 return await loop.run(goal)
         text = f"the nodes did not agree after {self.timeout:g} s"
         raise not_in_time(self.cluster.command("doctor"), text, loop, goal)
