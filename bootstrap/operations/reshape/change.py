@@ -7,7 +7,7 @@ complete when every node agrees with it. What only rare changes need is imported
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import AsyncExitStack, contextmanager, nullcontext
+from contextlib import AsyncExitStack, contextmanager
 from dataclasses import dataclass
 from typing import Any
 
@@ -73,9 +73,9 @@ class ShapeChange:
 
     def as_dict(self) -> dict[str, Any]:
         """Return the JSON form: that of `status`, if there is one, with ``changed``, ``changes[]`` and ``moves[]``."""
-        document = (
-            self.status.as_dict() if self.status else {"format_version": FORMAT_VERSION, "name": self.deployment.name}
-        )
+        document: dict[str, Any] = {"format_version": FORMAT_VERSION, "name": self.deployment.name}
+        if self.status:
+            document = self.status.as_dict()
         return document | {
             "changed": self.changed,
             "seconds": round(self.seconds, 3),
@@ -140,25 +140,28 @@ def _removes_strangers(request: Request, deployment: Deployment) -> bool:
 
 
 async def _change(change: frame.Change[D], servers: ClusterServers, options: ChangeOptions) -> ShapeChange:
-    situation, reporter = servers.situation, options.reporter
+    situation = servers.situation
+    reporter = options.reporter
     async with situation.cluster.clients() as clients:
         # New servers are checked first. Otherwise `settle` could change data that they hold for another purpose.
-        views, finished_moves = await servers.look(clients), False
+        views = await servers.look(clients)
+        finished_moves = False
         if not options.dry_run:
             with reporter.phase("settle", "Looking at every node", "Looked at every node") as phase:
                 views, finished_moves = await _settle(servers, clients, views, phase, options)
         decision = decide_change(situation, views)
         await refuse_moves(clients, views, decision.moves)
         if options.dry_run:
-            return ShapeChange(situation.cluster, decision.changes, decision.moves, False, reporter.elapsed)
+            return ShapeChange(
+                situation.cluster, decision.changes, decision.moves, changed=False, seconds=reporter.elapsed
+            )
 
         if decision.empty and not await servers.left_unfinished(clients, views):
-            cluster, request = situation.cluster, situation.request
-            if isinstance(request, Scale) and request.replicas not in (None, situation.replicas):
-                # The next command has to know the number that the user asked for.
-                cluster = await servers.finish(decision.layout)
+            cluster = await _finish_unchanged(servers, decision)
             status = make_status(cluster, await change.final_state(), views)
-            return ShapeChange(cluster, (), (), finished_moves, reporter.elapsed, status)
+            return ShapeChange(
+                cluster, changes=(), moves=(), changed=finished_moves, seconds=reporter.elapsed, status=status
+            )
 
         for fault in await change.finish_other_work():
             reporter.warn(f"this fault was undone first: {describe_fault(fault)}")
@@ -170,7 +173,17 @@ async def _change(change: frame.Change[D], servers: ClusterServers, options: Cha
             cluster = await servers.finish(decision.layout)
     _warn_of_given_up(cluster, decision, reporter)
     status = make_status(cluster, await change.final_state(), {name: views[name] for name in cluster.addresses})
-    return ShapeChange(cluster, decision.changes, decision.moves, True, reporter.elapsed, status)
+    return ShapeChange(cluster, decision.changes, decision.moves, changed=True, seconds=reporter.elapsed, status=status)
+
+
+async def _finish_unchanged(servers: ClusterServers, decision: Decision) -> Deployment:
+    """Return the cluster after a request that changes no node and no slot."""
+    situation = servers.situation
+    request = situation.request
+    if isinstance(request, Scale) and request.replicas not in (None, situation.replicas):
+        # The next command has to know the number that the user asked for.
+        return await servers.finish(decision.layout)
+    return situation.cluster
 
 
 async def _settle(
@@ -180,10 +193,11 @@ async def _settle(
 
     Return the last views, and whether there were such moves.
     """
-    situation, reporter = servers.situation, options.reporter
+    situation = servers.situation
+    reporter = options.reporter
     views = await _await_calm(situation, clients, phase, views)
-    names = set(given_up(situation, views)) - answering_nodes(views).keys()
-    lost = [node for node in situation.nodes if node.name in names]
+    lost_names = set(given_up(situation, views)) - answering_nodes(views).keys()
+    lost = [node for node in situation.nodes if node.name in lost_names]
     if situation.unfinished and lost:
         from valkey_bootstrap.operations.servers.starting import promote_last_copies
 
@@ -192,9 +206,13 @@ async def _settle(
         views = await _await_calm(situation, clients, phase, coverage=False)
     # `settle` may give slots of a lost node to another one. So a replica that has their keys must take over before.
     refuse_early_removal(situation, lost_nodes(lost, views), views)
-    living, finished_moves = clients.only(answering_nodes(views)), False
+    living = clients.only(answering_nodes(views))
+    finished_moves = False
     half_moved = any(view.myself.open_slots for view in answering_nodes(views).values())
-    async with patient_window(await servers.window(living), living, reporter, views) if half_moved else nullcontext():
+    async with AsyncExitStack() as stack:
+        if half_moved:
+            window = await servers.window(living)
+            await stack.enter_async_context(patient_window(window, living, reporter, views))
         while await settle(
             situation.cluster, clients, views, phase, given_up=lost, timeout=options.timeout, again=options.again
         ):
@@ -257,8 +275,10 @@ def _advising(again: str) -> Iterator[None]:
 
 
 def _warn_of_given_up(cluster: Deployment, decision: Decision, reporter: Reporter) -> None:
-    # The folders of a managed cluster's nodes are deleted with them.
-    for name in decision.given_up if cluster.runtime is None else ():
+    if cluster.runtime is not None:
+        # The folders of a managed cluster's nodes are deleted with them.
+        return
+    for name in decision.given_up:
         reporter.warn(
             f"never start {name} again with its data folder: if its keys may still matter, first copy the folder"
         )

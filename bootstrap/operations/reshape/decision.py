@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from valkey_bootstrap.errors import Conflict
@@ -58,9 +58,16 @@ class Situation:
     host_names: Mapping[str | int, str] = field(default_factory=dict)
 
     @property
+    def all_nodes(self) -> dict[str, PlannedNode]:
+        """The existing nodes and the recruits, by name."""
+        return {node.name: node for node in (*self.nodes, *self.recruits)}
+
+    @property
     def resumed(self) -> UnfinishedChange | None:
         """The interrupted change, if the request repeats it. Another request replaces it."""
-        return self.unfinished if self.unfinished and self.unfinished.command == self.request.command else None
+        if self.unfinished and self.unfinished.command == self.request.command:
+            return self.unfinished
+        return None
 
     @property
     def loses_data(self) -> bool:
@@ -91,17 +98,16 @@ class Decision:
     def goal(self, nodes: Sequence[PlannedNode]) -> Goal:
         """Return the goal for the loop. `nodes` are all nodes, the leaving ones too, with their final addresses."""
         members = [node for node in nodes if self.layout.shard_of(node.name)]
-        return Goal(members, self.layout, [node for node in nodes if node.name in self.leaving], self.given_up)
+        leaving = [node for node in nodes if node.name in self.leaving]
+        return Goal(members, self.layout, leaving, self.given_up)
 
 
 def decide_change(situation: Situation, views: Views) -> Decision:
     """Return what the request changes. Raise `Conflict` if the nodes disagree, or if data or replicas would be lost."""
-    nodes = {node.name: node for node in (*situation.nodes, *situation.recruits)}
+    nodes = situation.all_nodes
     answers = answering_nodes(views)
     leaving = {name: nodes[name] for name in (*_asked_to_leave(situation, views), *_dropped(situation, views))}
-    # If no node answers, it is unknown which nodes have not joined.
-    unjoined = not_joined(list(nodes.values()), views) if answers else ()
-    outside = {node.name: node for node in unjoined if node.name in situation.newcomers - leaving.keys()}
+    outside = _not_yet_members(situation, leaving.keys(), views)
     dead = lost_nodes(list(leaving.values()), views)
 
     refuse_early_removal(situation, dead, views)
@@ -112,31 +118,54 @@ def decide_change(situation: Situation, views: Views) -> Decision:
         goal = _recorded_layout([node for node in situation.nodes if node.name not in leaving])
     else:
         _refuse_gaps(situation, now)
-        # Without an interruption, all requested nodes are added, even if some are members already: a command that was
-        # killed may have introduced them and done no more.
-        added = outside if situation.unfinished else situation.newcomers
-        zones = {name: view.zone for name, view in answers.items()}
-        places = {name: Place(node.host, node.zone or zones.get(name, "")) for name, node in nodes.items()}
-        context = RequestContext(
-            PlacedLayout(now, places),
-            newcomers=[name for name in nodes if name in added],
-            leaving=list(leaving),
-            replicas=situation.replicas,
-            interrupted=situation.unfinished is not None,
-            resolve=lambda ref: _name(situation, ref, views),
-        )
+        context = _request_context(situation, now, views, outside=outside.keys(), leaving=list(leaving))
         goal = _requested_layout(situation.request, context, dead)
 
-    order = list(nodes)
-    ordered = sorted(changes(now, goal), key=lambda change: order.index(change.node))
+    silent_leaving = frozenset(leaving.keys() - answers.keys())
     return Decision(
         goal,
-        tuple(replace(change, address=str(nodes[change.node].addresses.host)) for change in ordered),
+        _ordered_changes(now, goal, nodes),
         moves_between(now, goal),
         joining=frozenset(name for name in nodes if goal.shard_of(name) and name not in answers),
         leaving=frozenset(leaving),
-        given_up=frozenset(leaving.keys() - answers.keys() if situation.loses_data else ()),
+        given_up=silent_leaving if situation.loses_data else frozenset(),
     )
+
+
+def _not_yet_members(situation: Situation, leaving: Collection[str], views: Views) -> dict[str, PlannedNode]:
+    """Return the newcomers that have not joined and do not leave, by name."""
+    if not answering_nodes(views):
+        # It is unknown which nodes have not joined.
+        return {}
+    staying = situation.newcomers.difference(leaving)
+    unjoined = not_joined(list(situation.all_nodes.values()), views)
+    return {node.name: node for node in unjoined if node.name in staying}
+
+
+def _request_context(
+    situation: Situation, now: Layout, views: Views, *, outside: Collection[str], leaving: Sequence[str]
+) -> RequestContext:
+    nodes = situation.all_nodes
+    # Without an interruption, all requested nodes are added, even if some are members already: a command that was
+    # killed may have introduced them and done no more.
+    added = outside if situation.unfinished else situation.newcomers
+    zones = {name: view.zone for name, view in answering_nodes(views).items()}
+    places = {name: Place(node.host, node.zone or zones.get(name, "")) for name, node in nodes.items()}
+    return RequestContext(
+        PlacedLayout(now, places),
+        newcomers=[name for name in nodes if name in added],
+        leaving=leaving,
+        replicas=situation.replicas,
+        interrupted=situation.unfinished is not None,
+        resolve=lambda ref: _name(situation, ref, views),
+    )
+
+
+def _ordered_changes(now: Layout, goal: Layout, nodes: Mapping[str, PlannedNode]) -> tuple[Change, ...]:
+    """Return the changes between two layouts in the order of `nodes`, each with its node's address."""
+    order = list(nodes)
+    ordered = sorted(changes(now, goal), key=lambda change: order.index(change.node))
+    return tuple(replace(change, address=str(nodes[change.node].addresses.host)) for change in ordered)
 
 
 def _recorded_layout(nodes: Sequence[PlannedNode]) -> Layout:
@@ -214,17 +243,23 @@ def passing_doubts(situation: Situation, views: Views, *, coverage: bool) -> tup
     """
     agreement = agree(views, situation.cluster.announced)
     if situation.unfinished is None:
-        return agreement.doubts if agreement.only("belief", "replication", "hidden") else ()
+        if agreement.only("belief", "replication", "hidden"):
+            return agreement.doubts
+        return ()
     # `told` leaves out reports about nodes that do not answer: these nodes leave, and stay down.
-    return Agreement(None, agreement.told).of("belief", "flag") + (agreement.of("coverage") if coverage else ())
+    doubts = Agreement(None, agreement.told).of("belief", "flag")
+    if coverage:
+        doubts += agreement.of("coverage")
+    return doubts
 
 
 def _refuse_disagreement(situation: Situation, views: Views, leaving: Sequence[PlannedNode]) -> None:
     """Raise `Conflict` if the members do not agree. A cluster in an unclear state cannot be changed safely."""
-    members, names = members_of(leaving, views), {node.name for node in leaving}
+    members = members_of(leaving, views)
+    leaving_names = {node.name for node in leaving}
     agreement = agree(members, situation.cluster.announced)
     repaired = _REPAIRED_ON_THE_WAY if situation.unfinished else frozenset({"open"})
-    if names - members.keys():
+    if leaving_names - members.keys():
         # A leaving node that does not answer causes these doubts itself.
         repaired |= {"state", "coverage", "flag"}
     doubts = tuple(
@@ -232,7 +267,7 @@ def _refuse_disagreement(situation: Situation, views: Views, leaving: Sequence[P
         for doubt in agreement.doubts
         if doubt.kind not in repaired
         # A replica that was never in sync can leave.
-        and not (doubt.kind in ("replication", "hidden") and names & {doubt.node, doubt.about})
+        and not (doubt.kind in ("replication", "hidden") and leaving_names & {doubt.node, doubt.about})
     )
     if doubts:
         raise not_healthy(situation.cluster, Agreement(agreement.layout, doubts), len(members))
@@ -272,15 +307,17 @@ def _refuse_losses(situation: Situation, owners: Sequence[str]) -> None:
     """Raise `Conflict` if dead nodes that leave have the only copy of some keys, unless the user gave them up."""
     if not owners or situation.loses_data:
         return
-    start = f": `valkey-bootstrap start --node {owners[0]}`" if situation.cluster.runtime is not None else ""
-    give_up = "add --lose-data, which gives up these keys"
-    if not isinstance(situation.request, RemoveNodes):
+    start = f"start {owners[0]} again"
+    if situation.cluster.runtime is not None:
+        start += f": `valkey-bootstrap start --node {owners[0]}`"
+    if isinstance(situation.request, RemoveNodes):
+        give_up = "add --lose-data, which gives up these keys"
+    else:
         words = f"{' '.join(owners)} --lose-data -c {situation.cluster.name}"
         give_up = f"give up these keys: `valkey-bootstrap remove-node {words}`"
-    raise Conflict(
-        f"{listing(owners)} {'does' if len(owners) == 1 else 'do'} not answer, and no other node has "
-        f"{'its' if len(owners) == 1 else 'their'} keys",
-        code="data-loss",
-        hint=f"start {owners[0]} again{start}; or {give_up}",
-        nodes=dict.fromkeys(owners, "does not answer"),
-    )
+    if len(owners) == 1:
+        message = f"{listing(owners)} does not answer, and no other node has its keys"
+    else:
+        message = f"{listing(owners)} do not answer, and no other node has their keys"
+    hint = f"{start}; or {give_up}"
+    raise Conflict(message, code="data-loss", hint=hint, nodes=dict.fromkeys(owners, "does not answer"))

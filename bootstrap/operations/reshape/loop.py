@@ -37,8 +37,10 @@ async def reach_goal(
 
     `cluster` and `clients` have all nodes, including the joining and the leaving ones.
     """
-    reporter, timeout = options.reporter, options.timeout
-    phases, scope = Phases(reporter), anyio.move_on_after(timeout)
+    reporter = options.reporter
+    timeout = options.timeout
+    phases = Phases(reporter)
+    scope = anyio.move_on_after(timeout)
 
     def progressed() -> None:
         scope.deadline = anyio.current_time() + timeout
@@ -87,7 +89,15 @@ async def _move(
     await copy_functions(clients, views, {move.target for move in moves})
     total = sum(move.count for move in moves)
     number = plural(total, "slot")
-    at_once, timeout, again = options.at_once, options.timeout, options.again
     with options.reporter.phase("move", f"Moving {number}", f"Moved {number}", total=total) as phase:
         phase.progress(0)
-        await move_slots(cluster, clients, moves, phase, views=views, at_once=at_once, timeout=timeout, again=again)
+        await move_slots(
+            cluster,
+            clients,
+            moves,
+            phase,
+            views=views,
+            at_once=options.at_once,
+            timeout=options.timeout,
+            again=options.again,
+        )

@@ -48,11 +48,14 @@ def refuse_given_servers(cluster: Managed, request: Request) -> None:
 
 async def managed_servers(cluster: Managed, request: Request, options: ChangeOptions) -> ManagedServers:
     """Return the servers of a cluster for one change."""
-    record, spec = cluster.record, cluster.spec
+    record = cluster.record
+    spec = cluster.spec
     number = _servers_wanted(request, spec.nodes, record.underway)
     # Starting also checks the password against the stored one.
-    starts = number or record.underway or len(record.running) < spec.nodes or spec.user
-    site = await survey(spec, cluster.runtime, record) if starts else None
+    starts_servers = number or record.underway or len(record.running) < spec.nodes or spec.user
+    site = None
+    if starts_servers:
+        site = await survey(spec, cluster.runtime, record)
     return ManagedServers(cluster, request, options, site, number)
 
 
@@ -67,13 +70,18 @@ class ManagedServers:
     def __init__(
         self, cluster: Managed, request: Request, options: ChangeOptions, site: Site | None, number: int
     ) -> None:
-        self._cluster, self._runtime, self._options, self._site = cluster, cluster.runtime, options, site
-        record, spec = cluster.record, cluster.spec
-        self._plan, new = _plan_change(cluster, site, number) if site else (_recorded_plan(cluster), ())
-        recruits = tuple(node for node in self._plan.nodes if node.index in new)
-        nodes = tuple(node for node in self._plan.nodes if node.index not in new)
+        self._cluster = cluster
+        self._runtime = cluster.runtime
+        self._options = options
+        self._site = site
+        self._plan, new_indexes = _plan_change(cluster, site, number)
+        record = cluster.record
+        spec = cluster.spec
+        recruits = tuple(node for node in self._plan.nodes if node.index in new_indexes)
+        nodes = tuple(node for node in self._plan.nodes if node.index not in new_indexes)
         # An interrupted change records its new nodes before they join, so any recorded node may not have joined yet.
-        newcomers = frozenset(node.name for node in (self._plan.nodes if record.underway else recruits))
+        may_be_outside = self._plan.nodes if record.underway else recruits
+        newcomers = frozenset(node.name for node in may_be_outside)
         self.situation = Situation(request, cluster, nodes, recruits, newcomers, spec.replicas_each, record.underway)
         self._before = replace(self._plan, spec=spec, nodes=with_epochs(nodes), underway=record.underway)
 
@@ -83,18 +91,25 @@ class ManagedServers:
             # So far, only clients have seen the certificate.
             await check_own_certificate(await self._runtime.stored_secrets(self._plan.name), self._plan)
         views = await clients.poll_patiently()
-        if self._options.dry_run or not (missed := missed_nodes(self.situation, views)):
+        if self._options.dry_run:
+            return views
+        missed = missed_nodes(self.situation, views)
+        if not missed:
             return views
         try:
             await self._start(await prepared(self._before, self._runtime), missed)
         except NodeFailed as error:
             if error.nodes:
-                nodes = " ".join(dict.fromkeys((*given_up(self.situation, views), *error.nodes)))
-                remove = f"`valkey-bootstrap remove-node {nodes} --lose-data --fewer-replicas -c {self._plan.name}`"
-                hint = f"if {listing(list(error.nodes))} cannot be repaired: {remove}"
-                error.hint = f"{error.hint}; {hint}" if error.hint else hint
+                error.hint = self._hint_to_give_up(error, views)
             raise
         return await clients.poll_patiently()
+
+    def _hint_to_give_up(self, error: NodeFailed, views: Views) -> str:
+        """Return the error's hint, followed by the command that removes the nodes that did not start."""
+        nodes = " ".join(dict.fromkeys((*given_up(self.situation, views), *error.nodes)))
+        remove = f"`valkey-bootstrap remove-node {nodes} --lose-data --fewer-replicas -c {self._plan.name}`"
+        hint = f"if {listing(list(error.nodes))} cannot be repaired: {remove}"
+        return f"{error.hint}; {hint}" if error.hint else hint
 
     async def left_unfinished(self, clients: Clients, views: Views) -> bool:
         del clients, views
@@ -161,7 +176,8 @@ class ManagedServers:
     async def finish(self, layout: Layout) -> Deployment:
         """Record the layout, and that no change is under way."""
         members = [node for node in self._plan.nodes if layout.shard_of(node.name)]
-        await self._runtime.amend(_with_layout(self._plan, members, layout, _replicas_after(self.situation, layout)))
+        replicas = _replicas_after(self.situation, layout)
+        await self._runtime.amend(_with_layout(self._plan, members, layout, replicas))
         return await self._cluster.refreshed()
 
 
@@ -176,22 +192,27 @@ def _servers_wanted(request: Request, nodes: int, underway: UnfinishedChange | N
             return 0
 
 
-def _plan_change(cluster: Managed, site: Site, number: int) -> tuple[Plan, Collection[int]]:
+def _plan_change(cluster: Managed, site: Site | None, number: int) -> tuple[Plan, Collection[int]]:
     """Return the plan with this many new nodes, and their indexes. They get the lowest free indexes and ports."""
-    record, spec = cluster.record, cluster.spec
+    if site is None:
+        return _recorded_plan(cluster), ()
+    record = cluster.record
+    spec = cluster.spec
     if not number:
         return build_plan(spec, site, kept=record.kept), ()
-    # Nodes that were pruned away together with their records keep their indexes and ports.
-    nodes = record.nodes if len(record.nodes) >= spec.nodes else build_plan(spec, site, kept=record.kept).nodes
-    free = sorted(set(range(len(nodes) + number)) - {node.index for node in nodes})[:number]
+    nodes = record.nodes
+    if len(nodes) < spec.nodes:
+        # Nodes that were pruned away together with their records keep their indexes and ports.
+        nodes = build_plan(spec, site, kept=record.kept).nodes
+    free_indexes = sorted(set(range(len(nodes) + number)) - {node.index for node in nodes})[:number]
     use = ports_used(record.announcement, publish=spec.publish)
     ports = next_ports(site, [node.port for node in nodes], number, use, base=record.base_port)
     new = []
-    for index, port in zip(free, ports, strict=True):
+    for index, port in zip(free_indexes, ports, strict=True):
         host = site.hosts[index % len(site.hosts)]
         zone = spec.zones[index % len(spec.zones)] if spec.zones else host.zone
         new.append(new_node(spec.name, index, port, Place(host.name, zone)))
-    return _grown_plan(cluster, site, [*nodes, *new]), free
+    return _grown_plan(cluster, site, [*nodes, *new]), free_indexes
 
 
 def _grown_plan(cluster: Managed, site: Site, nodes: Sequence[PlannedNode]) -> Plan:
@@ -250,22 +271,23 @@ def _with_role(node: PlannedNode, goal: Layout) -> PlannedNode:
     A leaving node is recorded as a primary without slots until it is removed.
     """
     shard = goal.shard_of(node.name)
-    leads = shard is None or shard.primary == node.name
-    return replace(
-        node,
-        primary=None if leads or shard is None else shard.primary,
-        slots=shard.slots if shard is not None and leads else (),
-    )
+    if shard is None:
+        return replace(node, primary=None, slots=())
+    if shard.primary == node.name:
+        return replace(node, primary=None, slots=shard.slots)
+    return replace(node, primary=shard.primary, slots=())
 
 
 def _in_zones(
     nodes: Sequence[PlannedNode], new: Collection[str], zones: Sequence[str], goal: Layout
 ) -> tuple[PlannedNode, ...]:
     """Return all nodes. New replicas are in another simulated zone than the rest of their shard, if there is one."""
-    found = {node.name: node for node in nodes}
-    for name in new if zones else ():
-        node, shard = found[name], goal.shard_of(name)
-        if shard is not None and shard.primary != name:
-            others = [Place(found[other].host, found[other].zone) for other in shard.nodes if other != name]
-            found[name] = replace(node, zone=choose_zone((node.zone, *zones), node.host, others))
-    return tuple(found.values())
+    by_name = {node.name: node for node in nodes}
+    if zones:
+        for name in new:
+            node = by_name[name]
+            shard = goal.shard_of(name)
+            if shard is not None and shard.primary != name:
+                others = [Place(by_name[other].host, by_name[other].zone) for other in shard.nodes if other != name]
+                by_name[name] = replace(node, zone=choose_zone((node.zone, *zones), node.host, others))
+    return tuple(by_name.values())

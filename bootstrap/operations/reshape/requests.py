@@ -46,9 +46,14 @@ class AddNodes:
     @property
     def command(self) -> str:
         """The command and its arguments, for messages and to recognise a request that is repeated."""
-        what = ["--primary"] if self.primaries else [f"--replica-of={ref}" for ref in self.replica_of]
-        number = [] if self.servers or self.number == 1 else [f"--count={self.number}"]
-        return shlex.join([self.verb, *map(str, self.servers), *number, *what])
+        words = [self.verb, *map(str, self.servers)]
+        if not self.servers and self.number != 1:
+            words.append(f"--count={self.number}")
+        if self.primaries:
+            words.append("--primary")
+        else:
+            words += [f"--replica-of={ref}" for ref in self.replica_of]
+        return shlex.join(words)
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,8 +72,12 @@ class RemoveNodes:
 
     @property
     def command(self) -> str:
-        flags = ["--fewer-replicas"] * self.fewer_replicas + ["--lose-data"] * self.lose_data
-        return shlex.join([self.verb, *map(str, self.nodes), *flags])
+        words = [self.verb, *map(str, self.nodes)]
+        if self.fewer_replicas:
+            words.append("--fewer-replicas")
+        if self.lose_data:
+            words.append("--lose-data")
+        return shlex.join(words)
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,9 +95,10 @@ class Rebalance:
 
     @property
     def command(self) -> str:
-        weights = [f"--weight={ref}={_number(weight)}" for ref, weight in self.weights.items()]
-        threshold = [] if self.threshold == THRESHOLD else [f"--threshold={_number(self.threshold)}"]
-        return shlex.join([self.verb, *weights, *threshold])
+        flags = [f"--weight={ref}={_number(weight)}" for ref, weight in self.weights.items()]
+        if self.threshold != THRESHOLD:
+            flags.append(f"--threshold={_number(self.threshold)}")
+        return shlex.join([self.verb, *flags])
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,7 +120,8 @@ class Reshard:
     @property
     def command(self) -> str:
         what = f"--slots={format_ranges(self.slots)}" if self.slots else f"--count={self.count}"
-        sources, targets = [f"--from={ref}" for ref in self.sources], [f"--to={ref}" for ref in self.to]
+        sources = [f"--from={ref}" for ref in self.sources]
+        targets = [f"--to={ref}" for ref in self.to]
         return shlex.join([self.verb, what, *sources, *targets])
 
 
@@ -124,7 +135,10 @@ class Scale:
 
     @property
     def command(self) -> str:
-        return f"{self.verb} --nodes {self.nodes}" + ("" if self.replicas is None else f" --replicas {self.replicas}")
+        command = f"{self.verb} --nodes {self.nodes}"
+        if self.replicas is not None:
+            command += f" --replicas {self.replicas}"
+        return command
 
 
 Request = AddNodes | RemoveNodes | Rebalance | Reshard | Scale
@@ -211,43 +225,59 @@ def counts_slots(request: Request) -> bool:
 
 
 def _number(value: Fraction) -> str:
-    return str(value.numerator) if value.denominator == 1 else repr(float(value))
+    if value.denominator == 1:
+        return str(value.numerator)
+    return repr(float(value))
 
 
 def _added(request: AddNodes, context: RequestContext) -> Layout:
     newcomers = list(context.newcomers)
-    busy = [shard.primary for shard in context.layout.shards if shard.primary in newcomers and shard.slots]
-    if busy and not request.primaries:
-        raise Conflict(
-            f"{listing(busy)} already {'is a primary' if len(busy) == 1 else 'are primaries'} with slots",
-            code="has-slots",
-            hint=f"add --primary, or move its slots away first: `valkey-bootstrap rebalance --weight {busy[0]}=0`",
-        )
-    following = {name for shard in context.layout.shards for name in shard.replicas}
+    replicas = {name for shard in context.layout.shards for name in shard.replicas}
     if request.primaries:
-        if already := [name for name in newcomers if name in following]:
-            raise Conflict(
-                f"{listing(already)} {'is a replica' if len(already) == 1 else 'are replicas'} of this cluster",
-                code="is-a-member",
-                hint=f"remove it first: `valkey-bootstrap remove-node {' '.join(already)}`",
-            )
+        _refuse_replicas([name for name in newcomers if name in replicas])
         return with_primaries(context.current, newcomers)
-    of = [context.resolve(ref) for ref in request.replica_of]
-    return with_replicas(context.current, [name for name in newcomers if name not in following], of)
+    owners = [shard.primary for shard in context.layout.shards if shard.slots]
+    _refuse_slot_owners([name for name in owners if name in newcomers])
+    primaries = [context.resolve(ref) for ref in request.replica_of]
+    return with_replicas(context.current, [name for name in newcomers if name not in replicas], primaries)
+
+
+def _refuse_replicas(names: Sequence[str]) -> None:
+    """Refuse to add these nodes as primaries: they are replicas."""
+    if names:
+        are_replicas = "is a replica" if len(names) == 1 else "are replicas"
+        raise Conflict(
+            f"{listing(names)} {are_replicas} of this cluster",
+            code="is-a-member",
+            hint=f"remove it first: `valkey-bootstrap remove-node {' '.join(names)}`",
+        )
+
+
+def _refuse_slot_owners(names: Sequence[str]) -> None:
+    """Refuse to add these nodes as replicas: they own slots."""
+    if names:
+        are_primaries = "is a primary" if len(names) == 1 else "are primaries"
+        raise Conflict(
+            f"{listing(names)} already {are_primaries} with slots",
+            code="has-slots",
+            hint=f"add --primary, or move its slots away first: `valkey-bootstrap rebalance --weight {names[0]}=0`",
+        )
 
 
 def _scaled(request: Scale, context: RequestContext) -> Layout:
     members = [name for name in context.current.places if name not in context.leaving]
     replicas = context.replicas if request.replicas is None else request.replicas
-    following = 0
+    kept_replicas = 0
     if request.replicas is None and not context.interrupted:
         # Replicas stay replicas, also if the cluster was created with fewer, and `add-node` added them.
         shards = [set(shard.nodes).intersection(members) for shard in context.layout.shards if shard.slots]
-        each = [len(nodes) - 1 for nodes in shards if nodes]
-        replicas, following = replicas or min(each, default=0), sum(each)
+        replicas_per_shard = [len(nodes) - 1 for nodes in shards if nodes]
+        replicas = replicas or min(replicas_per_shard, default=0)
+        kept_replicas = sum(replicas_per_shard)
     spec = ClusterSpec(nodes=request.nodes, replicas=replicas)
     spec.check()
-    return scaled(context.current, members, min(len(replica_counts(spec)), len(members) - following))
+    primaries = min(len(replica_counts(spec)), len(members) - kept_replicas)
+    return scaled(context.current, members, primaries)
 
 
 def _resharded(request: Reshard, context: RequestContext) -> tuple[SlotMove, ...]:
@@ -256,7 +286,8 @@ def _resharded(request: Reshard, context: RequestContext) -> tuple[SlotMove, ...
     if not request.slots:
         return reshard(context.layout, sources, to, request.count)
     moves = move_slots(context.layout, expand(request.slots), to[0])
-    if others := [move.source for move in moves if sources and move.source not in sources]:
+    others = [move.source for move in moves if move.source not in sources]
+    if sources and others:
         raise UsageError(
             f"some of these slots belong to {listing(others)}, which --from does not name",
             code="bad-slots",

@@ -20,7 +20,7 @@ from valkey_bootstrap.operations.lookup.host_names import by_host_names
 from valkey_bootstrap.operations.observe.status import interrupted_formation
 from valkey_bootstrap.operations.reshape.decision import Decision, Situation
 from valkey_bootstrap.operations.reshape.requests import AddNodes, Rebalance, Request, Scale, counts_slots, named_nodes
-from valkey_bootstrap.planning.addressing import external_addresses
+from valkey_bootstrap.planning.addressing import Address, external_addresses
 from valkey_bootstrap.planning.layout import Layout
 from valkey_bootstrap.planning.plan import Node, PlannedNode
 from valkey_bootstrap.reconcile.clients import Clients, open_clients
@@ -34,6 +34,11 @@ if TYPE_CHECKING:
     from valkey_bootstrap.operations.lookup.server_addresses import ServerAddress
 
 REMOVE_SECONDS = 20.0
+
+_RESET_AGAIN_SECONDS = 0.1
+"""The pause before a server that was busy is told again to reset itself."""
+
+_MOVES_NO_SLOTS = Rebalance(threshold=Fraction(100))
 
 
 class ChangeOptions(NamedTuple):
@@ -77,7 +82,9 @@ class ExternalServers:
     """`ClusterServers` that this tool did not start. `new` are the requested ones that are not members yet."""
 
     def __init__(self, situation: Situation, new: Sequence[PlannedNode], options: ChangeOptions) -> None:
-        self.situation, self._new, self._options = situation, new, options
+        self.situation = situation
+        self._new = new
+        self._options = options
 
     async def look(self, clients: Clients) -> Views:
         views = await clients.poll_patiently()
@@ -94,12 +101,15 @@ class ExternalServers:
         from valkey_bootstrap.operations.forming.forwarded_ports import without_forwarded
         from valkey_bootstrap.reconcile.rules.admission import at_loopback, behind_other_ports, unfit
 
-        new, names = self._new, {node.name for node in self._new}
-        members = [view for name, view in answering_nodes(views).items() if name not in names]
+        new = self._new
+        new_names = {node.name for node in new}
+        members = [view for name, view in answering_nodes(views).items() if name not in new_names]
         functions = {name for view in members if view.myself.slots for name in view.functions}
         suspected = (*at_loopback(new, self.situation.nodes), *behind_other_ports(new, views))
         misplaced = await without_forwarded(suspected, new, views, self.situation.cluster.access.connect)
-        if faults := (*unfit(new, views, functions=functions, members={view.id for view in members}), *misplaced):
+        member_ids = {view.id for view in members}
+        faults = (*unfit(new, views, functions=functions, members=member_ids), *misplaced)
+        if faults:
             raise refusal(faults)
 
     async def left_unfinished(self, clients: Clients, views: Views) -> bool:
@@ -118,8 +128,10 @@ class ExternalServers:
         return nullcontext()
 
     async def window(self, clients: Clients) -> Window:
-        # The journal needs a command that restores the settings. This one moves no slots.
-        request = Rebalance(threshold=Fraction(100)) if counts_slots(self.situation.request) else self.situation.request
+        # The journal needs a command that restores the settings. A repeated `--count` would move more slots.
+        request = self.situation.request
+        if counts_slots(request):
+            request = _MOVES_NO_SLOTS
         command = f"valkey-bootstrap {request.command} -c {clients.addresses[clients.names[0]]}"
         return await foreign_window(clients, self._options.reporter, command, in_use)
 
@@ -137,7 +149,7 @@ class ExternalServers:
                     # A primary that has given its last slot away follows the new owner, and may just load its data. Or
                     # it runs a script.
                     left = [name for name, (reply,) in replies.items() if isinstance(reply, ServerError)]
-                    await anyio.sleep(0.1 if left else 0)
+                    await anyio.sleep(_RESET_AGAIN_SECONDS if left else 0)
             for name in left:
                 busy = "has left the cluster, but was too busy to delete its data"
                 self._options.reporter.warn(f"{name} {busy}: `CLUSTER RESET HARD` deletes it")
@@ -149,31 +161,12 @@ class ExternalServers:
 
 async def external_servers(deployment: Deployment, request: Request, options: ChangeOptions) -> ExternalServers:
     """Return the servers of a cluster that this tool did not create, and the servers that the request adds."""
-    if isinstance(request, Scale):
-        raise UsageError(
-            "this tool did not create this cluster, so it cannot start or delete servers for it",
-            code="not-ours",
-            hint=f"add a server that runs already: `valkey-bootstrap add-node -c {deployment.name} HOST:PORT`; remove "
-            "one: `valkey-bootstrap remove-node HOST:PORT`",
-        )
-    targets = {str(target.address): target for target in request.servers} if isinstance(request, AddNodes) else {}
-    if isinstance(request, AddNodes) and not targets:
-        raise UsageError(
-            "this tool did not create this cluster, so it cannot start servers for it",
-            code="not-ours",
-            hint="start servers in cluster mode, and give their addresses: "
-            f"`valkey-bootstrap add-node -c {deployment.name} HOST:PORT`",
-        )
+    targets = _servers_to_add(deployment, request)
     members = deployment.addresses
     hosts = {node.name: node.addresses.meet.host for node in deployment.nodes}
     ips = await _resolved(hosts | {name: target.address.host for name, target in targets.items()})
-    asked = {**members, **{name: target.address for name, target in targets.items()}} if targets else {}
-    async with open_clients(deployment.access.connect, asked) as clients:
-        nodes = answering_nodes(await clients.poll_patiently())
-    # A requested server may be a member already: a command that was killed may have introduced it and done no more. The
-    # members may know it by another address than the user, so it is recognised by its id.
-    ids = {nodes[name].id: name for name in members if name in nodes}
-    requested = {name: ids.get(nodes[name].id, name) if name in nodes else name for name in targets}
+    nodes = await _poll_with_targets(deployment, targets)
+    requested = _names_in_cluster(targets, members, nodes)
     new = [
         _new_server(index, targets[name], ips[name], nodes.get(name))
         for index, name in enumerate(targets, start=len(members))
@@ -186,9 +179,58 @@ async def external_servers(deployment: Deployment, request: Request, options: Ch
     return ExternalServers(situation, planned[len(members) :], options)
 
 
+def _servers_to_add(deployment: Deployment, request: Request) -> dict[str, ServerAddress]:
+    """Return the servers that a request adds, by address. Raises `UsageError` if this tool would have to start some."""
+    if isinstance(request, Scale):
+        raise UsageError(
+            "this tool did not create this cluster, so it cannot start or delete servers for it",
+            code="not-ours",
+            hint=f"add a server that runs already: `valkey-bootstrap add-node -c {deployment.name} HOST:PORT`; remove "
+            "one: `valkey-bootstrap remove-node HOST:PORT`",
+        )
+    if not isinstance(request, AddNodes):
+        return {}
+    if not request.servers:
+        raise UsageError(
+            "this tool did not create this cluster, so it cannot start servers for it",
+            code="not-ours",
+            hint="start servers in cluster mode, and give their addresses: "
+            f"`valkey-bootstrap add-node -c {deployment.name} HOST:PORT`",
+        )
+    return {str(target.address): target for target in request.servers}
+
+
+async def _poll_with_targets(deployment: Deployment, targets: Mapping[str, ServerAddress]) -> dict[str, NodeView]:
+    """Return the views of the members and the targets that answer. Without targets, no server is asked."""
+    asked: dict[str, Address] = {}
+    if targets:
+        asked = {**deployment.addresses, **{name: target.address for name, target in targets.items()}}
+    async with open_clients(deployment.access.connect, asked) as clients:
+        return answering_nodes(await clients.poll_patiently())
+
+
+def _names_in_cluster(
+    targets: Collection[str], members: Collection[str], nodes: Mapping[str, NodeView]
+) -> dict[str, str]:
+    """Return for each requested server the name that it has, or gets, in the cluster.
+
+    It may be a member already: a command that was killed may have introduced it and done no more. The members may know
+    it by another address than the user, so it is recognised by its id.
+    """
+    members_by_id = {nodes[name].id: name for name in members if name in nodes}
+    names = {}
+    for target in targets:
+        if target in nodes:
+            names[target] = members_by_id.get(nodes[target].id, target)
+        else:
+            names[target] = target
+    return names
+
+
 def _new_server(index: int, target: ServerAddress, ip: str, view: NodeView | None) -> Node:
+    bus_port = view.myself.bus_port if view else None
+    addresses = external_addresses(target.address, ip, bus_port)
     # The host of a discovered node is its IP address, too, so nodes of the same machine are recognised.
-    addresses = external_addresses(target.address, ip, view.myself.bus_port if view else None)
     return Node(str(target.address), index, target.machine or ip, target.zone, addresses)
 
 
