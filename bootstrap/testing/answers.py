@@ -31,6 +31,10 @@ FAKE_SERVER = ServerInfo("valkey", (9, 1, 2), "fake-valkey-server")
 USED_MEMORY = 3_000_000
 """The bytes that every server uses, however many keys it has."""
 
+_SYSTEM_MEMORY = 8 * 1024**3
+_BYTES_PER_KEY = 40
+_MAY_DO_EVERYTHING = "on nopass ~* &* +@all"
+
 _FIXED_SETTINGS = {"tcp-backlog": "511"}
 """Settings that a server only takes when it starts, with their defaults."""
 
@@ -69,7 +73,7 @@ class FakeServer:
     cluster_mode: bool = True
     modules: list[list[str]] = field(default_factory=list)
     functions: dict[str, str] = field(default_factory=Libraries)
-    users: dict[str, str] = field(default_factory=lambda: {"default": "on nopass ~* &* +@all"})
+    users: dict[str, str] = field(default_factory=lambda: {"default": _MAY_DO_EVERYTHING})
     paused: bool = False
     hangs: bool = False
     restarts: int = 0
@@ -85,7 +89,10 @@ class FakeServer:
     def passwords(self) -> set[str]:
         """The SHA-256 digests of all passwords of the default user. Without any, it needs none."""
         required = self.settings.get("requirepass")
-        return self.password_digests | ({digest_of(required)} if required else set())
+        passwords = set(self.password_digests)
+        if required:
+            passwords.add(digest_of(required))
+        return passwords
 
     @property
     def over_memory_limit(self) -> bool:
@@ -99,7 +106,8 @@ class FakeServer:
         """Return the error that the test wants as the answer to a command, and count it. None if it wants none."""
         for prefix, (error, times) in self.refusals.items():
             if command[: len(prefix)] == prefix and times != 0:
-                self.refusals[prefix] = (error, None if times is None else times - 1)
+                if times is not None:
+                    self.refusals[prefix] = (error, times - 1)
                 return error
         return None
 
@@ -124,11 +132,12 @@ def _defaults(flavor: Literal["valkey", "redis"], version: Version) -> Mapping[s
 def answer(simulation: Simulation, server: FakeServer, command: Command) -> Reply:
     """Return a server's reply to a command, or raise `Refused` if that is an error."""
     word, *args = command
-    known = getattr(_Commands(simulation, server), "unlink" if word == "DEL" else word.lower(), None)
+    method_name = "unlink" if word == "DEL" else word.lower()
+    method = getattr(_Commands(simulation, server), method_name, None)
     try:
-        if known is None:
+        if method is None:
             raise Refused(f"unknown command '{word}', with args beginning with: {' '.join(map(repr, args))} ")
-        return _call(known, args, word.lower())
+        return _call(method, args, word.lower())
     finally:
         server.asking = word == "ASKING"
 
@@ -147,7 +156,9 @@ def _arity(function: Callable[..., Reply]) -> tuple[int, float]:
     words = list(signature(function).parameters.values())[1:]
     any_number = any(word.kind is word.VAR_POSITIONAL for word in words)
     fewest = sum(word.default is word.empty and word.kind is not word.VAR_POSITIONAL for word in words)
-    return fewest, math.inf if any_number else len(words)
+    if any_number:
+        return fewest, math.inf
+    return fewest, len(words)
 
 
 class _Receiver:
@@ -237,11 +248,12 @@ class _Commands(_Receiver):
     def _check_slot(self, key: str) -> None:
         if not self._server.cluster_mode:
             return
-        slot, view = slot_of(key), self._view()
+        slot = slot_of(key)
+        view = self._view()
         opened = self._node.open_slots.get(slot, "")
         if "-<-" in opened and self._server.asking:
             return
-        owner = next((p for p in view.peers.values() if any(a <= slot <= b for a, b in p.slots)), None)
+        owner = _owner_of(slot, view)
         if owner is None:
             raise Refused("CLUSTERDOWN Hash slot not served")
         if view.state != "ok":
@@ -263,7 +275,7 @@ class _Commands(_Receiver):
 
     def memory(self, _usage: str, key: str) -> Reply:
         self._check_slot(key)
-        return 40 if key in self._keys else None
+        return _BYTES_PER_KEY if key in self._keys else None
 
     def migrate(self, host: str, port: str, _key: str, _database: str, _timeout: str, *rest: str) -> Reply:
         at = rest.index("KEYS")
@@ -288,7 +300,7 @@ class _Commands(_Receiver):
     def info(self, *sections: str) -> Reply:
         known: Mapping[str, Callable[[], Mapping[str, object]]] = {
             "server": lambda: _server_info(self._server),
-            "memory": lambda: {"used_memory": USED_MEMORY, "total_system_memory": 1 << 33},
+            "memory": lambda: {"used_memory": USED_MEMORY, "total_system_memory": _SYSTEM_MEMORY},
             "replication": lambda: _replication_info(self._view()),
             "cluster": lambda: {"cluster_enabled": int(self._server.cluster_mode)},
             "modules": lambda: _module_info(self._server),
@@ -331,7 +343,7 @@ class _Commands(_Receiver):
     def function(self, what: str, *rest: str) -> Reply:
         libraries = self._server.functions
         if what == "LIST":
-            return [_library(name, code if "WITHCODE" in rest else None) for name, code in libraries.items()]
+            return [_library(name, code, with_code="WITHCODE" in rest) for name, code in libraries.items()]
         self._check_replicas()
         self._simulation.write(self._name)
         if what == "FLUSH":
@@ -354,11 +366,13 @@ class _Commands(_Receiver):
         if name == "default" and rules and all(rule.startswith(("#", "!")) for rule in rules):
             self._change_passwords(rules)
             return "OK"
-        if rules in (["+@all"], ["-cluster|info"]):
-            known = users.get(name, "on nopass ~* &* +@all")
-            users[name] = f"{known} {rules[0]}" if rules[0][0] == "-" else known.replace(" -cluster|info", "")
-            return "OK"
-        users[name] = " ".join(rule for rule in rules if rule != "reset")
+        old_rules = users.get(name, _MAY_DO_EVERYTHING)
+        if rules == ["-cluster|info"]:
+            users[name] = f"{old_rules} -cluster|info"
+        elif rules == ["+@all"]:
+            users[name] = old_rules.replace(" -cluster|info", "")
+        else:
+            users[name] = " ".join(rule for rule in rules if rule != "reset")
         return "OK"
 
     def _change_passwords(self, rules: Sequence[str]) -> None:
@@ -375,11 +389,11 @@ class _Commands(_Receiver):
     def cluster(self, what: str, *rest: str) -> Reply:
         if not self._server.cluster_mode:
             raise Refused("This instance has cluster support disabled")
-        known = getattr(_ClusterCommands(self._simulation, self._server), what.lower().replace("-", "_"), None)
+        method = getattr(_ClusterCommands(self._simulation, self._server), what.lower().replace("-", "_"), None)
         newer = what in ("MIGRATESLOTS", "GETSLOTMIGRATIONS", "CANCELSLOTMIGRATIONS")
-        if known is None or (newer and not moves_ranges(self._server.flavor, self._server.version)):
+        if method is None or (newer and not moves_ranges(self._server.flavor, self._server.version)):
             raise Refused(f"unknown subcommand '{what}'. Try CLUSTER HELP.")
-        reply = _call(known, rest, f"cluster|{what.lower()}")
+        reply = _call(method, rest, f"cluster|{what.lower()}")
         return "OK" if reply is None else reply
 
 
@@ -409,7 +423,9 @@ class _ClusterCommands(_Receiver):
         return self._view().id
 
     def bumpepoch(self) -> Reply:
-        return f"{'BUMPED' if self._simulation.bump(self._name) else 'STILL'} {self._node.epoch}"
+        if self._simulation.bump(self._name):
+            return f"BUMPED {self._node.epoch}"
+        return f"STILL {self._node.epoch}"
 
     def countkeysinslot(self, slot: str) -> Reply:
         return len(keys_in_slot(self._node, _slot(slot, "Invalid slot")))
@@ -418,14 +434,16 @@ class _ClusterCommands(_Receiver):
         return keys_in_slot(self._node, _slot(slot, "Invalid slot or number of keys"))[: int(most)]
 
     def getslotmigrations(self) -> Reply:
-        me, jobs = self._node.id, self._simulation.jobs
+        me = self._node.id
+        jobs = self._simulation.jobs
         return [_job_reply(len(jobs) - at, job, me) for at, job in enumerate(jobs) if me in (job.source, job.target)]
 
     def cancelslotmigrations(self) -> Reply:
         raise Refused("No migrations ongoing")
 
     def migrateslots(self, _slotsrange: str, *words: str) -> Reply:
-        if modules := self._server.modules:
+        modules = self._server.modules
+        if modules:
             raise Refused(f"The module {_module_name(modules[0])} does not support atomic slot migrations.")
         *bounds, _, target = words
         move_ranges(self._simulation, self._name, _ranges(bounds), target)
@@ -441,7 +459,9 @@ class _ClusterCommands(_Receiver):
 
     def meet(self, host: str, port: str, bus: str = "") -> Reply:
         where = Address(host, _integer(port, f"Invalid base port specified: {port}"))
-        bus_port = _integer(bus, f"Invalid bus port specified: {bus}") if bus else where.port + BUS_OFFSET
+        bus_port = where.port + BUS_OFFSET
+        if bus:
+            bus_port = _integer(bus, f"Invalid bus port specified: {bus}")
         self._simulation.meet(self._name, where, bus_port)
 
     def replicate(self, node_id: str) -> Reply:
@@ -460,6 +480,13 @@ class _ClusterCommands(_Receiver):
         self._simulation.reset(self._name)
 
 
+def _owner_of(slot: int, view: NodeView) -> Peer | None:
+    for peer in view.peers.values():
+        if any(first <= slot <= last for first, last in peer.slots):
+            return peer
+    return None
+
+
 def _slot(text: str, error: str) -> int:
     slot = _integer(text, error)
     if not 0 <= slot < SLOTS:
@@ -475,12 +502,18 @@ def _ranges(bounds: Sequence[str]) -> list[SlotRange]:
 
 
 def _job_reply(number: int, job: Job, asked: str) -> list[Reply]:
+    if job.source == asked:
+        operation = "EXPORT"
+        remaining = next(job.remaining)
+    else:
+        operation = "IMPORT"
+        remaining = 0
     return [
         "name", sha1(f"job {number}".encode(), usedforsecurity=False).hexdigest(),
-        "operation", "EXPORT" if job.source == asked else "IMPORT",
+        "operation", operation,
         "slot_ranges", format_ranges(job.slots).replace(",", " "),
         "target_node", job.target, "source_node", job.source, "state", job.state, "message", "",
-        "remaining_repl_size", next(job.remaining) if job.source == asked else 0,
+        "remaining_repl_size", remaining,
     ]  # fmt: skip
 
 
@@ -494,9 +527,11 @@ def _module_info(server: FakeServer) -> dict[str, object]:
     return {f"module:name={_module_name(words)},ver=1,api": "1,options=[]" for words in server.modules}
 
 
-def _library(name: str, code: str | None) -> list[Reply]:
-    fields = ["library_name", name, "engine", "LUA", "functions", []]
-    return fields if code is None else [*fields, "library_code", code]
+def _library(name: str, code: str, *, with_code: bool) -> list[Reply]:
+    fields: list[Reply] = ["library_name", name, "engine", "LUA", "functions", []]
+    if with_code:
+        fields += ["library_code", code]
+    return fields
 
 
 def _integer(text: str, error: str) -> int:

@@ -52,6 +52,19 @@ class _Log:
         self.closed = True
         self._wake()
 
+    def start_of_tail(self, tail: int | None) -> int:
+        """Return where the last `tail` lines begin in the text. None stands for all lines."""
+        if tail is None:
+            return 0
+        lines = self.text.splitlines(keepends=True)
+        skipped = max(0, len(lines) - tail)
+        return len("".join(lines[:skipped]))
+
+    async def wait_for_change(self) -> None:
+        changed = anyio.Event()
+        self.waiting.append(changed)
+        await changed.wait()
+
     def _wake(self) -> None:
         while self.waiting:
             self.waiting.pop().set()
@@ -127,8 +140,9 @@ class FakeRuntime:
     async def prepare(self, plan: Plan) -> Facts:
         await anyio.lowlevel.checkpoint()
         if plan.name not in self._kept:
-            strict = isinstance(plan.spec.base_port, int)
-            self._refuse_taken(plan.nodes, {} if strict else self._reserved())
+            user_chose_ports = isinstance(plan.spec.base_port, int)
+            reserved = {} if user_chose_ports else self._reserved()
+            self._refuse_taken(plan.nodes, reserved)
             owner = daemons.owner(self._owner) if self._owner else {}
             self._created += 1
             created_at = f"2000-01-01T00:00:00.{self._created:06}+00:00"
@@ -154,7 +168,8 @@ class FakeRuntime:
     def _refuse_taken(self, nodes: Sequence[PlannedNode], reserved: Mapping[int, str]) -> None:
         ports = [port for node in nodes for port in (node.addresses.control.port, node.addresses.bus_port)]
         avoided = {**reserved, **self._taken()}
-        if taken := {port: avoided[port] for port in ports if port in avoided}:
+        taken = {port: avoided[port] for port in ports if port in avoided}
+        if taken:
             raise taken_error(taken)
 
     async def start(
@@ -167,13 +182,15 @@ class FakeRuntime:
             return
         log = self._kept[name].logs.setdefault(node.name, _Log())
         where = node.addresses.control
-        if death := self.deaths.get(node.name):
+        death = self.deaths.get(node.name)
+        if death:
             log.write(death)
         elif where.port in self.taken_ports:
             log.write(f"# Could not create server TCP listening socket {where}: bind: Address already in use\n")
         else:
-            written = files if node.name in self.servers.simulation.nodes else {**first, **files}
-            self._run(node, _read_config(files[CONFIG_FILE]), created=NODES_FILE in written)
+            is_new = node.name not in self.servers.simulation.nodes
+            gets_nodes_file = NODES_FILE in files or (is_new and NODES_FILE in first)
+            self._run(node, _read_config(files[CONFIG_FILE]), created=gets_nodes_file)
             self.servers[node.name].modules = _read_modules(files[CONFIG_FILE])
             self.servers[node.name].password_digests = _read_passwords(files[CONFIG_FILE])
             log.write(f"* {node.name} is ready to accept connections at {where}\n")
@@ -206,7 +223,9 @@ class FakeRuntime:
 
     async def stored_secrets(self, name: str) -> Secrets:
         await anyio.lowlevel.checkpoint()
-        return Secrets("", dict(self._kept[name].secrets)) if name in self._kept else Secrets()
+        if name not in self._kept:
+            return Secrets()
+        return Secrets("", dict(self._kept[name].secrets))
 
     async def control(self, name: str, node: str, action: Action, *, timeout: float = STOP_SECONDS) -> None:
         await anyio.lowlevel.checkpoint()
@@ -220,7 +239,8 @@ class FakeRuntime:
         settings = self.servers[node].settings
         if settings.get("appendonly") == "no" and (action == "kill" or settings.get("save") == ""):
             self.servers.simulation.nodes[node].data.clear()
-        kept.logs[node].write(f"* {node} ended\n" if action == "stop" else "")
+        last_words = f"* {node} ended\n" if action == "stop" else ""
+        kept.logs[node].write(last_words)
 
     async def cut(self, record: Record, nodes: Collection[str], *, undo: bool = False) -> None:
         raise no_network(record.name)
@@ -230,49 +250,63 @@ class FakeRuntime:
 
     async def logs(self, name: str, node: str, *, tail: int | None = None) -> str:
         await anyio.lowlevel.checkpoint()
+        text = self._log_text(name, node)
+        if tail is None:
+            return text
+        if tail == 0:
+            return ""
+        return "".join(text.splitlines(keepends=True)[-tail:])
+
+    def _log_text(self, name: str, node: str) -> str:
         kept = self._kept.get(name)
-        text = kept.logs[node].text if kept is not None and node in kept.logs else ""
-        return text if tail is None else "".join(text.splitlines(keepends=True)[-tail:] if tail else [])
+        if kept is None or node not in kept.logs:
+            return ""
+        return kept.logs[node].text
 
     async def follow(self, name: str, node: str, *, tail: int | None = 0) -> AsyncIterator[str]:
         await anyio.lowlevel.checkpoint()
         kept = self._kept.get(name)
-        known = kept is not None and any(node == each.name for each in self._record(name).nodes)
-        log = kept.logs.setdefault(node, _Log()) if kept is not None and known else _Log(closed=True)
-        lines = log.text.splitlines(keepends=True)
-        sent = 0 if tail is None else len("".join(lines[: max(0, len(lines) - tail)]))
+        if kept is None or not any(node == each.name for each in self._record(name).nodes):
+            return
+        log = kept.logs.setdefault(node, _Log())
+        sent = log.start_of_tail(tail)
         while not log.closed:
             if sent < len(log.text):
-                text, sent = log.text[sent:], len(log.text)
+                text = log.text[sent:]
+                sent = len(log.text)
                 yield text
             else:
-                log.waiting.append(more := anyio.Event())
-                await more.wait()
+                await log.wait_for_change()
 
     async def remove(self, name: str, nodes: Collection[str] | None = None) -> Sequence[str]:
         await anyio.lowlevel.checkpoint()
         kept = self._kept.get(name)
         if kept is None:
             return ()
-        for node in list(kept.logs) if nodes is None else nodes:
-            if (log := kept.logs.pop(node, None)) is not None:
-                log.close()
+        removed = list(kept.logs) if nodes is None else nodes
+        for node in removed:
+            if node in kept.logs:
+                kept.logs.pop(node).close()
                 self.servers.remove(node)
-        left, self.leftovers = tuple(self.leftovers), []
+        left = tuple(self.leftovers)
+        self.leftovers = []
         if nodes is None and not left:
             del self._kept[name]
         return left
 
     async def inspect(self, name: str) -> Mapping[str, Server]:
         await anyio.lowlevel.checkpoint()
-        kept = self._kept.get(name)
-        return {} if kept is None else {node.name: self._server(node.name, kept) for node in self._record(name).nodes}
+        if name not in self._kept:
+            return {}
+        return {node.name: self._server(name, node.name) for node in self._record(name).nodes}
 
-    def _server(self, node: str, kept: _Stored) -> Server:
-        log = kept.logs[node].text if node in kept.logs else ""
+    def _server(self, name: str, node: str) -> Server:
+        log = self._log_text(name, node)
         if not self.servers.running(node):
             return Server("stopped" if log else "missing", log=log)
-        return Server("paused" if self.servers[node].paused else "running", log=log)
+        if self.servers[node].paused:
+            return Server("paused", log=log)
+        return Server("running", log=log)
 
     def vantages(self, record: Record) -> Sequence[Vantage]:
         return (FakeVantage(self.servers),)

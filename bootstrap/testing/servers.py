@@ -91,7 +91,8 @@ class FakeServers:
             raise Unreachable(f"{address} cannot be reached: connection refused")
         if found.paused or found.hangs:
             raise Unreachable(f"{address} does not answer in time", code="no-answer")
-        passwords, given = found.passwords, credentials.password
+        passwords = found.passwords
+        given = credentials.password
         if passwords and digest_of(given or "") not in passwords:
             raise Unreachable(f"{address} refuses the login: Authentication required.", code="login-failed")
         if given and not passwords and credentials.username is None and "aclfile" not in found.settings:
@@ -105,7 +106,8 @@ class FakeServers:
             server.queue = []
             return "OK"
         if command == ("EXEC",) and server.queue is not None:
-            queue, server.queue = server.queue, None
+            queue = server.queue
+            server.queue = None
             return [self._execute(server, each) for each in queue]
         if server.queue is not None:
             server.queue.append(command)
@@ -120,7 +122,8 @@ class FakeServers:
         return node.primary is None and any(other.primary == node.id for other in self.simulation.nodes.values())
 
     def _execute(self, server: FakeServer, command: Command) -> Reply:
-        if (error := server.refusal(command)) is not None:
+        error = server.refusal(command)
+        if error is not None:
             return ServerError(error)
         try:
             return answer(self.simulation, server, command)
@@ -190,4 +193,6 @@ def _text(word: str | bytes) -> str:
 def _raw(reply: Reply) -> Reply:
     if isinstance(reply, str):
         return reply.encode(errors="surrogateescape")
-    return [_raw(each) for each in reply] if isinstance(reply, list) else reply
+    if isinstance(reply, list):
+        return [_raw(each) for each in reply]
+    return reply

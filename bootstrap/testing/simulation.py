@@ -42,6 +42,7 @@ TAKES_TIME: frozenset[DoubtKind] = frozenset({"state", "replication", "hidden"})
 """Doubts that no step clears. They disappear by themselves after a while."""
 
 ALL_SLOTS = (1 << SLOTS) - 1
+_HIGHEST_PORT = 65535
 _KNOWS_OTHERS = "The user can assign a config epoch only when the node does not know any other node."
 
 WRITTEN = 37
@@ -171,7 +172,10 @@ class Simulation:
             PLACEHOLDER, Address("127.0.0.1", 1), 10001, frozenset({"master"}), None, connected=True, epoch=0,
             slots=((SLOTS - 2, SLOTS - 1),),
         )  # fmt: skip
-        node.peers, node.primary, node.slots, node.epoch = {PLACEHOLDER: placeholder}, PLACEHOLDER, 0, 0
+        node.peers = {PLACEHOLDER: placeholder}
+        node.primary = PLACEHOLDER
+        node.slots = 0
+        node.epoch = 0
 
     def remove(self, name: str) -> None:
         """Remove a server with its data. If a server is added under the same name later, it has another id."""
@@ -201,8 +205,10 @@ class Simulation:
         node = self.nodes[name]
         assert node.primary is not None, f"{name} is a primary"
         old = node.peers[node.primary]
-        node.slots, node.peers[old.id] = mask_of(old.slots), replace(old, slots=())
-        node.primary, node.epoch = None, self._next_epoch()
+        node.slots = mask_of(old.slots)
+        node.peers[old.id] = replace(old, slots=())
+        node.primary = None
+        node.epoch = self._next_epoch()
         self._gossip_due = True
 
     def give(self, name: str, target: str, slots: Iterable[int]) -> None:
@@ -211,14 +217,16 @@ class Simulation:
         The target gets a new epoch. If the source has no slots left, it becomes a replica of the target.
         """
         self._settle()
-        node, other = self.nodes[name], self.nodes[target]
+        node = self.nodes[name]
+        other = self.nodes[target]
         mask = sum(1 << slot for slot in set(slots))
         assert other.primary is None, f"{target} is a replica"
         assert mask & node.slots == mask, f"{name} has not all of these slots"
         other.epoch = self._next_epoch()
         other.slots |= mask
         node.slots &= ~mask
-        node.peers[other.id], other.peers[node.id] = other.header(), node.header()
+        other.peers[node.id] = node.header()
+        node.peers[other.id] = other.header()
         for base, values in node.data.items():
             gone = {key: value for key, value in values.items() if mask >> slot_of(key) & 1}
             other.data.setdefault(base, {}).update(gone)
@@ -263,7 +271,8 @@ class Simulation:
             case "CLUSTER", "DELSLOTS", slot:
                 self.drop_slot(name, int(slot))
             case "CLUSTER", "MEET", host, port, *bus:
-                self.meet(name, Address(host, int(port)), int(bus[0]) if bus else int(port) + BUS_OFFSET)
+                bus_port = int(bus[0]) if bus else int(port) + BUS_OFFSET
+                self.meet(name, Address(host, int(port)), bus_port)
             case "CLUSTER", "REPLICATE", node_id:
                 self.replicate(name, node_id)
             case "CLUSTER", "FAILOVER", "TAKEOVER":
@@ -316,7 +325,8 @@ class Simulation:
 
     def drop_slot(self, name: str, slot: int) -> None:
         """CLUSTER DELSLOTS: the node forgets who owns the slot."""
-        node, mask = self.running_node(name), 1 << slot
+        node = self.running_node(name)
+        mask = 1 << slot
         if not mask & (node.slots | _union(node.peers.values())):
             raise Refused(f"Slot {slot} is already unassigned")
         node.slots &= ~mask
@@ -332,7 +342,7 @@ class Simulation:
         except ValueError:
             raise Refused(f"Invalid node address specified: {address.host}:{address.port}") from None
         for port, words in ((address.port, "Port number"), (bus_port, "Cluster bus port number")):
-            if not 1 <= port <= 65535:
+            if not 1 <= port <= _HIGHEST_PORT:
                 raise Refused(f"{words} is out of range")
         known = node.peers.values()
         if not any(peer.handshake and (peer.address, peer.bus_port) == (address, bus_port) for peer in known):
@@ -415,7 +425,8 @@ class Simulation:
 
     def wait(self, name: str) -> int:
         """WAIT for more replicas than there are. It asks those that are linked, and returns their number."""
-        node, linked = self.running_node(name), self.linked(name)
+        node = self.running_node(name)
+        linked = self.linked(name)
         if linked:
             node.offset += WRITTEN
             self._gossip_due = True
@@ -435,7 +446,6 @@ class Simulation:
         if not node.up:
             return Silent("cannot be reached: connection refused")
         myself = node.myself()
-        replica = node.primary is not None
         return NodeView(
             id=node.id,
             flavor=self.server.flavor,
@@ -443,7 +453,7 @@ class Simulation:
             state=_state(node),
             epoch=node.claimed_epoch,
             peers={node.id: myself, **node.peers},
-            link=("up" if node.linked else "down") if replica else "",
+            link=_link_status(node),
             offset=node.offset,
             listed=dict(_listed(node, myself)),
             keys=node.keys,
@@ -504,8 +514,7 @@ class Simulation:
             lost = [
                 peer
                 for peer in node.peers.values()
-                if not (peer.handshake or peer.id == PLACEHOLDER)
-                and not (node.bus and (at := ids.get(peer.id)) and at.up and at.bus)
+                if not (peer.handshake or peer.id == PLACEHOLDER) and not _reaches(node, ids.get(peer.id))
             ]
             fault = "fail" if _has_quorum(node, {peer.id for peer in lost}) else "fail?"
             for peer in lost:
@@ -572,7 +581,14 @@ def healthy_views(plan: Plan) -> dict[str, View]:
 def _formed(agreement: Agreement, plan: Plan, *, exact: bool) -> bool:
     if agreement.layout is None or any(doubt.kind not in TAKES_TIME for doubt in agreement.doubts):
         return False
-    return not (conforms if exact else rearranged)(agreement.layout, plan.layout)
+    if exact:
+        return not conforms(agreement.layout, plan.layout)
+    return not rearranged(agreement.layout, plan.layout)
+
+
+def _reaches(node: SimulatedNode, other: SimulatedNode | None) -> bool:
+    """Return whether a running node reaches another one on the cluster bus. None is a server that is gone."""
+    return node.bus and other is not None and other.up and other.bus
 
 
 def _shake_hands(reachable: Sequence[SimulatedNode]) -> None:
@@ -600,7 +616,8 @@ def _groups(reachable: Sequence[SimulatedNode]) -> Iterator[list[SimulatedNode]]
             near[node_id].add(node.id)
     left = dict.fromkeys(ids)
     while left:
-        group, edge = [], [next(iter(left))]
+        group = []
+        edge = [next(iter(left))]
         while edge:
             node_id = edge.pop()
             if node_id in left:
@@ -691,14 +708,24 @@ def _believe(known: Peer, header: Peer) -> Peer:
 
 
 def _has_quorum(node: SimulatedNode, lost: Collection[str]) -> bool:
-    voters = [peer.id for peer in node.peers.values() if peer.slots] + ([node.id] if node.slots else [])
+    voters = [peer.id for peer in node.peers.values() if peer.slots]
+    if node.slots:
+        voters.append(node.id)
     return 2 * sum(voter not in lost for voter in voters) > len(voters)
 
 
 def _state(node: SimulatedNode) -> str:
     lost = {peer.id for peer in node.peers.values() if peer.faults}
     served = node.slots | _union(peer for peer in node.peers.values() if "fail" not in peer.flags)
-    return "ok" if (node.allows_gaps or served == ALL_SLOTS) and _has_quorum(node, lost) else "fail"
+    if (node.allows_gaps or served == ALL_SLOTS) and _has_quorum(node, lost):
+        return "ok"
+    return "fail"
+
+
+def _link_status(node: SimulatedNode) -> str:
+    if node.primary is None:
+        return ""
+    return "up" if node.linked else "down"
 
 
 def _listed(node: SimulatedNode, myself: Peer) -> Iterator[tuple[str, Address]]:
@@ -745,4 +772,5 @@ def mask_of(ranges: tuple[SlotRange, ...]) -> int:
 
 @lru_cache(maxsize=2048)
 def _ranges(mask: int) -> tuple[SlotRange, ...]:
-    return tuple((run.start(), run.end() - 1) for run in re.finditer("1+", bin(mask)[:1:-1]))
+    bits_from_slot_0 = f"{mask:b}"[::-1]
+    return tuple((run.start(), run.end() - 1) for run in re.finditer("1+", bits_from_slot_0))

@@ -41,8 +41,10 @@ def set_slot(simulation: Simulation, name: str, slot: int, action: str, node_id:
         _known_primary(node, node_id, unknown)
     if action == "NODE":
         _give_slot(simulation, node, slot, node_id)
+    elif action == "MIGRATING":
+        node.open_slots[slot] = f"[{slot}->-{node_id}]"
     else:
-        node.open_slots[slot] = f"[{slot}-{'>' if action == 'MIGRATING' else '<'}-{node_id}]"
+        node.open_slots[slot] = f"[{slot}-<-{node_id}]"
 
 
 def _known_primary(node: SimulatedNode, node_id: str, unknown: str) -> Peer:
