@@ -121,10 +121,16 @@ class Handle:
                 found["ssl_ca_data"] = login.ca
             own = {"ssl_certfile": login.certificate, "ssl_keyfile": login.key, "ssl_password": login.key_password}
             found |= {name: value for name, value in own.items() if value}
-        if audience == "host" and (remap := address_map(self.nodes)):
+        if audience == "host":
+            remap = address_map(self.nodes)
             pairs = {(there.host, there.port): (here.host, here.port) for there, here in remap.items()}
-            found["address_remap"] = lambda address: pairs.get(address, address)
-        return found | {k: v for k, v in (("username", login.username), ("password", login.password)) if v is not None}
+            if pairs:
+                found["address_remap"] = lambda address: pairs.get(address, address)
+        if login.username is not None:
+            found["username"] = login.username
+        if login.password is not None:
+            found["password"] = login.password
+        return found
 
     def snippet(self, client: Client, audience: Audience = "host") -> str:
         """Return an example program that uses this cluster through a client library; see `valkey_bootstrap.snippet`."""
@@ -249,8 +255,8 @@ class Cluster(Handle):
         async def find() -> Deployment:
             return cluster
 
-        reporter, nodes = Reporter(self.name, observer), len(cluster.nodes)
-        return await wait_healthy(find, reporter, nodes=nodes, timeout=timeout, serving=serving)
+        reporter = Reporter(self.name, observer)
+        return await wait_healthy(find, reporter, nodes=len(cluster.nodes), timeout=timeout, serving=serving)
 
     async def logs(self, node: str | int, *, tail: int | None = None) -> str:
         """Return a node's log, or its last `tail` lines.
@@ -446,7 +452,8 @@ class Cluster(Handle):
     async def _reshape(self, request: Request, **how: Unpack[Changing]) -> ShapeChange:
         from valkey_bootstrap.operations.reshape.change import reshape
 
-        if unknown := how.keys() - Changing.__annotations__.keys():
+        unknown = how.keys() - Changing.__annotations__.keys()
+        if unknown:
             raise TypeError(f"unexpected keyword argument {min(unknown)!r}")
         reporter = Reporter(self.name, how.get("observer"))
         dry_run = how.get("dry_run", False)
@@ -461,7 +468,8 @@ class Cluster(Handle):
         # The nodes may differ even if this call changed nothing: another handle may have added or removed some.
         if not dry_run and (made.changed or made.deployment.nodes != self.nodes):
             # The old plan does not describe the cluster any more.
-            self._deployment, self.created = made.deployment, None
+            self._deployment = made.deployment
+            self.created = None
         return made
 
     async def reset(self, *, timeout: float = 60.0, observer: Observer | None = None) -> None:
@@ -596,7 +604,8 @@ class Cluster(Handle):
         """
         from valkey_bootstrap.operations.maintain.configure import configure
 
-        keys, reporter = [str(key) for key in _refs(unset)], Reporter(self.name, observer)
+        keys = [str(key) for key in _refs(unset)]
+        reporter = Reporter(self.name, observer)
         return await configure(self._deployment, settings or {}, keys, reporter, timeout=timeout)
 
     async def change_password(self, password: str | None = None, *, observer: Observer | None = None) -> None:
@@ -652,7 +661,8 @@ class Cluster(Handle):
         """
         from valkey_bootstrap.operations.maintain.upgrade import UpgradeTarget, upgrade
 
-        target, reporter = UpgradeTarget(image, server, pull), Reporter(self.name, observer)
+        target = UpgradeTarget(image, server, pull)
+        reporter = Reporter(self.name, observer)
         return await upgrade(self._deployment, target, reporter, timeout=timeout, dry_run=dry_run)
 
     async def save(
@@ -709,7 +719,8 @@ class Cluster(Handle):
         """
         from valkey_bootstrap.operations.transfer.load import load
 
-        if (found := sources_of(sources, login)) is None:
+        found = sources_of(sources, login)
+        if found is None:
             raise UsageError("no source is given")
         return await load(self._deployment, found, Reporter(self.name, observer), replace=replace, timeout=timeout)
 
@@ -1014,7 +1025,9 @@ def access_with(login: Credentials | str | None = None) -> Access:
     """Return how this process connects to nodes."""
     from valkey_bootstrap.reconcile.client import connector
 
-    return Access(connector, login if isinstance(login, Credentials) else Credentials(login))
+    if isinstance(login, Credentials):
+        return Access(connector, login)
+    return Access(connector, Credentials(login))
 
 
 def sources_of(given: Source | Sequence[Source], login: Credentials | str | None = None) -> Sources | None:
@@ -1046,5 +1059,7 @@ async def _create(spec: ClusterSpec, observer: Observer | None, login: Login | s
     from valkey_bootstrap.operations.lifecycle.create import CreateOptions
     from valkey_bootstrap.operations.lifecycle.create import create as run
 
-    how = CreateOptions(login=login if isinstance(login, Login) else Login(login), **options)
+    if not isinstance(login, Login):
+        login = Login(login)
+    how = CreateOptions(login=login, **options)
     return await run(spec, access_with(), observer=observer, options=how)

@@ -86,7 +86,8 @@ def _method(method: Callable[Concatenate[api.Cluster, P], Awaitable[T]]) -> Call
     @_like(method)
     def call(self: Cluster, /, *args: P.args, **kwargs: P.kwargs) -> T:
         made: T = run(partial(getattr(self._running, method.__name__), *args, **kwargs))
-        self._deployment, self.created = self._running._deployment, self._running.created  # noqa: SLF001 - one handle
+        self._deployment = self._running._deployment  # noqa: SLF001 - one handle
+        self.created = self._running.created
         return made
 
     return call

@@ -93,7 +93,8 @@ async def _outlast(work: asyncio.Future[T]) -> T:
             except asyncio.CancelledError as error:
                 cancelled = error
     if cancelled is not None:
-        raise cancelled from (None if work.cancelled() else work.exception())
+        cause = None if work.cancelled() else work.exception()
+        raise cancelled from cause
     return work.result()
 
 
@@ -115,7 +116,8 @@ def _own_limiter() -> anyio.CapacityLimiter:
     try:
         return _limiter.get()
     except LookupError:
-        _limiter.set(limiter := anyio.CapacityLimiter(THREADS))
+        limiter = anyio.CapacityLimiter(THREADS)
+        _limiter.set(limiter)
         return limiter
 
 

@@ -25,7 +25,9 @@ from typing import Any, ClassVar
 
 def see_log(node: str) -> str:
     """Return the hint to read a node's log. Servers that this tool did not start are named by their addresses."""
-    return f"see the log of {node}" if ":" in node else f"see its log: `valkey-bootstrap logs {node}`"
+    if ":" in node:
+        return f"see the log of {node}"
+    return f"see its log: `valkey-bootstrap logs {node}`"
 
 
 class BootstrapError(Exception):
@@ -122,7 +124,8 @@ class PortTaken(Taken):
     default_code = "port-taken"
 
     def __init__(self, message: str, *, ports: Mapping[int, str], hint: str = "") -> None:
-        free = f"free {'it' if len(ports) == 1 else 'them'}, and run the same command again"
+        them = "it" if len(ports) == 1 else "them"
+        free = f"free {them}, and run the same command again"
         super().__init__(message, hint=hint or free)
         self.ports = dict(ports)
 

@@ -109,7 +109,8 @@ class Timeline:
             case "phase.progressed":
                 self._reasons[fields["phase"]] = fields["reason"] or self._reasons.get(fields["phase"], "")
             case "phase.finished":
-                name, seconds = fields["phase"], fields["seconds"]
+                name = fields["phase"]
+                seconds = fields["seconds"]
                 reason = self._reasons.pop(name, "")
                 self.phases.append(Phase(name, fields["title"], round(event.at - seconds, 3), seconds, reason))
             case "warning.raised":

@@ -15,7 +15,7 @@ import shutil
 import tempfile
 import warnings
 from collections.abc import Generator, Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from functools import partial
@@ -148,7 +148,8 @@ def pytest_sessionfinish(session: pytest.Session) -> None:
 
     Plugins that run failed tests again may keep the fixture from deleting the clusters of this process.
     """
-    run, pool = _run_of(session.config), session.config.stash.get(_pool, None)
+    run = _run_of(session.config)
+    pool = session.config.stash.get(_pool, None)
     if run.worker or not (run.folder.is_dir() or (pool and pool.own)):
         return
     from valkey_bootstrap import BootstrapError, RuntimeUnavailable, blocking
@@ -184,7 +185,9 @@ class Pool:
     @property
     def clusters(self) -> tuple[Cluster, ...]:
         """All clusters of this process, with the shared one."""
-        return (*self.own.values(), *((self.shared,) if self.shared else ()))
+        if self.shared:
+            return (*self.own.values(), self.shared)
+        return tuple(self.own.values())
 
     def get(self, spec: ClusterSpec, login: Login, data: Data = ()) -> Cluster:
         """Return this process's cluster for a specification. The first call creates it."""
@@ -224,7 +227,8 @@ class Pool:
         from valkey_bootstrap.operations.lifecycle.reset import reset
 
         found = blocking.attach(_name(suffix), runtime=spec.runtime, state_root=spec.state_root)
-        deployment, reporter = found._deployment, Reporter(found.name, None)  # noqa: SLF001 - the handle has no plan
+        deployment = found._deployment  # noqa: SLF001 - the handle has no plan
+        reporter = Reporter(found.name, None)
         blocking.run(lambda: reset(deployment, plan, reporter, timeout=_timeout(self.config)))
 
     def _make(self, spec: ClusterSpec, login: Login, data: Data, suffix: str) -> Cluster:
@@ -277,7 +281,10 @@ class Pool:
     @contextmanager
     def turn(self, cluster: Cluster) -> Iterator[None]:
         """Let only one worker at a time use the shared cluster for the block. Other clusters need no lock."""
-        with self.run.lock("turn") if cluster is self.shared else nullcontext():
+        if cluster is self.shared:
+            with self.run.lock("turn"):
+                yield
+        else:
             yield
 
     def close(self) -> None:
@@ -354,8 +361,12 @@ def valkey_cluster(
     Its methods block, so that every kind of test can use them. `async_client` returns a client for tests with an event
     loop. Data of earlier tests stays in the cluster. Use `valkey_clean_cluster` to start without it.
     """
-    fields: dict[str, Any] = {**valkey_cluster_spec} if isinstance(valkey_cluster_spec, Mapping) else {}
-    spec = None if isinstance(valkey_cluster_spec, Mapping) else valkey_cluster_spec
+    spec: ClusterSpec | None = None
+    fields: dict[str, Any] = {}
+    if isinstance(valkey_cluster_spec, Mapping):
+        fields = {**valkey_cluster_spec}
+    else:
+        spec = valkey_cluster_spec
     pool = _pool_of(request.config)
     if pool.run.worker and _option(request.config, "shared"):
         data = fields.pop("from_", ())
@@ -371,7 +382,9 @@ def valkey_cluster(
 @pytest.hookimpl(trylast=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
     """Fail a test that describes another `valkey_cluster` than the one that exists, and would get that one."""
-    seen = item.config.stash[_pool].seen if _pool in item.config.stash else {}
+    if _pool not in item.config.stash:
+        return
+    seen = item.config.stash[_pool].seen
     given = getattr(item, "funcargs", {})
     if given.get("valkey_cluster") is not seen.get("valkey_cluster"):
         return  # overridden, or not used
@@ -390,7 +403,8 @@ def valkey_clean_cluster(request: pytest.FixtureRequest, valkey_cluster: Cluster
 
     If workers share the cluster, tests with this fixture run one after the other.
     """
-    pool, timeout = _pool_of(request.config), _timeout(request.config)
+    pool = _pool_of(request.config)
+    timeout = _timeout(request.config)
     with pool.turn(valkey_cluster):
         valkey_cluster.reset(timeout=timeout)
         yield valkey_cluster
@@ -431,7 +445,8 @@ def _timeout(config: pytest.Config) -> float:
 def _spec(config: pytest.Config, spec: ClusterSpec | None, fields: Mapping[str, Any]) -> ClusterSpec:
     from valkey_bootstrap import ClusterSpec
 
-    flags = {name: value for name in ("runtime", "image", "server") if (value := _option(config, name))}
+    options = {name: _option(config, name) for name in ("runtime", "image", "server")}
+    flags = {name: value for name, value in options.items() if value}
     found = replace(spec or ClusterSpec(), **{**fields, **flags})
     # A port in the specification is kept. Otherwise the cluster gets free ones.
     return replace(found, name=ClusterSpec().name, base_port=found.base_port or "auto")
@@ -459,13 +474,17 @@ def pytest_runtest_makereport(
     used = _FIXTURES & set(getattr(item, "fixturenames", ()))
     if not (report.failed and used and _pool in item.config.stash) or call.excinfo is None:
         return report
+    error = call.excinfo.value
     if report.when == "setup":
         from valkey_bootstrap import BootstrapError
 
-        if isinstance(error := call.excinfo.value, BootstrapError):
+        if isinstance(error, BootstrapError):
             report.longrepr = _error_text(error)
-    for cluster in () if isinstance(call.excinfo.value, MISTAKES) else item.config.stash[_pool].clusters:
-        if lines := _last_lines(cluster, call.start):
+    if isinstance(error, MISTAKES):
+        return report
+    for cluster in item.config.stash[_pool].clusters:
+        lines = _last_lines(cluster, call.start)
+        if lines:
             report.sections.append((f"last log lines of {cluster.name}", lines))
     return report
 
@@ -475,7 +494,10 @@ def _error_text(error: BootstrapError) -> str:
     # Hints name the flags of the command line, but `--timeout` of pytest belongs to pytest-timeout.
     hint = re.sub(r"--(runtime|image|server)\b", r"--valkey-\1", error.hint)
     hint = hint.replace("with --timeout", "with valkey_timeout in the ini file")
-    return f"{error.message} ({error.code}){nodes}" + (f"\n\nhint: {hint}" if hint else "")
+    text = f"{error.message} ({error.code}){nodes}"
+    if hint:
+        text += f"\n\nhint: {hint}"
+    return text
 
 
 def _last_lines(cluster: Cluster, since: float) -> str:

@@ -123,18 +123,25 @@ async def _bring_up(
 
 
 async def _stop_others(spared: frozenset[str], name: str, runtime: Runtime) -> None:
-    if record := await record_of(name, runtime):
+    record = await record_of(name, runtime)
+    if record:
         await stop_servers(runtime, name, [node.name for node in record.nodes if node.name in record.running - spared])
 
 
 def _keep_shape(spec: ClusterSpec, record: Record, reporter: Reporter, options: CreateOptions) -> CreateOptions:
     """Return options with which an existing cluster keeps its nodes. Warn if the user asks for others."""
     given = frozenset(SPEC_FLAGS) if options.given is None else options.given
-    if not record.underway and (found := differences(spec, record, given & _SHAPE)):
-        flags = " and ".join(SPEC_FLAGS[name] for name in found)
+    if not record.underway:
+        _warn_of_other_shape(spec, record, given & _SHAPE, reporter)
+    return replace(options, given=given - _SHAPE)
+
+
+def _warn_of_other_shape(spec: ClusterSpec, record: Record, fields: frozenset[str], reporter: Reporter) -> None:
+    differing = differences(spec, record, fields)
+    if differing:
+        flags = " and ".join(SPEC_FLAGS[name] for name in differing)
         nodes = plural(len(record.nodes), "node")
         reporter.warn(f"the cluster keeps its {nodes}: {flags} counted only when it was created")
-    return replace(options, given=given - _SHAPE)
 
 
 async def _reconfigure(spec: ClusterSpec, record: Record, runtime: Runtime, *, given: frozenset[str] | None) -> None:
@@ -220,7 +227,10 @@ async def watch(deployment: Deployment, report: Callable[[Poll], None]) -> NoRet
 
 async def _running_record(name: str, runtime: Runtime) -> Record:
     """Return the record of a cluster. Raises `NodeFailed` if none of its servers runs."""
-    while (record := await record_of(name, runtime)) is None or not record.running:
+    while True:
+        record = await record_of(name, runtime)
+        if record is not None and record.running:
+            return record
         try:
             # A command that restarts the only server holds the claim until that server runs again.
             async with runtime.claim(name):
@@ -236,4 +246,3 @@ async def _running_record(name: str, runtime: Runtime) -> Record:
                 code="not-running",
                 hint="run the same command again, or start the container again",
             )
-    return record
