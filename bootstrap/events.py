@@ -6,7 +6,8 @@ The names of events are dotted and in the past tense. These are the fields of ea
 ``plan.made``          ``nodes primaries replicas runtime server summary exists``: three counts, three texts, and
                        whether a part of the cluster existed before
 ``warning.raised``     ``message``
-``note.made``          ``message``: a choice made for the caller, such as another block of ports
+``note.made``          ``message``: a choice made for the caller, such as another block of ports;
+                       ``important`` may say that the user has to see it
 ``phase.started``      ``phase title total``
 ``phase.progressed``   ``phase done total reason``: how many parts are done, and what is still missing
 ``phase.finished``     ``phase title seconds``: the title now says what was done

@@ -8,7 +8,7 @@ import sys
 import traceback
 from collections.abc import Mapping, Sequence
 from importlib import import_module
-from itertools import takewhile
+from itertools import pairwise, takewhile
 from typing import TYPE_CHECKING
 
 import click
@@ -194,7 +194,7 @@ def _early_output(argv: Sequence[str]) -> OutputOptions:
 
 def _flag_value(words: Sequence[str], flag: str) -> str | None:
     """Return the first value of a flag, which is written as ``--flag=VALUE`` or ``--flag VALUE``."""
-    for word, following in zip(words, [*words[1:], ""], strict=True):
+    for word, following in pairwise([*words, ""]):
         name, _, value = word.partition("=")
         if name == flag:
             return value or following

@@ -109,7 +109,7 @@ def _server_settings(file: Path, text: str) -> tuple[dict[str, Any], tuple[str, 
     return fields, tuple(left_out)
 
 
-def _settings(file: Path, text: str) -> Iterator[_Setting]:
+def _settings(file: Path, text: str, including: tuple[Path, ...] = ()) -> Iterator[_Setting]:
     """Return the settings of a server's configuration file and of those that it includes."""
     for number, line in _lines(text):
         where = f"`{file}`, line {number}"
@@ -119,6 +119,9 @@ def _settings(file: Path, text: str) -> Iterator[_Setting]:
             raise UsageError(f"{where}: a quotation mark is missing", code="bad-config") from error
         if name.lower() == "include":
             included = file.parent / " ".join(values)
-            yield from _settings(included, read_text(included, code="bad-config"))
+            chain = (*including, file.resolve())
+            if included.resolve() in chain:
+                raise UsageError(f"{where}: `{included}` includes itself", code="bad-config")
+            yield from _settings(included, read_text(included, code="bad-config"), chain)
         else:
             yield _Setting(where, name.lower(), " ".join(values))

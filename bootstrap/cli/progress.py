@@ -69,7 +69,7 @@ class JsonProgress(Progress):
 class Remarks:
     """Formats notes, warnings and rollbacks. Leaves out what needs no decision by the user, unless `details` is set.
 
-    - A note says what was chosen for the user. It is left out, unless it names a command to run or follows a rollback:
+    - A note says what was chosen for the user. It is left out, unless it is important or follows a rollback:
       then it says why the cluster is created again.
     - Warnings about a plan are left out if the cluster exists. They were shown when it was created.
 
@@ -95,7 +95,7 @@ class Remarks:
                 self._known_plan = False
             case "warning.raised" if self._details or not self._known_plan:
                 return f"{warning} {in_this_program(fields['message'], self._state_root)}"
-            case "note.made" if self._details or self._removed or "`valkey-bootstrap " in fields["message"]:
+            case "note.made" if self._details or self._removed or fields.get("important"):
                 return f"note: {in_this_program(fields['message'], self._state_root)}"
             case "rollback.started":
                 how_to_stop = " (press Ctrl-C again to stop)" if fields["reason"] == "interrupted" else ""

@@ -13,7 +13,6 @@ from valkey_bootstrap.planning.spec import DEFAULT_USER, PASSWORD_VARIABLE
 from valkey_bootstrap.planning.text import harmless
 from valkey_bootstrap.reconcile.rules.commands import Command
 from valkey_bootstrap.reconcile.rules.views import (
-    ANSWERS,
     HIDDEN,
     NodeView,
     Silent,
@@ -295,4 +294,4 @@ def _refused(error: ServerError) -> Silent:
         return Silent(f"refuses the login: {error.text}", "login")
     if error.text.startswith("NOPERM"):
         return Silent(f"refuses a command: {error.text}", "forbidden")
-    return Silent(ANSWERS + error.text, "busy")
+    return Silent.busy(error.text)

@@ -40,6 +40,8 @@ class Choice:
 
     runtime: Runtime
     reason: str = ""
+    important: bool = False
+    """Whether the choice may be wrong, so that the user has to see the reason."""
 
 
 async def choose_runtime(spec: ClusterSpec, *, owner: int | None = None) -> Choice:
@@ -75,9 +77,9 @@ async def choose_runtime(spec: ClusterSpec, *, owner: int | None = None) -> Choi
             raise
         reason = f"servers run as local processes: {error.message}"
         if owner is None and shutil.which("docker"):
-            # A note with a command is always shown.
             undo = f"`valkey-bootstrap delete {spec.name}`"
             reason += f'; if "{spec.name}" already exists in containers, undo this with {undo}, and start Docker'
+            return Choice(processes, reason, important=True)
         return Choice(processes, reason)
 
 

@@ -425,7 +425,7 @@ def _server(folder: Path, pid: int | None) -> Server:
     log = _read_log(folder, LOG_LINES)
     if pid is not None:
         state: ServerState = "paused" if daemons.paused(pid) else "running"
-        return Server(state, f"pid {pid}", log=log)
+        return Server(state, f"pid {pid}", log=log, pid=pid)
     if (folder / CONFIG_FILE).exists():
         return Server("stopped", log=log)
     return Server("missing", log=log)

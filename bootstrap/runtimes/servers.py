@@ -48,6 +48,7 @@ class Server:
         published: for each published port of the container, the addresses on the engine's machine that lead to it.
         log: the last lines of the server's log.
         memory: how many bytes of memory its container may use, 0 for no limit.
+        pid: the id of a local process that runs, otherwise 0.
     """
 
     state: ServerState
@@ -57,3 +58,4 @@ class Server:
     published: Mapping[int, tuple[Address, ...]] = field(default_factory=dict)
     log: str = ""
     memory: int = 0
+    pid: int = 0

@@ -357,3 +357,7 @@ def test_call_sends_words_that_look_like_options_of_valkey_cli(command: Memory) 
 )
 def test_a_line_for_valkey_cli_is_answered_with_the_one_that_works(command: Memory, line: str, right: str) -> None:
     assert f"here use `valkey-bootstrap {right}`" in command.fails(2, *line.split())
+
+
+def test_a_line_without_words_of_its_own_is_a_usage_error(command):
+    assert "(usage)" in command.fails(2, "--", "--zz")

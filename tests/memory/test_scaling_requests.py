@@ -323,6 +323,7 @@ def test_a_dead_node_is_not_removed_while_other_slots_have_no_owner(
     [
         (("scale", "--nodes", 2, "--replicas", 2), "replica"),
         (("rebalance", "--weight", "shop0=many"), "(bad-weight)"),
+        (("rebalance", "--weight", "shop0=1e999"), "(bad-weight)"),
         (("rebalance", "--weight", "shop0=1", "--weight", "shop0=2"), "twice"),
         (("rebalance", "--weight", "shop2=1"), "not a primary"),
         (("reshard", "--to", 0, "--slots", "0-16384"), "(bad-slots)"),

@@ -124,7 +124,7 @@ def test_a_replica_on_the_machine_of_its_primary() -> None:
 
 
 def test_problems_that_no_rule_explains_are_reported_too() -> None:
-    views = healthy() | {"valkey2": Silent("answers ERR odd", "busy")}
+    views = healthy() | {"valkey2": Silent.busy("ERR odd")}
     assert causes(Evidence(views)) == [("valkey2", "refuses")]
     views = healthy()
     first = views["valkey0"]
@@ -472,7 +472,7 @@ def test_the_keys_of_a_server_without_a_folder_are_saved_first() -> None:
 def test_slots_of_a_dead_primary() -> None:
     (replica,), lost = (node.name for node in PLAN.nodes if node.primary == "valkey1"), view_of(healthy(), "valkey1").id
     frozen = without("valkey1") | {"valkey1": Silent("does not answer in time", "no-answer")}
-    servers = {"valkey1": Server("paused", "pid 4711")}
+    servers = {"valkey1": Server("paused", "pid 4711", pid=4711)}
     assert causes(Evidence(frozen, nodes=ADDRESSES, servers=servers)) == [("valkey1", "server-paused")], "says enough"
 
     def repair(views: dict[str, View]) -> str:

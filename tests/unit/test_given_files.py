@@ -37,6 +37,13 @@ def test_the_configuration_file_of_a_server(tmp_path: Path) -> None:
     )
 
 
+def test_a_file_that_includes_itself_is_refused(tmp_path: Path) -> None:
+    (tmp_path / "valkey.conf").write_text("include other.conf\n")
+    (tmp_path / "other.conf").write_text("include valkey.conf\n")
+    with pytest.raises(UsageError, match="includes itself"):
+        read_config(tmp_path / "valkey.conf")
+
+
 def test_settings_on_several_lines(tmp_path: Path) -> None:
     file = tmp_path / "valkey.conf"
     file.write_text('save 900 1\nsave ""\nloadmodule /json.so\nloadmodule /bloom.so 1\n')

@@ -48,7 +48,7 @@ def test_a_cause_that_keeps_nodes_apart_is_certain() -> None:
     [
         pytest.param(dict(healthy_views(PLAN)), id="the nodes work together"),
         pytest.param(without_link(copies=True), id="the replica copies data"),
-        pytest.param(without_link() | {"valkey3": Silent("answers LOADING", "busy")}, id="a server loads its data"),
+        pytest.param(without_link() | {"valkey3": Silent.busy("LOADING")}, id="a server loads its data"),
     ],
 )
 def test_waiting_may_help(views: dict[str, View]) -> None:

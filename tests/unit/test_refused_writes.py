@@ -121,7 +121,7 @@ def test_a_snapshot_that_fails_is_no_error_where_writes_succeed() -> None:
 
 
 def test_an_external_cluster_is_named_by_a_node_that_answers() -> None:
-    views = healthy() | {"shop0": Silent("answers BUSY running a script", "busy")}
+    views = healthy() | {"shop0": Silent.busy("BUSY running a script")}
     found = next(each for each in diagnose(Evidence(views, credentials=APP)) if each.cause == "busy")
     assert found.repair == "stop it: `valkey-bootstrap call -c shop1 --user app --node shop0 SCRIPT KILL`"
 

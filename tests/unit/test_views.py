@@ -234,7 +234,7 @@ def test_refused_sections_make_a_node_silent(at: int, error: str, code: str) -> 
 def test_a_node_that_loads_its_data_is_silent() -> None:
     """Since Valkey 8, such a node refuses only the last command."""
     view = read_poll([*LOOKS["valkey-9.1.2"]["primary"][:-1], ServerError("LOADING it is")])
-    assert view == Silent("answers LOADING it is", "busy")
+    assert view == Silent.busy("LOADING it is")
 
 
 anything: st.SearchStrategy[Any] = st.recursive(
@@ -253,3 +253,8 @@ def test_damaged_replies_raise_no_error(which: int, at: int, damage: Any, name: 
     texts = isinstance(whole, str) and isinstance(damage, str)
     replies[which] = whole[:at] + damage + whole[at + 5 :] if texts else damage
     judged(read_poll(replies))
+
+
+def test_a_blank_line_among_the_nodes_is_skipped() -> None:
+    info = {"uptime_in_seconds": "3", "server_time_usec": "1003500000"}
+    assert make_view(info, "ok", f"\n{LINE}", [], []).links == 0

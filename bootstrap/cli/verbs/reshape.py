@@ -262,12 +262,12 @@ def _parse_weight(text: str) -> tuple[str, float]:
 
     node, _, number = text.rpartition("=")
     try:
-        weight = Fraction(number)
-    except (ValueError, ZeroDivisionError):
+        weight = float(Fraction(number))
+    except (ValueError, ZeroDivisionError, OverflowError):
         weight = None
     if not node or weight is None or weight < 0:
         raise UsageError(f"--weight {text!r} is not NODE=N", code="bad-weight", hint="such as valkey0=2")
-    return node, float(weight)
+    return node, weight
 
 
 def _parse_slots(text: str) -> frozenset[int]:

@@ -19,7 +19,7 @@ from valkey_bootstrap.planning.spec import DEFAULT_USER
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.rules.agreement import FORBIDDEN_STATE
 from valkey_bootstrap.reconcile.rules.topology import best_copy, unclaimed_slots
-from valkey_bootstrap.reconcile.rules.views import ANSWERS, HIDDEN, LATE, NodeView, Silent, answering_nodes
+from valkey_bootstrap.reconcile.rules.views import HIDDEN, LATE, NodeView, Silent, answering_nodes
 from valkey_bootstrap.runtimes.servers import Server
 
 NEEDED_COMMANDS = "+info +ping +config|get +cluster +function|list +setrange"
@@ -51,8 +51,7 @@ def _paused(name: str, server: Server) -> Finding:
     if server.container:
         command = f"docker unpause {server.container}"
     else:
-        pid = server.detail[len("pid ") :]
-        command = f"kill -CONT {pid}"
+        command = f"kill -CONT {server.pid}"
     words = "the server is paused: it accepts connections, but does not answer"
     return Finding(name, "server-paused", words, f"resume it: `{command}`", evidence=(server.detail,))
 
@@ -173,7 +172,7 @@ def _silent(evidence: Evidence, name: str, view: Silent) -> Finding | None:  # n
         case "protected":
             return protected(evidence, name, view.reason)
         case "busy":
-            return explain(evidence, name, view.reason.removeprefix(ANSWERS))
+            return explain(evidence, name, view.reply)
         case "garbage":
             return Finding(name, "silent", view.reason, see_log(name), turn=evidence.if_managed(Turn.START))
         case "no-answer":

@@ -101,7 +101,7 @@ async def create(
         choice = await choose_runtime(spec, owner=options.owner)
         runtime = choice.runtime
         if choice.reason:
-            reporter.emit("note.made", message=choice.reason)
+            reporter.emit("note.made", message=choice.reason, important=choice.important)
     made: Created | None = None
     try:
         async with runtime.claim(spec.name):
@@ -250,7 +250,8 @@ class _Creation:
             return None
         if not (fresh or half_loaded):
             more = f"`valkey-bootstrap load SOURCE -c {plan.name}`"
-            self.reporter.emit("note.made", message=f"the cluster exists, and keeps its data; to add some: {more}")
+            message = f"the cluster exists, and keeps its data; to add some: {more}"
+            self.reporter.emit("note.made", message=message, important=True)
             return None
         data = await sources.read(self.reporter, self.options.timeout)
         data.refuse_unfit(plan.server, plan.spec.settings, modules=any(node.modules for node in plan.nodes))

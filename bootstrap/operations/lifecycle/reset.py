@@ -39,7 +39,7 @@ from valkey_bootstrap.reconcile.rules.commands import Command
 from valkey_bootstrap.reconcile.rules.next_steps import Goal
 from valkey_bootstrap.reconcile.rules.placeholder import start_over
 from valkey_bootstrap.reconcile.rules.topology import current_layout
-from valkey_bootstrap.reconcile.rules.views import LATE, LOADING, NodeView, Silent, View, Views, answering_nodes
+from valkey_bootstrap.reconcile.rules.views import LATE, NodeView, Silent, View, Views, answering_nodes
 from valkey_bootstrap.runtimes.base import Record, Runtime
 
 if TYPE_CHECKING:
@@ -151,7 +151,7 @@ def _hanging(views: Views) -> list[str]:
     silent = {name: view for name, view in views.items() if isinstance(view, Silent)}
     if len(silent) == len(views) and not any(view.code in ("busy", *LATE) for view in silent.values()):
         return []
-    return [name for name, view in silent.items() if not view.reason.startswith(LOADING)]
+    return [name for name, view in silent.items() if not view.loading]
 
 
 @dataclass(frozen=True, slots=True)

@@ -36,6 +36,7 @@ async def rollback(runtime: Runtime, name: str, reporter: Reporter, *, made: boo
             reporter.mention(
                 "note.made",
                 message=f'the unfinished cluster "{name}" was kept; delete it: {delete_command(name)}',
+                important=True,
             )
         elif made and not (isinstance(error, Conflict) and error.code == "busy"):
             # If another command holds the name, that command cleans up.

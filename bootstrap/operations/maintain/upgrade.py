@@ -83,7 +83,8 @@ async def upgrade(
 ) -> Upgrade:
     """Restart all nodes that run another server. The record names the old one until all have the new one."""
     own = managed(deployment, "upgrade them")
-    async with changing(own, Intent("upgrade"), reporter) as change, change.cluster.clients() as clients:
+    intent = Intent("upgrade")
+    async with changing(own, intent, reporter, dry_run=dry_run) as change, change.cluster.clients() as clients:
         cluster = change.cluster
         upgraded = _with_new_server(cluster, target)
         if not dry_run:

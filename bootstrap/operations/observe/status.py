@@ -28,7 +28,7 @@ from valkey_bootstrap.reconcile.rules.placeholder import never_met
 from valkey_bootstrap.reconcile.rules.serving import unserved
 from valkey_bootstrap.reconcile.rules.topology import is_at
 from valkey_bootstrap.reconcile.rules.verdict import SLOTS_MOVE, Gap, judge, lost_redundancy
-from valkey_bootstrap.reconcile.rules.views import LOADING, NodeView, Peer, Silent, Views, answering_nodes
+from valkey_bootstrap.reconcile.rules.views import STOPPED, NodeView, Peer, Silent, Views, answering_nodes
 from valkey_bootstrap.reconcile.tuning import DEFAULTS, read_settings
 
 if TYPE_CHECKING:
@@ -37,9 +37,6 @@ if TYPE_CHECKING:
 
 MOVE_SECONDS = 1.0
 """The pause before nodes that only disagree about slots are polled again. A single slot usually moves in less time."""
-
-STOPPED = "stopped"
-"""The health of a node whose server does not run."""
 
 _SHORT_ID_LENGTH = 8
 """How much of its id stands for a node whose name is not known."""
@@ -125,7 +122,7 @@ class Status(LoginFields):
     @property
     def stopped(self) -> tuple[str, ...]:
         """The nodes whose servers do not run."""
-        return tuple(doubt.node for doubt in self.agreement.of("silent") if doubt.text == STOPPED)
+        return tuple(doubt.node for doubt in self.agreement.of("silent") if doubt.stopped)
 
     def as_dict(self) -> dict[str, Any]:
         """Return the JSON form: that of a plan, with ``id`` and ``health`` for each node and for the cluster."""
@@ -170,7 +167,7 @@ async def read_status(deployment: Deployment) -> Status:
 
 
 async def with_stopped(deployment: Deployment, views: Views) -> Views:
-    """Return the views with `STOPPED` as the reason for each node whose server does not run.
+    """Return the views with `STOPPED` for each node whose server does not run.
 
     Otherwise the reason would be the error of the failed connection, which depends on the network: a container that is
     gone does not answer, and a local port refuses connections.
@@ -182,7 +179,7 @@ async def with_stopped(deployment: Deployment, views: Views) -> Views:
     with suppress(RuntimeUnavailable):
         records = await deployment.runtime.inventory(deployment.name)
         running = {name for record in records for name in record.running}
-    return {**views, **{name: Silent(STOPPED) for name in silent if name not in running}}
+    return {**views, **{name: STOPPED for name in silent if name not in running}}
 
 
 async def observed_state(deployment: Deployment, clients: Clients, views: Views) -> ClusterState:
@@ -214,7 +211,7 @@ def not_healthy(deployment: Deployment, agreement: Agreement, total: int) -> Con
     doctor = deployment.command("doctor")
     hint = f"{doctor} says what is wrong, and how to repair it"
     silent = agreement.of("silent")
-    if silent and all(doubt.text.startswith(LOADING) for doubt in silent):
+    if silent and all(doubt.loading for doubt in silent):
         hint = f"wait until all data is loaded: {deployment.command('wait')}"
     elif silent and isinstance(deployment, Managed):
         hanging = " ".join([deployment.name, *(f"--node {doubt.node}" for doubt in silent)])

@@ -113,11 +113,6 @@ SilentCode = Literal[
     "certificate",  # the server's certificate is not trusted
 ]
 
-ANSWERS = "answers "
-"""The reason of a ``busy`` server is this word and its error reply."""
-
-LOADING = ANSWERS + "LOADING"
-
 
 @dataclass(frozen=True, slots=True)
 class Silent:
@@ -125,7 +120,22 @@ class Silent:
 
     reason: str  # words that follow the node's name
     code: SilentCode = "unreachable"
+    reply: str = ""  # the error that a ``busy`` server has answered
+    stopped: bool = False  # whether the runtime says that the server does not run
 
+    @classmethod
+    def busy(cls, reply: str) -> Silent:
+        """Return the view of a server that answers with this error."""
+        return cls(f"answers {reply}", "busy", reply)
+
+    @property
+    def loading(self) -> bool:
+        """Whether the server still loads its data."""
+        return self.reply.startswith("LOADING")
+
+
+STOPPED = Silent("stopped", stopped=True)
+"""The view of a node whose server does not run."""
 
 LATE = ("no-connection", "no-answer")
 """The codes of nodes that may only be busy, or whose packets were lost. They are asked again."""
@@ -148,7 +158,7 @@ def nameless(nodes: Mapping[str, NodeView]) -> list[str]:
 def only_loading(views: Views) -> bool:
     """Return whether there are servers that could not be asked, all of them because they still load their data."""
     silent = [view for view in views.values() if isinstance(view, Silent)]
-    return bool(silent) and all(view.reason.startswith(LOADING) for view in silent)
+    return bool(silent) and all(view.loading for view in silent)
 
 
 def parse_info(text: str) -> dict[str, str]:
@@ -307,7 +317,7 @@ def _heard_of_none(info: Mapping[str, str], nodes: str) -> bool:
     # The nodes of a healthy cluster ping each other every second. So the first line usually decides.
     for line in nodes.splitlines():
         fields = line.split()
-        if "myself" in fields[_FLAGS_FIELD]:
+        if not fields or "myself" in fields[_FLAGS_FIELD]:
             continue
         pong_ms = int(fields[_PONG_FIELD])
         if pong_ms > latest_start_ms:
