@@ -85,6 +85,17 @@ def test_writes_that_a_frozen_replica_lacks_are_a_warning(processes):
     assert "no replica of valkey0 has confirmed its last writes" in processes.stderr("kill", 0, "--no-wait")
 
 
+@pytest.mark.thorough
+@pytest.mark.root
+def test_a_partition_does_not_outlive_the_removal_of_its_node(containers):
+    containers.ok("--nodes", 2, "--replicas", 1)
+    containers.ok("partition", 1, "--no-wait")
+    containers.ok("stop", "--node", 1)
+    assert "this fault was undone first" in containers.stderr("remove-node", 1, "--fewer-replicas")
+    # The new node gets the address that was blocked.
+    assert containers.json("add-node")["health"] == "ok"
+
+
 async def test_a_block_heals_also_after_an_error_and_so_does_a_reset(processes):
     spec = processes.spec(nodes=2, replicas=1, settings={"cluster-node-timeout": "60000"})
     async with valkey_bootstrap.cluster(**spec) as cluster:

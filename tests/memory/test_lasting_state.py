@@ -7,6 +7,7 @@ import anyio
 import pytest
 
 import valkey_bootstrap
+from tests.support.snapshots import snapshot
 from valkey_bootstrap import blocking
 from valkey_bootstrap.api import access_with
 from valkey_bootstrap.operations.lifecycle.create import CreateOptions
@@ -66,6 +67,21 @@ def test_only_its_own_sources_complete_a_creation(half_loaded, seed, tmp_path, m
     assert half_loaded.json("wait")["unfinished"] is None
 
 
+def test_a_creation_from_other_sources_does_not_complete_the_first(half_loaded, seed, tmp_path):
+    other = tmp_path / "other.rdb"
+    other.write_bytes(snapshot())
+    told = half_loaded("create", "--from", other).stderr
+    assert "not loaded completely" in told
+    assert "is ready" not in told
+    assert f"--from={seed}" in half_loaded.json("status")["unfinished"]
+
+
+def test_wait_and_the_doctor_name_the_missing_data(half_loaded, seed):
+    assert f"--from={seed}" in half_loaded.fails(6, "wait", "--timeout", 0.1).partition("hint: ")[2]
+    repairs = {finding["cause"]: finding["repair"] for finding in half_loaded.json("doctor")["findings"]}
+    assert f"--from={seed}" in repairs["unfinished"]
+
+
 async def test_a_reset_loads_its_data_under_the_claim(command, seed):
     cluster = await valkey_bootstrap.create(name="valkey", nodes=1, from_=seed)
     claimed = []
@@ -117,6 +133,14 @@ def test_without_that_refusal_a_policy_would_evict_all_keys(command, monkeypatch
     command.ok("fill-memory", 0)
     command.ok("set", "maxmemory-policy=allkeys-lru")
     assert not command.kept()
+
+
+def test_heal_restores_the_policy_if_only_the_limit_was_raised_by_hand(command):
+    command.ok("--nodes", 1, "--set", "maxmemory-policy=allkeys-lru")
+    command.ok("fill-memory", 0)
+    command.ok("call", "CONFIG", "SET", "maxmemory", "0")
+    command.ok("heal")
+    assert command.servers["valkey0"].settings["maxmemory-policy"] == "allkeys-lru"
 
 
 def test_a_stopped_node_starts_without_its_filled_memory(command):
@@ -183,6 +207,17 @@ def test_a_killed_set_is_unfinished_and_not_taken_for_settings_by_hand(command):
     assert "by hand" not in command("stop").stderr
     assert command.json("start")["unfinished"] is None
     assert {server.settings["timeout"] for server in command.servers} == {"300"}
+
+
+def test_a_set_is_unfinished_from_its_trial_on_unless_that_fails(command):
+    command.ok(*SIX)
+    assert command.killed_after(2, "set", "timeout=300")
+    assert command.json("set")["settings"].get("timeout") is None
+    assert "timeout=300" in command.json("status")["unfinished"]
+    for server in command.servers:
+        server.refuse(("CONFIG", "SET", "timeout", "300"), "not this value")
+    command.fails(2, "set", "timeout=300")
+    assert command.json("status")["unfinished"] is None
 
 
 def test_what_a_killed_creation_has_left_is_not_taken_for_settings_by_hand(command):

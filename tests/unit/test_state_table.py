@@ -4,7 +4,7 @@ import pytest
 
 from valkey_bootstrap import Conflict
 from valkey_bootstrap.cli.app import VERBS
-from valkey_bootstrap.operations.state.table import TABLE, WITHOUT_ROW, Admission, Condition, Intent, Lasting, decide
+from valkey_bootstrap.operations.state.table import TABLE, WITHOUT_ROW, Condition, Intent, Lasting, decide
 
 
 def lasting(condition, subject=""):
@@ -29,7 +29,7 @@ def test_a_refusal_says_what_lasts_and_how_to_end_it():
 
 def test_only_the_same_change_continues_an_interrupted_one():
     interrupted = [lasting(Condition.RESHAPING, "add-node --primary")]
-    assert decide(Intent("add-node", "add-node --primary"), interrupted) == Admission()
+    assert decide(Intent("add-node", "add-node --primary"), interrupted).repeats == {Condition.RESHAPING}
     with pytest.raises(Conflict):
         decide(Intent("add-node", "add-node"), interrupted)
 

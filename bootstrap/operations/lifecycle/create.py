@@ -34,6 +34,7 @@ from valkey_bootstrap.operations.security.protection import (
 from valkey_bootstrap.operations.servers.liveness import watching
 from valkey_bootstrap.operations.servers.new_certificates import renew
 from valkey_bootstrap.operations.servers.starting import start_nodes
+from valkey_bootstrap.operations.state.cluster_state import loading_subject
 from valkey_bootstrap.operations.state.frame import Change, admit
 from valkey_bootstrap.operations.state.table import Condition, Intent
 from valkey_bootstrap.planning.plan import Plan
@@ -65,7 +66,7 @@ class CreateOptions:
         certificates: the certificates to use if `ClusterSpec.tls` is set. None uses those that are stored for the
             cluster, or creates new ones.
         sources: the data that a new cluster gets before it counts as ready.
-        row: the row in the table of commands and states, if another command than `create` is at work.
+        command: the command that is at work, as the table of commands and states names it.
     """
 
     timeout: float = 60.0
@@ -75,13 +76,7 @@ class CreateOptions:
     certificates: Certificates | None = None
     given: frozenset[str] | None = None
     sources: Sources | None = None
-    row: str = ""
-
-    @property
-    def intent(self) -> Intent:
-        if self.row:
-            return Intent(self.row)
-        return Intent("create" if self.sources is None else "create --from")
+    command: str = "create"
 
 
 async def create(
@@ -102,19 +97,20 @@ async def create(
         runtime = choice.runtime
         if choice.reason:
             reporter.emit("note.made", message=choice.reason, important=choice.important)
-    made: Created | None = None
+    result: Created | None = None
     try:
         async with runtime.claim(spec.name):
-            made = await create_claimed(spec, access, runtime, reporter, options)
+            result = await create_claimed(spec, access, runtime, reporter, options)
+        # Releasing the claim cannot be cancelled. If that was tried meanwhile, it has to happen inside this block.
         await anyio.lowlevel.checkpoint()
     except BaseException:
-        if made is not None and made.made and not options.retain:
+        if result is not None and result.made and not options.retain:
             # The call was cancelled while it released the claim. The caller never learns of the new cluster.
             reporter.mention("rollback.started", reason="interrupted")
-            await to_the_end(partial(delete_temporary, made.deployment))
+            await to_the_end(partial(delete_temporary, result.deployment))
             reporter.mention("rollback.finished", left=(), logs="")
         raise
-    return made
+    return result
 
 
 async def create_claimed(
@@ -150,7 +146,7 @@ class _Decided:
         record: the record of the cluster, None if there is none yet.
         fresh: whether no server of the cluster has ever run. Such a creation begins anew, also if it has a record:
             it was killed early, so that its password and keys may be missing.
-        stored: the secret files that the cluster had before.
+        old_secrets: the secret files that the cluster had before.
         secrets: those that it gets.
         data: what it still has to load.
     """
@@ -158,7 +154,7 @@ class _Decided:
     plan: Plan
     record: Record | None
     fresh: bool
-    stored: Secrets
+    old_secrets: Secrets
     secrets: Secrets
     data: Data | None
 
@@ -183,7 +179,9 @@ class _Creation:
     async def admit(self, record: Record) -> Change[Managed]:
         """Read the state of an existing cluster. Raises `Conflict` if other work has to be finished first."""
         cluster = await open_deployment(record, self.runtime, self.access)
-        return await admit(cluster, self.options.intent, self.reporter)
+        sources = self.options.sources
+        names = await sources.full_names() if sources else ()
+        return await admit(cluster, Intent(self.options.command, loading_subject(names)), self.reporter)
 
     async def run_on_free_ports(self, change: Change[Managed] | None, deadline: Deadline) -> Created:
         """Call `run`. If another program takes a planned port or subnet first, call it again with a new plan."""
@@ -206,6 +204,7 @@ class _Creation:
                     # The next survey may miss them again: it does not see all programs on the engine's machine.
                     busy_ports |= error.ports
                 self.reporter.emit("note.made", message=f"{error.message}: taking another one")
+        # The error of the last try reaches the user.
         return await self.run(change, deadline, busy_ports)
 
     async def run(self, change: Change[Managed] | None, deadline: Deadline, busy_ports: Mapping[int, str]) -> Created:
@@ -216,13 +215,13 @@ class _Creation:
             plan = await self._record_cluster(decided)
             secrets = await self._issue_secrets(decided, plan)
             change = await self._open(change, secrets)
-            await self._note_missing_data(change, decided)
+            await self._record_sources(change, decided)
             async with change.cluster.clients() as clients:
                 formation = Formation.of(change.cluster, plan, clients, self.reporter, deadline, fresh=decided.fresh)
-                started = await self._start_servers(change, formation, secrets, decided.stored)
+                started = await self._start_servers(change, formation, secrets, decided.old_secrets)
                 async with watching(plan, self.runtime):
                     views, formed = await form_and_prove(formation)
-            await self._load_data(change, decided.data)
+            await self._load_data(change, decided)
             changed = started or formed or decided.data is not None
             # The observer may raise here, too. Then the rollback removes the cluster.
             return await self._report(change, plan, views, new=decided.new, changed=changed)
@@ -235,13 +234,13 @@ class _Creation:
         record = change.cluster.record if change else None
         fresh = record is None or record.blank
         plan = await plan_here(self.spec, self.runtime, record, given=options.given, busy=busy_ports)
-        stored = await self.runtime.stored_secrets(plan.name)
-        secrets = protect(plan.spec, options.login, options.certificates, stored, exists=not fresh)
+        old_secrets = await self.runtime.stored_secrets(plan.name)
+        secrets = protect(plan.spec, options.login, options.certificates, old_secrets, exists=not fresh)
         half_loaded = change is not None and change.stored.loading is not None
         data = await self._missing_data(plan, fresh=fresh, half_loaded=half_loaded)
         if data is not None:
             deadline.begin_again()  # the time for reading the data does not count
-        return _Decided(plan, record, fresh, stored, secrets, data)
+        return _Decided(plan, record, fresh, old_secrets, secrets, data)
 
     async def _missing_data(self, plan: Plan, *, fresh: bool, half_loaded: bool) -> Data | None:
         """Return the checked data that the cluster still has to get."""
@@ -279,7 +278,7 @@ class _Creation:
     async def _issue_secrets(self, decided: _Decided, plan: Plan) -> Secrets:
         """Return the secrets with a valid certificate for each node. Those of a fresh cluster are stored at once."""
         secrets = await certify(decided.secrets, plan.nodes)
-        if has_new_certificate(secrets, decided.stored):
+        if has_new_certificate(secrets, decided.old_secrets):
             await check_own_certificate(secrets, plan)
         if decided.fresh:
             await self.runtime.store_secrets(plan.name, secrets.files)
@@ -293,21 +292,21 @@ class _Creation:
             return Change(cluster, self.reporter)
         return replace(change, cluster=cluster)
 
-    async def _note_missing_data(self, change: Change[Managed], decided: _Decided) -> None:
+    async def _record_sources(self, change: Change[Managed], decided: _Decided) -> None:
         """Record the sources before a server starts: after a kill, no command may call the cluster ready."""
         sources = self.options.sources
-        if sources is not None and decided.data is not None:
+        if sources is not None and decided.fresh:
             await change.record(replace(change.stored, loading=await sources.full_names()))
 
     async def _start_servers(
-        self, change: Change[Managed], formation: Formation, secrets: Secrets, stored: Secrets
+        self, change: Change[Managed], formation: Formation, secrets: Secrets, old_secrets: Secrets
     ) -> bool:
-        """Start the servers that do not run, and return whether there were any."""
+        """Bring the running servers up to date, and start the other ones. Return whether there were any."""
         plan = formation.plan
         record = change.cluster.record
         if not formation.fresh:
-            await use_new_password(plan.spec, secrets, stored, formation.clients.only(record.running))
-            record = await renew(formation, record, self.runtime, secrets, stored)
+            await use_new_password(plan.spec, secrets, old_secrets, formation.clients.only(record.running))
+            record = await renew(formation, record, self.runtime, secrets, old_secrets)
             # New certificates are stored only after the running servers use them. If this command is killed before
             # that, the next one finds the old certificates and replaces them again.
             await self.runtime.store_secrets(plan.name, secrets.files)
@@ -315,13 +314,16 @@ class _Creation:
         files = partial(server_files, user=plan.spec.user, secrets=secrets)
         return await start_nodes(formation, record, self.runtime, files) > 0
 
-    async def _load_data(self, change: Change[Managed], data: Data | None) -> None:
-        if data is None:
+    async def _load_data(self, change: Change[Managed], decided: _Decided) -> None:
+        if decided.data is None:
             return
         from valkey_bootstrap.operations.transfer.load import fill
 
-        await fill(change.cluster, data, self.reporter, timeout=self.options.timeout)
-        await change.record(replace(change.stored, loading=None))
+        await fill(change.cluster, decided.data, self.reporter, timeout=self.options.timeout)
+        if decided.fresh:
+            await change.record(replace(change.stored, loading=None))
+        else:
+            await change.note_data_loaded()
 
     async def _report(self, change: Change[Managed], plan: Plan, views: Views, *, new: bool, changed: bool) -> Created:
         """Report that the cluster is ready, unless a part of its first data is still missing. Return the result."""

@@ -77,7 +77,7 @@ async def reset(
             from valkey_bootstrap.operations.transfer.load import fill
 
             data = await sources.read(reporter, timeout)
-            await fill(cluster, data, reporter, timeout=timeout, again=plan.layout)
+            await fill(cluster, data, reporter, timeout=timeout, emptied=plan.layout)
         if change.stored.loading is not None:
             await change.record(replace(change.stored, loading=None))
     return cluster

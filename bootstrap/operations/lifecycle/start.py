@@ -42,7 +42,9 @@ async def start(deployment: Deployment, observer: Observer | None, *, timeout: f
     async with runtime.claim(name):
         cluster = await managed(deployment).refreshed()
         access = cluster.access
-        options = CreateOptions(timeout, login=own_login(cluster.spec.user, access), given=NOTHING_GIVEN, row="start")
+        options = CreateOptions(
+            timeout, login=own_login(cluster.spec.user, access), given=NOTHING_GIVEN, command="start"
+        )
         created = await create_claimed(ClusterSpec(name=name), access, runtime, Reporter(name, observer), options)
         record = await existing_record(name, runtime)
         # The caller may use another login than the cluster's own.

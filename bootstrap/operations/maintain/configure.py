@@ -217,10 +217,15 @@ async def warn_if_served(cluster: Managed, reporter: Reporter) -> None:
 async def _change_running(before: RollingRestart, after: RollingRestart, request: _Request) -> None:
     """Change the settings of a cluster in which servers run."""
     survey = await _survey_servers(after, request)
+    earlier = await _record_request(after.change, request, survey)
     # 1. One node tries.
-    trial = await _try_on_one_node(before, after, request, survey)
+    try:
+        trial = await _try_on_one_node(before, after, request, survey)
+    except BootstrapError:
+        await _record_unfinished(after.change, earlier)
+        raise
     # 2. The record changes.
-    await _record_settings(after, request, survey, trial)
+    await _record_settings(after, trial, survey)
     # 3. The other nodes follow.
     await _change_other_nodes(after, survey, trial)
 
@@ -287,14 +292,23 @@ async def _check_restart(before: RollingRestart, after: RollingRestart, names: C
     await before.check(names, views)
 
 
-async def _record_settings(after: RollingRestart, request: _Request, survey: _Survey, trial: _Trial) -> None:
-    """Record the new settings, and that they have not reached all nodes yet."""
+async def _record_request(change: Change[Managed], request: _Request, survey: _Survey) -> list[UnfinishedSet]:
+    """Record that the new settings have not reached all nodes. Return what stays unfinished if their trial fails."""
+    recorded = change.cluster.spec.settings
+    # An earlier command that was killed during its own trial has changed nothing that lasts.
+    begun = [
+        each for each in change.stored.unfinished_sets if with_changes(recorded, each.given, each.unset) == recorded
+    ]
+    runs = {name: view.run for name, view in survey.views.items()}
+    unfinished = UnfinishedSet(request.given, request.unset, runs)
+    await _record_unfinished(change, [*_other_unfinished(change, request.keys), unfinished])
+    return begun
+
+
+async def _record_settings(after: RollingRestart, trial: _Trial, survey: _Survey) -> None:
     # Once the record says so, a server starts from its append-only file. So that file has to be written first.
     if trial.live.get("appendonly", "").lower() == "yes":
         await switch_on_appending(survey.running)
-    runs = {name: view.run for name, view in survey.views.items()}
-    unfinished = UnfinishedSet(request.given, request.unset, runs)
-    await _record_unfinished(after.change, [*_other_unfinished(after.change, request.keys), unfinished])
     await after.cluster.runtime.amend(after.plan)
 
 

@@ -19,7 +19,7 @@ from valkey_bootstrap.events import PhaseReporter, Reporter
 from valkey_bootstrap.operations.lookup.find import find_node
 from valkey_bootstrap.operations.state.fault_kinds import KINDS, FaultKind, Victims
 from valkey_bootstrap.operations.state.frame import Change, changing
-from valkey_bootstrap.operations.state.table import Condition, Intent
+from valkey_bootstrap.operations.state.table import Intent
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
 from valkey_bootstrap.planning.slots import common, key_slot
 from valkey_bootstrap.planning.text import listing
@@ -92,19 +92,18 @@ async def cause(deployment: Deployment, request: FaultRequest, reporter: Reporte
         _refuse_unclear_nodes(cluster, request)
         kind.check()
         victims = await _find_victims(cluster, request, clients)
-        loses_nodes = kind.condition is Condition.NODES_LOST
-        lost_primaries = _primaries_among(victims) if loses_nodes else []
+        lost_primaries = _primaries_among(victims) if kind.loses_nodes else []
         if request.wait and lost_primaries:
-            refuse_without_successor(victims.names, victims.answering)
+            refuse_without_successor(victims.names, victims.all_views)
 
         names = listing(victims.names)
         successors = {}
         with reporter.phase("fault", f"Breaking {names}", f"{names}: {kind.effect}") as phase:
             await together(partial(_secure_last_writes, name, victims, clients, phase) for name in lost_primaries)
-            await _record_and_cause(change, request.kind, kind, victims)
-            if request.wait and loses_nodes:
+            await _record_and_cause(change, request, kind, victims)
+            if request.wait and kind.loses_nodes:
                 survivors = await _await_loss(kind, victims, phase, request.timeout)
-                successors = {name: _successor(victims.answering[name], survivors) for name in lost_primaries}
+                successors = {name: _successor(victims.all_views[name], survivors) for name in lost_primaries}
         return Fault(request.kind, tuple(victims.names), successors, reporter.elapsed)
 
 
@@ -114,11 +113,12 @@ async def cause(deployment: Deployment, request: FaultRequest, reporter: Reporte
 def _refuse_unclear_nodes(cluster: Managed, request: FaultRequest) -> None:
     """Raise `UsageError` unless the request has either nodes or a key. Only a key says which slot to hold."""
     has_key = request.key is not None
+    has_nodes = bool(request.nodes)
     if request.kind == "hold-slot":
-        clear = has_key and not request.nodes
+        clear = has_key and not has_nodes
         hint = "give --key KEY"
     else:
-        clear = has_key != bool(request.nodes)
+        clear = (has_key or has_nodes) and not (has_key and has_nodes)
         hint = f"give --key KEY, or nodes: {listing([*cluster.addresses], 12)}"
     if not clear:
         raise UsageError(f"`{request.kind}` does not know which node is meant", hint=hint)
@@ -138,7 +138,7 @@ async def _find_victims(cluster: Managed, request: FaultRequest, clients: Client
 
 
 def _primaries_among(victims: Victims) -> list[str]:
-    return [name for name in victims.names if victims.answering[name].myself.slots]
+    return [name for name in victims.names if victims.all_views[name].myself.slots]
 
 
 def _owner_of(slot: int, nodes: Mapping[str, NodeView]) -> str:
@@ -158,8 +158,10 @@ def refuse_without_successor(names: Collection[str], nodes: Mapping[str, NodeVie
         if nodes[name].myself.slots and nodes[name].id not in followed:
             raise Conflict(f"{name} has no replica that could take over", code="no-successor", hint=hint)
 
-    # A survivor also knows the primaries that earlier faults have taken away. They count, but cannot vote.
-    primaries = sum(bool(peer.slots) for peer in survivors[0].peers.values())
+    # A replica survives, or this would have been refused above. It also knows the primaries that earlier faults have
+    # taken away. They count, but cannot vote.
+    witness = survivors[0]
+    primaries = sum(bool(peer.slots) for peer in witness.peers.values())
     voters = sum(bool(view.myself.slots) for view in survivors)
     if voters <= primaries / 2:
         votes = f"that needs the votes of most primaries, and {voters} of {primaries} are left"
@@ -174,19 +176,20 @@ async def _secure_last_writes(name: str, victims: Victims, clients: Clients, pha
 
     Only replicas that have just answered are asked, since a silent node would use up the time.
     """
-    primary = victims.answering[name]
-    replicas = {other: view for other, view in victims.answering.items() if view.myself.primary == primary.id}
+    primary = victims.all_views[name]
+    replicas = {other: view for other, view in victims.all_views.items() if view.myself.primary == primary.id}
 
     def behind(views: Views) -> list[str]:
         latest = replicas | answering_nodes(views)
         return [other for other, view in latest.items() if view.offset < primary.offset]
 
-    def missing(views: Views) -> str:
+    def missing_writes(views: Views) -> str:
         late = behind(views)
         return f"{listing(late)} has not received all writes" if late else ""
 
-    last = await _poll_until(clients.only(replicas), missing, phase, COPY_SECONDS)
-    confirmed = len(behind(last.views)) < len(replicas)
+    last = await _poll_until(clients.only(replicas), missing_writes, phase, COPY_SECONDS)
+    confirmed = replicas.keys() - behind(last.views)
+    # This also counts the replicas that do not answer.
     has_replica = any(peer.primary == primary.id for peer in primary.peers.values())
     if has_replica and not confirmed:
         phase.reporter.warn(f"no replica of {name} has confirmed its last writes: they may be lost")
@@ -195,10 +198,11 @@ async def _secure_last_writes(name: str, victims: Victims, clients: Clients, pha
 # The fault itself.
 
 
-async def _record_and_cause(change: Change[Managed], name: FaultName, kind: FaultKind, victims: Victims) -> None:
+async def _record_and_cause(change: Change[Managed], request: FaultRequest, kind: FaultKind, victims: Victims) -> None:
     """Record the fault first, so that `heal` finds it however this command ends."""
     without_fault = change.stored
-    fault = InjectedFault(name, tuple(victims.names), time.time(), await kind.settings_to_restore(victims))
+    undo = await kind.settings_to_restore(victims)
+    fault = InjectedFault(request.kind, tuple(victims.names), time.time(), undo)
     await change.record(_with_fault(without_fault, fault, victims))
     try:
         await kind.cause(victims)
@@ -212,7 +216,7 @@ def _with_fault(stored: StoredState, fault: InjectedFault, victims: Victims) -> 
     """Return the state with one more fault, and with what `heal` has to restore."""
     before = stored.before_faults
     if not stored.faults:
-        shards = current_layout(victims.answering).shards
+        shards = current_layout(victims.all_views).shards
         before = BeforeFaults({shard.primary: shard.replicas for shard in shards})
     if fault.kind == "hold-slot":
         assert victims.slot is not None, "it is refused without a key"
@@ -226,8 +230,8 @@ def _with_fault(stored: StoredState, fault: InjectedFault, victims: Victims) -> 
 
 async def _await_loss(kind: FaultKind, victims: Victims, phase: PhaseReporter, timeout: float) -> dict[str, NodeView]:
     """Wait until the cluster works without the victims. Return what the other nodes report then."""
-    lost_ids = {name: victims.answering[name].id for name in victims.names}
-    asked = set(victims.answering)
+    lost_ids = {name: victims.all_views[name].id for name in victims.names}
+    asked = set(victims.all_views)
     if kind.silences:
         asked -= set(victims.names)
     last = await _poll_until(kind.clients.only(asked), partial(missing_effect, lost_ids), phase, timeout)
@@ -270,14 +274,14 @@ class _LastPoll(NamedTuple):
 
 
 async def _poll_until(
-    clients: Clients, missing: Callable[[Views], str], phase: PhaseReporter, seconds: float
+    clients: Clients, find_missing: Callable[[Views], str], phase: PhaseReporter, seconds: float
 ) -> _LastPoll:
-    """Poll until `missing` finds nothing, or the time is up."""
+    """Poll until `find_missing` finds nothing, or the time is up."""
     last = _LastPoll({}, "the nodes do not answer")
     with anyio.move_on_after(seconds):
         while True:
             views = await clients.poll()
-            last = _LastPoll(views, missing(views))
+            last = _LastPoll(views, find_missing(views))
             if not last.missing:
                 break
             phase.progress(0, last.missing)

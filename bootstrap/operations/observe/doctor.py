@@ -12,7 +12,9 @@ from valkey_bootstrap.doctor.gather import gather, gather_reports
 from valkey_bootstrap.errors import RuntimeUnavailable
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.observe.status import Status, make_status, observed_state, with_stopped
+from valkey_bootstrap.operations.state.cluster_state import ClusterState
 from valkey_bootstrap.operations.state.fault_kinds import effect_of
+from valkey_bootstrap.operations.state.table import Condition
 from valkey_bootstrap.planning.addressing import EVERYWHERE, LOOPBACK, Address
 from valkey_bootstrap.planning.placement import Place
 from valkey_bootstrap.planning.plan import FORMAT_VERSION, Node
@@ -90,7 +92,7 @@ async def examine(deployment: Deployment, reporter: Reporter, *, quick: bool = F
             evidence = await gather(clients, known, vantages, reporter)
         state = await observed_state(deployment, clients, evidence.views)
     # All other findings may follow from faults that were caused on purpose.
-    findings = _on_purpose(deployment, state.stored.faults) or diagnose(evidence)
+    findings = _on_purpose(deployment, state.stored.faults) or _with_unfinished_work(diagnose(evidence), state)
     views = await with_stopped(deployment, evidence.views)
     status = make_status(deployment, state, views, evidence.refusals, evidence.before)
     return Diagnosis(status, findings, evidence, remap(deployment.nodes, evidence))
@@ -99,6 +101,18 @@ async def examine(deployment: Deployment, reporter: Reporter, *, quick: bool = F
 def _on_purpose(deployment: Deployment, faults: Sequence[InjectedFault]) -> tuple[Finding, ...]:
     repair = f"undo it: {deployment.command('heal')}"
     return tuple(Finding(name, "on-purpose", effect_of(fault), repair) for fault in faults for name in fault.nodes)
+
+
+def _with_unfinished_work(findings: Sequence[Finding], state: ClusterState) -> tuple[Finding, ...]:
+    """Add the interrupted work that the nodes do not show, or show as something else."""
+    unfinished = []
+    for each in state.lasting:
+        if each.condition is Condition.PROTECTING and any(finding.level == "error" for finding in findings):
+            # The nodes that have the password refuse this tool and each other.
+            return (Finding("", "unfinished", each.text, each.advice),)
+        if each.condition in (Condition.PROTECTING, Condition.SETTING, Condition.LOADING):
+            unfinished.append(Finding("", "unfinished", each.text, each.advice, level="warning"))
+    return (*findings, *unfinished)
 
 
 def known_of(deployment: Deployment) -> Evidence:

@@ -110,6 +110,8 @@ def _timed_out(last: _Poll, findings: Sequence[Finding], *, timeout: float, serv
     for finding in causes:
         name = finding.node or "cluster"
         nodes[name] = "; ".join(filter(None, (finding.text, nodes.get(name))))
+    if last.status is not None and last.status.unfinished:
+        return NotConverged(message, nodes=nodes, hint=last.status.unfinished)
     if causes:
         return NotConverged(message, nodes=nodes, hint=causes[0].repair)
     hint = "allow more time with --timeout"

@@ -45,7 +45,7 @@ class ClusterState:
     @property
     def lost_nodes(self) -> set[str]:
         """The nodes that the others cannot reach because of a fault."""
-        faults = [fault for fault in self.stored.faults if KINDS[fault.kind].condition is Condition.NODES_LOST]
+        faults = [fault for fault in self.stored.faults if KINDS[fault.kind].loses_nodes]
         return {name for fault in faults for name in fault.nodes}
 
     def explained_settings(self, node: str) -> set[str]:
@@ -97,7 +97,7 @@ async def _checked_against_nodes(stored: StoredState, cluster: Managed, clients:
         running = cluster.record.running.intersection(fault.nodes)
         if not kind.silences:
             running -= silenced
-        recovered = await kind.recovered(running)
+        recovered = await kind.recovered(fault, running)
         nodes = tuple(name for name in fault.nodes if name in cluster.addresses and name not in recovered)
         if nodes:
             faults.append(replace(fault, nodes=nodes))
@@ -161,7 +161,12 @@ def _underway(name: str, underway: UnfinishedChange, finishing: str) -> Lasting:
 
 def _loading(name: str, sources: Sequence[str]) -> Lasting:
     text = f'the data of "{name}" is not loaded completely'
-    return Lasting(Condition.LOADING, text, loading_advice(name, sources), subject=shlex.join(sources))
+    return Lasting(Condition.LOADING, text, loading_advice(name, sources), subject=loading_subject(sources))
+
+
+def loading_subject(sources: Sequence[str]) -> str | None:
+    """Return the `Intent.subject` of loading these sources. Only the same ones complete an interrupted creation."""
+    return shlex.join(sources) or None
 
 
 def loading_advice(name: str, sources: Collection[str]) -> str:

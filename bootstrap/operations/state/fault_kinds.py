@@ -32,12 +32,12 @@ class Victims:
     Args:
         names: their names.
         slot: the slot of the key by which the user chose them, None if the user named them.
-        answering: what all nodes that answer reported just before.
+        all_views: what they and all other nodes that answer reported just before.
     """
 
     names: Sequence[str]
     slot: int | None
-    answering: Mapping[str, NodeView]
+    all_views: Mapping[str, NodeView]
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,6 +50,8 @@ class FaultKind(ABC):
     effect = ""
     """What the nodes are while they have the fault."""
     condition = Condition.NODES_LOST
+    loses_nodes = True
+    """Whether the other nodes take them for dead, so that replicas take over."""
     silences = True
     """Whether the nodes do not answer this tool any more."""
 
@@ -66,7 +68,7 @@ class FaultKind(ABC):
         """Give the nodes the fault. If this raises `UsageError`, nothing was changed."""
 
     @abstractmethod
-    async def recovered(self, running: Collection[str]) -> Collection[str]:
+    async def recovered(self, fault: InjectedFault, running: Collection[str]) -> Collection[str]:
         """Return those of these running nodes that show that their fault is over."""
 
     @abstractmethod
@@ -83,7 +85,8 @@ class Kill(FaultKind):
         cluster = self.cluster
         await together(partial(cluster.runtime.control, cluster.name, name, "kill") for name in victims.names)
 
-    async def recovered(self, running: Collection[str]) -> Collection[str]:
+    async def recovered(self, fault: InjectedFault, running: Collection[str]) -> Collection[str]:
+        del fault
         return running
 
     async def undo(self, fault: InjectedFault) -> None:
@@ -99,7 +102,8 @@ class Freeze(FaultKind):
         cluster = self.cluster
         await together(partial(cluster.runtime.control, cluster.name, name, "pause") for name in victims.names)
 
-    async def recovered(self, running: Collection[str]) -> Collection[str]:
+    async def recovered(self, fault: InjectedFault, running: Collection[str]) -> Collection[str]:
+        del fault
         servers = await self.cluster.runtime.inspect(self.cluster.name)
         return [name for name, server in servers.items() if name in running and server.state == "running"]
 
@@ -120,7 +124,8 @@ class Cut(FaultKind):
     async def cause(self, victims: Victims) -> None:
         await self.cluster.runtime.cut(self.cluster.record, victims.names)
 
-    async def recovered(self, running: Collection[str]) -> Collection[str]:
+    async def recovered(self, fault: InjectedFault, running: Collection[str]) -> Collection[str]:
+        del fault
         servers = await self.cluster.runtime.inspect(self.cluster.name)
         return [name for name, server in servers.items() if name in running and server.addresses]
 
@@ -132,6 +137,7 @@ class Partition(FaultKind):
     """The containers and all other ones cannot reach each other. Clients reach both groups."""
 
     effect = "kept from the other nodes"
+    condition = Condition.PARTITIONED
     silences = False
 
     def check(self) -> None:
@@ -140,9 +146,9 @@ class Partition(FaultKind):
     async def cause(self, victims: Victims) -> None:
         await self.cluster.runtime.partition(self.cluster.record, victims.names)
 
-    async def recovered(self, running: Collection[str]) -> Collection[str]:
+    async def recovered(self, fault: InjectedFault, running: Collection[str]) -> Collection[str]:
         """No node can show this: links look healthy until the node timeout, and both groups block each other."""
-        del running
+        del fault, running
         return ()
 
     async def undo(self, fault: InjectedFault) -> None:
@@ -154,6 +160,7 @@ class FillMemory(FaultKind):
 
     effect = "out of memory"
     condition = Condition.MEMORY_FULL
+    loses_nodes = False
     silences = False
 
     async def settings_to_restore(self, victims: Victims) -> Mapping[str, Mapping[str, str]]:
@@ -163,9 +170,9 @@ class FillMemory(FaultKind):
         fill = config_set({"maxmemory-policy": "noeviction", "maxmemory": _ONE_BYTE})
         await self.clients.run_checked({name: [fill] for name in victims.names})
 
-    async def recovered(self, running: Collection[str]) -> Collection[str]:
-        limits, _ = await run_per_node(running, lambda name: read_settings(name, self.clients, ["maxmemory"]))
-        return [name for name, limit in limits.items() if limit and limit["maxmemory"] != _ONE_BYTE]
+    async def recovered(self, fault: InjectedFault, running: Collection[str]) -> Collection[str]:
+        settings, _ = await run_per_node(running, lambda name: read_settings(name, self.clients, MEMORY_SETTINGS))
+        return [name for name, now in settings.items() if now and not _has_part_of_fault(now, fault.undo.get(name, {}))]
 
     async def undo(self, fault: InjectedFault) -> None:
         commands: dict[str, list[Command]] = {}
@@ -180,20 +187,22 @@ class HoldSlot(FaultKind):
 
     effect = "in the middle of a slot move"
     condition = Condition.SLOT_HELD
+    loses_nodes = False
     silences = False
 
     async def cause(self, victims: Victims) -> None:
         source = victims.names[0]
-        others = [name for name, view in victims.answering.items() if view.myself.slots and name != source]
+        others = [name for name, view in victims.all_views.items() if view.myself.slots and name != source]
         if not others:
             raise UsageError("a slot can only move if there are two primaries", code="fault-impossible")
         target = others[0]
-        importing = ("CLUSTER", "SETSLOT", str(victims.slot), "IMPORTING", victims.answering[source].id)
-        migrating = ("CLUSTER", "SETSLOT", str(victims.slot), "MIGRATING", victims.answering[target].id)
+        importing = ("CLUSTER", "SETSLOT", str(victims.slot), "IMPORTING", victims.all_views[source].id)
+        migrating = ("CLUSTER", "SETSLOT", str(victims.slot), "MIGRATING", victims.all_views[target].id)
         await self.clients.run_checked({target: [importing]})
         await self.clients.run_checked({source: [migrating]})
 
-    async def recovered(self, running: Collection[str]) -> Collection[str]:
+    async def recovered(self, fault: InjectedFault, running: Collection[str]) -> Collection[str]:
+        del fault
         views = await self.clients.only(running).poll()
         return [name for name, view in answering_nodes(views).items() if not view.myself.open_slots]
 
@@ -219,6 +228,13 @@ def effect_of(fault: InjectedFault) -> str:
 
 def describe_fault(fault: InjectedFault) -> str:
     return f"{listing(fault.nodes)}: {effect_of(fault)}"
+
+
+def _has_part_of_fault(settings: Mapping[str, str], before: Mapping[str, str]) -> bool:
+    """Return whether a node still has the limit of `fill-memory`, or its policy instead of the earlier one."""
+    policy = settings["maxmemory-policy"]
+    policy_replaced = policy == "noeviction" and before.get("maxmemory-policy", policy) != policy
+    return settings["maxmemory"] == _ONE_BYTE or policy_replaced
 
 
 def _require_own_addresses(cluster: Managed, command: str) -> None:

@@ -22,7 +22,7 @@ from valkey_bootstrap.errors import Conflict
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.state.cluster_state import ClusterState, describe_state, read_state
 from valkey_bootstrap.operations.state.fault_kinds import KINDS
-from valkey_bootstrap.operations.state.table import Admission, Intent, decide
+from valkey_bootstrap.operations.state.table import Admission, Condition, Intent, decide
 from valkey_bootstrap.reconcile.deployment import Deployment, Managed
 from valkey_bootstrap.runtimes.base import Runtime
 from valkey_bootstrap.runtimes.stored_state import InjectedFault, StoredState
@@ -51,6 +51,11 @@ class Change(Generic[D]):
         if self.state.old_files:
             await cluster.runtime.store_secrets(cluster.name, dict.fromkeys(self.state.old_files, b""))
         self.state = describe_state(cluster, stored)
+
+    async def note_data_loaded(self) -> None:
+        """Record that the cluster has its first data, if the command has repeated that interrupted work."""
+        if Condition.LOADING in self.admission.repeats:
+            await self.record(replace(self.stored, loading=None))
 
     async def finish_other_work(self) -> list[InjectedFault]:
         """End the faults that the table says this command has to end first, and return them."""

@@ -22,7 +22,8 @@ class Condition(Enum):
     PROTECTING = "the first password has not reached all nodes"
     LOADING = "the data that the cluster was created with is not loaded completely"
     TWO_PASSWORDS = "the servers accept an old password beside the new one"
-    NODES_LOST = "nodes were killed, frozen, cut off or partitioned on purpose"
+    NODES_LOST = "nodes were killed, frozen or cut off on purpose"
+    PARTITIONED = "nodes block each other's addresses on purpose, also if their servers are removed"
     MEMORY_FULL = "running nodes have a memory limit of one byte on purpose"
     SLOT_HELD = "a slot stays in the middle of a move on purpose"
 
@@ -32,7 +33,7 @@ class Verdict(Enum):
 
     GO = "go on"
     WARN = "go on, and say how to end it; no warning if the command repeats that work"
-    FINISH = "end it first"
+    FINISH = "end it first: a fault by `Change.finish_other_work`, other work by the command's own steps"
     REPEAT = "go on only if the command repeats that work"
     REFUSE = "refuse, and name the command that ends it"
 
@@ -41,53 +42,52 @@ GO, WARN, FINISH, REPEAT, REFUSE = Verdict
 
 # fmt: off
 TABLE: Mapping[str, tuple[Verdict, ...]] = {
-    #                            reshap- upgrad- setting protect- loading two     nodes   memory  slot
-    #                            ing     ing             ing              passw.  lost    full    held
-    "create":                   (REFUSE, REFUSE, WARN,   WARN,    WARN,   GO,     FINISH, FINISH, FINISH),
-    "create --from":            (REFUSE, REFUSE, WARN,   WARN,    GO,     GO,     FINISH, FINISH, FINISH),
-    "start":                    (REFUSE, REFUSE, WARN,   WARN,    WARN,   GO,     FINISH, FINISH, FINISH),
-    "start --node":             (REFUSE, REFUSE, GO,     GO,      WARN,   GO,     GO,     GO,     GO),
+    #                            reshap- upgrad- setting protec- loading two     nodes   parti-  memory  slot
+    #                            ing     ing             ting            passw.  lost    tioned  full    held
+    "create":                   (REFUSE, REFUSE, WARN,   WARN,   WARN,   GO,     FINISH, FINISH, FINISH, FINISH),
+    "start":                    (REFUSE, REFUSE, WARN,   WARN,   WARN,   GO,     FINISH, FINISH, FINISH, FINISH),
+    "start --node":             (REFUSE, REFUSE, GO,     GO,     WARN,   GO,     GO,     GO,     GO,     GO),
     # `serve` is `create`, unless one of the first two conditions holds. Users can finish a change only inside its
     # container, so it must not refuse.
-    "serve":                    (WARN,   FINISH, WARN,   WARN,    WARN,   GO,     FINISH, FINISH, FINISH),
-    "stop":                     (GO,     GO,     GO,     GO,      GO,     GO,     GO,     GO,     GO),
-    "reset":                    (GO,     REFUSE, GO,     GO,      GO,     GO,     FINISH, FINISH, FINISH),
+    "serve":                    (WARN,   FINISH, WARN,   WARN,   WARN,   GO,     FINISH, FINISH, FINISH, FINISH),
+    "stop":                     (GO,     GO,     GO,     GO,     GO,     GO,     GO,     GO,     GO,     GO),
+    "reset":                    (GO,     REFUSE, GO,     GO,     GO,     GO,     FINISH, FINISH, FINISH, FINISH),
     # Without the plan of the creation, only the interrupted command knows which nodes the cluster should have.
-    "reset after attach":       (REFUSE, REFUSE, GO,     GO,      GO,     GO,     FINISH, FINISH, FINISH),
-    "announce":                 (REFUSE, REFUSE, GO,     GO,      GO,     GO,     GO,     GO,     GO),
+    "reset after attach":       (REFUSE, REFUSE, GO,     GO,     GO,     GO,     FINISH, FINISH, FINISH, FINISH),
+    "announce":                 (REFUSE, REFUSE, GO,     GO,     GO,     GO,     GO,     GO,     GO,     GO),
 
-    "restart":                  (REFUSE, REFUSE, GO,     GO,      GO,     GO,     GO,     GO,     GO),
+    "restart":                  (REFUSE, REFUSE, GO,     GO,     GO,     GO,     GO,     GO,     GO,     GO),
     # Without arguments, `set` lists the settings. The third row is also for `maxmemory-policy`.
-    "set":                      (GO,     GO,     GO,     GO,      GO,     GO,     GO,     GO,     GO),
-    "set KEY=VALUE":            (REFUSE, REFUSE, GO,     GO,      GO,     GO,     GO,     GO,     GO),
-    "set maxmemory=VALUE":      (REFUSE, REFUSE, GO,     GO,      GO,     GO,     GO,     REFUSE, GO),
-    "set --password-file":      (REFUSE, REFUSE, GO,     GO,      GO,     REPEAT, GO,     GO,     GO),
-    "set --generate-password":  (REFUSE, REFUSE, GO,     GO,      GO,     GO,     GO,     GO,     GO),
-    "set --retire-old":         (REFUSE, REFUSE, GO,     GO,      GO,     GO,     GO,     GO,     GO),
-    "upgrade":                  (REFUSE, GO,     GO,     GO,      GO,     GO,     GO,     GO,     GO),
+    "set":                      (GO,     GO,     GO,     GO,     GO,     GO,     GO,     GO,     GO,     GO),
+    "set KEY=VALUE":            (REFUSE, REFUSE, GO,     GO,     GO,     GO,     GO,     GO,     GO,     GO),
+    "set maxmemory=VALUE":      (REFUSE, REFUSE, GO,     GO,     GO,     GO,     GO,     GO,     REFUSE, GO),
+    "set --password-file":      (REFUSE, REFUSE, GO,     GO,     GO,     REPEAT, GO,     GO,     GO,     GO),
+    "set --generate-password":  (REFUSE, REFUSE, GO,     GO,     GO,     GO,     GO,     GO,     GO,     GO),
+    "set --retire-old":         (REFUSE, REFUSE, GO,     GO,     GO,     GO,     GO,     GO,     GO,     GO),
+    "upgrade":                  (REFUSE, GO,     GO,     GO,     GO,     GO,     GO,     GO,     GO,     GO),
 
-    "save":                     (GO,     GO,     GO,     GO,      WARN,   GO,     GO,     GO,     GO),
-    "load":                     (GO,     GO,     GO,     GO,      WARN,   GO,     GO,     GO,     GO),
+    "save":                     (GO,     GO,     GO,     GO,     WARN,   GO,     GO,     GO,     GO,     GO),
+    "load":                     (GO,     GO,     GO,     GO,     WARN,   GO,     GO,     GO,     GO,     GO),
 
     # `scale` describes the whole shape, so it can replace an interrupted change. So can the removal of a dead node,
     # without which no change could be finished.
-    "scale":                    (GO,     REFUSE, GO,     GO,      GO,     GO,     GO,     FINISH, GO),
-    "remove-node --lose-data":  (GO,     REFUSE, GO,     GO,      GO,     GO,     GO,     FINISH, GO),
-    "remove-node":              (REPEAT, REFUSE, GO,     GO,      GO,     GO,     GO,     FINISH, GO),
+    "scale":                    (GO,     REFUSE, GO,     GO,     GO,     GO,     GO,     FINISH, FINISH, GO),
+    "remove-node --lose-data":  (GO,     REFUSE, GO,     GO,     GO,     GO,     GO,     FINISH, FINISH, GO),
+    "remove-node":              (REPEAT, REFUSE, GO,     GO,     GO,     GO,     GO,     FINISH, FINISH, GO),
     # These servers have joined from another cluster, and are not in the record.
-    "remove-node HOST:PORT":    (GO,     GO,     GO,     GO,      GO,     GO,     GO,     GO,     GO),
-    "add-node":                 (REPEAT, REFUSE, GO,     GO,      GO,     GO,     GO,     FINISH, GO),
-    "rebalance":                (REPEAT, REFUSE, GO,     GO,      GO,     GO,     GO,     FINISH, GO),
-    "reshard":                  (REPEAT, REFUSE, GO,     GO,      GO,     GO,     GO,     FINISH, GO),
-    "failover":                 (GO,     GO,     GO,     GO,      GO,     GO,     GO,     GO,     GO),
+    "remove-node HOST:PORT":    (GO,     GO,     GO,     GO,     GO,     GO,     GO,     GO,     GO,     GO),
+    "add-node":                 (REPEAT, REFUSE, GO,     GO,     GO,     GO,     GO,     FINISH, FINISH, GO),
+    "rebalance":                (REPEAT, REFUSE, GO,     GO,     GO,     GO,     GO,     FINISH, FINISH, GO),
+    "reshard":                  (REPEAT, REFUSE, GO,     GO,     GO,     GO,     GO,     FINISH, FINISH, GO),
+    "failover":                 (GO,     GO,     GO,     GO,     GO,     GO,     GO,     GO,     GO,     GO),
 
-    "kill":                     (REFUSE, REFUSE, GO,     GO,      GO,     GO,     GO,     GO,     GO),
-    "freeze":                   (REFUSE, REFUSE, GO,     GO,      GO,     GO,     GO,     GO,     GO),
-    "cut":                      (REFUSE, REFUSE, GO,     GO,      GO,     GO,     GO,     GO,     GO),
-    "partition":                (REFUSE, REFUSE, GO,     GO,      GO,     GO,     GO,     GO,     GO),
-    "fill-memory":              (REFUSE, REFUSE, GO,     GO,      GO,     GO,     GO,     GO,     GO),
-    "hold-slot":                (REFUSE, REFUSE, GO,     GO,      GO,     GO,     GO,     GO,     GO),
-    "heal":                     (REFUSE, REFUSE, GO,     GO,      GO,     GO,     FINISH, FINISH, FINISH),
+    "kill":                     (REFUSE, REFUSE, GO,     GO,     GO,     GO,     GO,     GO,     GO,     GO),
+    "freeze":                   (REFUSE, REFUSE, GO,     GO,     GO,     GO,     GO,     GO,     GO,     GO),
+    "cut":                      (REFUSE, REFUSE, GO,     GO,     GO,     GO,     GO,     GO,     GO,     GO),
+    "partition":                (REFUSE, REFUSE, GO,     GO,     GO,     GO,     GO,     GO,     GO,     GO),
+    "fill-memory":              (REFUSE, REFUSE, GO,     GO,     GO,     GO,     GO,     GO,     GO,     GO),
+    "hold-slot":                (REFUSE, REFUSE, GO,     GO,     GO,     GO,     GO,     GO,     GO,     GO),
+    "heal":                     (REFUSE, REFUSE, GO,     GO,     GO,     GO,     FINISH, FINISH, FINISH, FINISH),
 }
 # fmt: on
 
@@ -123,21 +123,28 @@ class Lasting:
         text: what lasts, as a sentence for users.
         advice: how to end it, with a command.
         code: the code of the error that refuses a command because of it.
-        subject: see `Intent`.
+        subject: see `Intent`. None if it is not known, so that any subject fits.
     """
 
     condition: Condition
     text: str
     advice: str
     code: str = "unfinished"
-    subject: str = ""
+    subject: str | None = ""
 
 
 @dataclass(frozen=True, slots=True)
 class Admission:
-    """The decision that a command may begin: what it has to end first, and what it has to warn of."""
+    """The decision that a command may begin.
+
+    Args:
+        finish_first: what it has to end first.
+        repeats: the interrupted work that it repeats, and so completes.
+        warnings: what it leaves as it is, in words.
+    """
 
     finish_first: frozenset[Condition] = frozenset()
+    repeats: frozenset[Condition] = frozenset()
     warnings: tuple[str, ...] = ()
 
 
@@ -149,14 +156,17 @@ def verdict_of(row: str, condition: Condition) -> Verdict:
 def decide(intent: Intent, lasting: Iterable[Lasting]) -> Admission:
     """Decide whether a command may begin. Raises `Conflict` if it may not."""
     finish_first = set()
+    repeated = set()
     warnings = []
     for each in lasting:
         verdict = verdict_of(intent.row, each.condition)
-        repeats = intent.subject == each.subject
+        repeats = intent.subject is not None and each.subject in (None, intent.subject)
         if verdict is REFUSE or (verdict is REPEAT and not repeats):
             raise Conflict(each.text, code=each.code, hint=each.advice)
+        if repeats and verdict in (REPEAT, WARN):
+            repeated.add(each.condition)
         if verdict is FINISH:
             finish_first.add(each.condition)
         if verdict is WARN and not repeats:
             warnings.append(f"{each.text}; {each.advice}")
-    return Admission(frozenset(finish_first), tuple(warnings))
+    return Admission(frozenset(finish_first), frozenset(repeated), tuple(warnings))

@@ -6,14 +6,13 @@ This module has the steps. `sources` reads and checks the files, `batches` packs
 
 from __future__ import annotations
 
-import dataclasses
 import re
-import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any, NamedTuple
 
 from valkey_bootstrap.events import Reporter
+from valkey_bootstrap.operations.state.cluster_state import loading_subject
 from valkey_bootstrap.operations.state.frame import changing
 from valkey_bootstrap.operations.state.table import Intent
 from valkey_bootstrap.operations.transfer.batches import BatchReader
@@ -64,8 +63,8 @@ async def load(
     deployment: Deployment, sources: Sources, reporter: Reporter, *, replace: bool, timeout: float
 ) -> Loaded:
     """Check all sources against every primary, and then load them."""
-    names = await sources.full_names()
-    async with changing(deployment, Intent("load", shlex.join(names)), reporter) as change:
+    intent = Intent("load", loading_subject(await sources.full_names()))
+    async with changing(deployment, intent, reporter) as change:
         cluster = change.cluster
         async with cluster.clients() as clients:
             owners = await slot_owners(cluster, clients)
@@ -74,9 +73,7 @@ async def load(
         for limit in limits:
             data.refuse_unfit(limit.server, limit.settings, modules=limit.has_modules)
         result = await fill(cluster, data, reporter, replace=replace, timeout=timeout)
-        # Only the sources of an interrupted creation complete it. e9f1d8c did not note them: then any sources do.
-        if change.stored.loading in (names, ()):
-            await change.record(dataclasses.replace(change.stored, loading=None))
+        await change.note_data_loaded()
     return result
 
 
@@ -103,19 +100,19 @@ async def fill(
     *,
     replace: bool = False,
     timeout: float,
-    again: Layout | None = None,
+    emptied: Layout | None = None,
 ) -> Loaded:
     """Load the snapshots, prove that their keys are there, and run the scripts. Return when replicas have it all.
 
-    `again` is the layout of a cluster that was just emptied, and has taken this data before. That needs no proof.
+    `emptied` is the layout of a cluster that was just emptied, and has taken this data before. That needs no proof.
     """
-    first_time = again is None
+    first_time = emptied is None
     async with cluster.clients() as clients:
-        shards = await _find_shards(cluster, clients, again)
+        shards = await _find_shards(cluster, clients, emptied)
         slots = {name: shard.slots for name, shard in shards.items()}
         primaries = Primaries(clients.only(slots), slots, timeout)
         result = await _load_snapshots(data, primaries, reporter, replace=replace, proving=first_time)
-        result.commands = await _run_scripts(data, primaries, reporter, again=not first_time)
+        result.commands = await _run_scripts(data, primaries, reporter, first_time=first_time)
         for name in await _wait_for_replicas(primaries, shards):
             reporter.warn(f"the replicas of {name} are still copying the data: {cluster.command('wait')}")
     return result
@@ -157,11 +154,11 @@ async def _load_snapshots(
     return Loaded(keys=sender.written, existing=sender.existing, expired=reader.expired, functions=functions)
 
 
-async def _run_scripts(data: Data, primaries: Primaries, reporter: Reporter, *, again: bool) -> int:
+async def _run_scripts(data: Data, primaries: Primaries, reporter: Reporter, *, first_time: bool) -> int:
     """Run the scripts one after the other, and return the number of their commands."""
     for script, total in data.scripts.items():
         with reporter.phase("run", f"Running {script.name}", f"Ran {plural(total, 'command')}", total=total) as phase:
-            await run_script(script, primaries, phase, again=again)
+            await run_script(script, primaries, phase, again=not first_time)
     return sum(data.scripts.values())
 
 
@@ -170,7 +167,9 @@ async def _wait_for_replicas(primaries: Primaries, shards: Mapping[str, _Shard])
     # The servers wait for half of the time limit, so that their replies arrive within it.
     milliseconds = f"{primaries.timeout * 1000 / 2:.0f}"
     waits = {name: [("WAIT", str(shard.replica_count), milliseconds)] for name, shard in shards.items()}
-    replies = await primaries.send(waits)
-    return [
-        name for name, (copies,) in replies.items() if isinstance(copies, int) and copies < shards[name].replica_count
-    ]
+    late = []
+    for name, (up_to_date,) in (await primaries.send(waits)).items():
+        # A server that does not allow WAIT answers with an error instead of a number.
+        if isinstance(up_to_date, int) and up_to_date < shards[name].replica_count:
+            late.append(name)
+    return late
