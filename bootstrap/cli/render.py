@@ -14,7 +14,7 @@ from valkey_bootstrap.planning.configuration import CA_FILE, DATA_FOLDER
 from valkey_bootstrap.planning.plan import Creation, Plan
 from valkey_bootstrap.planning.slots import SlotRange, count, format_ranges, key_slot, merge
 from valkey_bootstrap.planning.spec import PASSWORD_VARIABLE
-from valkey_bootstrap.planning.text import listing, plural
+from valkey_bootstrap.planning.text import listing, plural, short_id
 
 if TYPE_CHECKING:
     from valkey_bootstrap.events import Timeline
@@ -37,8 +37,6 @@ HEADINGS = ("NODE", "ROLE", "ADDRESS", "ANNOUNCED", "SLOTS / PRIMARY", "ZONE")
 
 _MOST_SLOT_RANGES = 2
 """How many ranges of a primary the table of `status` shows without ``-v``."""
-
-_SHORT_ID_LENGTH = 8
 
 
 class _TimelineRow(NamedTuple):
@@ -237,7 +235,7 @@ def _health_table(status: Status, style: Style, verbose: int) -> list[str]:
             health = f"{style.failed} {marks[node.name]}"
         if verbose:
             serves = _slots_or_primary(node.slots, node.primary)
-            details = (_announced_cell(node), node.id[:_SHORT_ID_LENGTH])
+            details = (_announced_cell(node), short_id(node.id))
         else:
             serves = _slots_or_primary(node.slots, node.primary, most=_MOST_SLOT_RANGES)
             details = ("", "")

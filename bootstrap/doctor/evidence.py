@@ -27,14 +27,6 @@ has turned that user off.
 """
 
 
-_SHORT_ID_LENGTH = 8
-
-
-def short_id(node_id: str) -> str:
-    """Return the beginning of a node id, which stands for the node in findings."""
-    return node_id[:_SHORT_ID_LENGTH]
-
-
 class Turn(IntEnum):
     """When a repair can be made. Each turn needs more nodes that answer and agree than the one before it."""
 

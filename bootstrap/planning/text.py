@@ -53,3 +53,8 @@ def listing(items: Sequence[str], most: int = 5, *, separator: str = ", ") -> st
     if len(items) > most:
         return f"{shown} and {len(items) - most} more"
     return shown
+
+
+def short_id(node_id: str) -> str:
+    """Return the beginning of a node id, which is enough to tell nodes apart."""
+    return node_id[:8]

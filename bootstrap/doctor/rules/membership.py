@@ -6,10 +6,10 @@ import shlex
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from valkey_bootstrap.doctor.evidence import Evidence, Finding, Turn, short_id
+from valkey_bootstrap.doctor.evidence import Evidence, Finding, Turn
 from valkey_bootstrap.planning.layout import FAILOVER_PRIMARIES, Layout, Shard, failover_needs
 from valkey_bootstrap.planning.slots import SLOTS, expand, merge, slots_text
-from valkey_bootstrap.planning.text import listing, plural
+from valkey_bootstrap.planning.text import listing, plural, short_id
 from valkey_bootstrap.reconcile.rules.admission import one_cluster
 from valkey_bootstrap.reconcile.rules.agreement import Agreement, claimed_twice, unowned
 from valkey_bootstrap.reconcile.rules.open_slots import Opening, read_opening

@@ -8,11 +8,11 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from valkey_bootstrap.doctor.evidence import Dial, Evidence, Finding, Turn, short_id
+from valkey_bootstrap.doctor.evidence import Dial, Evidence, Finding, Turn
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.configuration import ANNOUNCE_HOSTNAME
 from valkey_bootstrap.planning.spec import BUS_OFFSET
-from valkey_bootstrap.planning.text import listing, mid_sentence
+from valkey_bootstrap.planning.text import listing, mid_sentence, short_id
 from valkey_bootstrap.reconcile.rules.agreement import Agreement, Doubt, met_at_loopback
 from valkey_bootstrap.reconcile.rules.commands import Meet
 from valkey_bootstrap.reconcile.rules.views import NodeView, answering_nodes

@@ -6,12 +6,12 @@ import re
 from collections import Counter
 from collections.abc import Iterator, Mapping
 
-from valkey_bootstrap.doctor.evidence import Evidence, Finding, Level, NodeDetails, Turn, short_id
+from valkey_bootstrap.doctor.evidence import Evidence, Finding, Level, NodeDetails, Turn
 from valkey_bootstrap.doctor.rules.refusals import REPAIR_DISK, REPAIR_SNAPSHOTS
 from valkey_bootstrap.errors import see_log
 from valkey_bootstrap.planning.configuration import ANNOUNCE_HOSTNAME
 from valkey_bootstrap.planning.spec import DEFAULT_USER
-from valkey_bootstrap.planning.text import listing
+from valkey_bootstrap.planning.text import listing, short_id
 from valkey_bootstrap.reconcile.rules.agreement import Agreement
 from valkey_bootstrap.reconcile.rules.pace import left_by_command
 from valkey_bootstrap.reconcile.rules.views import NodeView, answering_nodes, nameless

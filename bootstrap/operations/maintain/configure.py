@@ -22,7 +22,7 @@ from valkey_bootstrap.operations.servers.unsaved_settings import (
     switch_on_appending,
     warn_of_lost_settings,
 )
-from valkey_bootstrap.operations.state.cluster_state import ClusterState
+from valkey_bootstrap.operations.state.cluster_state import ClusterState, is_recorded
 from valkey_bootstrap.operations.state.fault_kinds import MEMORY_SETTINGS
 from valkey_bootstrap.operations.state.frame import Change, changing
 from valkey_bootstrap.operations.state.table import Intent
@@ -294,11 +294,8 @@ async def _check_restart(before: RollingRestart, after: RollingRestart, names: C
 
 async def _record_request(change: Change[Managed], request: _Request, survey: _Survey) -> list[UnfinishedSet]:
     """Record that the new settings have not reached all nodes. Return what stays unfinished if their trial fails."""
-    recorded = change.cluster.spec.settings
     # An earlier command that was killed during its own trial has changed nothing that lasts.
-    begun = [
-        each for each in change.stored.unfinished_sets if with_changes(recorded, each.given, each.unset) == recorded
-    ]
+    begun = [each for each in change.stored.unfinished_sets if is_recorded(each, change.cluster)]
     runs = {name: view.run for name, view in survey.views.items()}
     unfinished = UnfinishedSet(request.given, request.unset, runs)
     await _record_unfinished(change, [*_other_unfinished(change, request.keys), unfinished])

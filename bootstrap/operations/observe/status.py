@@ -16,7 +16,7 @@ from valkey_bootstrap.operations.state.fault_kinds import describe_fault
 from valkey_bootstrap.planning.addressing import NodeAddresses
 from valkey_bootstrap.planning.plan import FORMAT_VERSION, Node, Role
 from valkey_bootstrap.planning.slots import SlotRange, common
-from valkey_bootstrap.planning.text import listing
+from valkey_bootstrap.planning.text import listing, short_id
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment, Managed, interrupted
 from valkey_bootstrap.reconcile.login_fields import LoginFields, takes_login_fields
@@ -37,9 +37,6 @@ if TYPE_CHECKING:
 
 MOVE_SECONDS = 1.0
 """The pause before nodes that only disagree about slots are polled again. A single slot usually moves in less time."""
-
-_SHORT_ID_LENGTH = 8
-"""How much of its id stands for a node whose name is not known."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -341,7 +338,7 @@ def _node_status(node: Node, nodes: dict[str, NodeView], names_by_id: dict[str, 
         return unknown
     primary = None
     if peer.primary:
-        primary = names_by_id.get(peer.primary, peer.primary[:_SHORT_ID_LENGTH])
+        primary = names_by_id.get(peer.primary, short_id(peer.primary))
     return replace(unknown, id=peer.id, role=peer.role, slots=peer.slots, primary=primary)
 
 

@@ -112,12 +112,17 @@ async def _checked_against_nodes(stored: StoredState, cluster: Managed, clients:
 
 async def _still_unfinished(unfinished: UnfinishedSet, cluster: Managed, answering: Clients) -> bool:
     """Return whether the record lacks these settings, or a server still runs that was started without them."""
-    recorded = cluster.spec.settings
-    if with_changes(recorded, unfinished.given, unfinished.unset) != recorded:
+    if not is_recorded(unfinished, cluster):
         return True
     runs = await run_ids(answering)
     earlier = {name: run for name, run in unfinished.runs.items() if name in cluster.record.running}
     return any(runs.get(name, run) == run for name, run in earlier.items())
+
+
+def is_recorded(unfinished: UnfinishedSet, cluster: Managed) -> bool:
+    """Return whether the record has the new settings. It gets them after their trial on one node."""
+    recorded = cluster.spec.settings
+    return with_changes(recorded, unfinished.given, unfinished.unset) == recorded
 
 
 def describe_state(cluster: Managed, stored: StoredState, newest_password: str | None = None) -> ClusterState:
