@@ -16,7 +16,7 @@ import pytest
 import redis
 
 from tests.support.asking import ask, nodes_known_to, setting
-from tests.support.commands.pace import FAILOVER_TIMEOUT
+from tests.support.commands.pace import FAILOVER_TIMEOUT, STAYS_FORGOTTEN
 from tests.support.commands.real import Command, end_servers
 from tests.support.doctor_case import Case
 from tests.support.engine.own_engine import Inside, into
@@ -207,10 +207,10 @@ def test_a_slot_that_only_its_owner_has_given_up(ours: Case) -> None:
     until(lambda: ours.errors() == set())
 
 
-def test_a_primary_that_was_forgotten(ours: Case) -> None:
+def test_a_primary_that_was_forgotten(command: Command) -> None:
     """It returns by itself when the servers accept it again: here after 15 seconds, usually after 60."""
-    for port in ours.ports:
-        ask(port, "CONFIG", "SET", "cluster-blacklist-ttl", 15)
+    command.ok(*CREATE, "--set", "cluster-blacklist-ttl=15", "--set", f"cluster-node-timeout={STAYS_FORGOTTEN}")
+    ours = Case(command, ports=ports(command))
     ask(ours.ports[0], "CLUSTER", "FORGET", ask(ours.ports[1], "CLUSTER", "MYID"))
     ours.document("unknown", "nodes do not know a node", alone=True)
     assert ours.errors() == set()
@@ -219,7 +219,7 @@ def test_a_primary_that_was_forgotten(ours: Case) -> None:
 @pytest.mark.thorough
 def test_a_primary_that_the_given_node_has_forgotten(command: Command, servers: Servers) -> None:
     """The doctor must ask all nodes, not only those that this one knows. Otherwise slots would seem to be free."""
-    case = formed(command, servers, 6, 1)
+    case = formed(command, servers, 6, 1, "cluster-node-timeout", str(STAYS_FORGOTTEN))
     roles = {port: ask(port, "ROLE")[0] for port in case.ports}
     first, second, *_ = [port for port in case.ports if roles[port] == "master"]
     forgotten = ask(second, "CLUSTER", "MYID")

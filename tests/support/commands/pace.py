@@ -13,6 +13,9 @@ from valkey_bootstrap.reconcile import loop
 FAILOVER_TIMEOUT = 2000
 """The node timeout where a failover is wanted. With less, a busy machine causes further ones, which change roles."""
 
+STAYS_FORGOTTEN = 60_000
+"""The node timeout where a node is forgotten. After each timeout it meets the others, and is known for a moment."""
+
 # Not `needs.THOROUGH`: commands import this module, and must not load pytest.
 FASTEST_POLL = loop.FASTEST_POLL if os.environ.get("VALKEY_BOOTSTRAP_TESTS_THOROUGH") else 0.09
 """Seconds between two polls. At the product's pace, a command that waits takes a quarter of a core.
