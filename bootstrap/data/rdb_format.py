@@ -7,7 +7,13 @@ every key, and members of an enum are slower to look up.
 
 from __future__ import annotations
 
+import re
 from typing import NamedTuple, TypeAlias
+
+MAGIC = re.compile(rb"(?:REDIS0|VALKEY)(\d{3})")
+"""The beginning of a snapshot, with the number of its format."""
+
+HEADER_BYTES = 9
 
 
 class ValueType:

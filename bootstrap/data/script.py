@@ -8,14 +8,11 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 from valkey_bootstrap.data.files import MappedFile
+from valkey_bootstrap.planning.quoting import split_words
 
 ANY_TYPE = b""
 """The `sure_type` of a command that works on keys of every type."""
 
-_WORD = re.compile(rb"""(?P<bare>[^\s"']*)(?:"(?P<double>(?:[^"\\]|\\.)*)"|'(?P<single>(?:\\'|[^'])*)')?(?:\s+|$)""")
-"""A word: text without quotation marks, and then perhaps text in double or in single ones."""
-_ESCAPE = re.compile(rb"\\(?:x(?P<hex>[0-9a-fA-F]{2})|(?P<character>.))")
-_ESCAPED = {b"n": b"\n", b"r": b"\r", b"t": b"\t", b"b": b"\b", b"a": b"\a"}
 # For speed: `in` finds a number in bytes much faster than it finds bytes.
 _DOUBLE_QUOTE = ord('"')
 _SINGLE_QUOTE = ord("'")
@@ -58,16 +55,11 @@ class Script(MappedFile):
                 yield Line(number, text.split())
 
     def _split_quoted(self, number: int, text: bytes) -> list[bytes]:
-        words = []
-        at = 0
-        while at < len(text):
-            word = _WORD.match(text, at)
-            if not word:
-                hint = """write a value with quotation marks in the other kind: '{"a": 1}'"""
-                raise self.unusable(f"has a misplaced quotation mark in line {number}", hint)
-            words.append(_unquoted(word))
-            at = word.end()
-        return words
+        try:
+            return split_words(text)
+        except ValueError:
+            hint = """write a value with quotation marks in the other kind: '{"a": 1}'"""
+            raise self.unusable(f"has a misplaced quotation mark in line {number}", hint) from None
 
     def survey(self) -> int:
         """Check the form of all lines, and return the number of commands."""
@@ -82,22 +74,6 @@ class Script(MappedFile):
                 raise self.unusable(reason, "remove this line")
             total += 1
         return total
-
-
-def _unquoted(word: re.Match[bytes]) -> bytes:
-    bare, double_quoted, single_quoted = word.groups()
-    if double_quoted:
-        return bare + _ESCAPE.sub(_unescaped, double_quoted)
-    if single_quoted:
-        return bare + single_quoted.replace(b"\\'", b"'")
-    return bare
-
-
-def _unescaped(escape: re.Match[bytes]) -> bytes:
-    if escape["hex"]:
-        return bytes([int(escape["hex"], 16)])
-    character = escape["character"]
-    return _ESCAPED.get(character, character)
 
 
 def sure_type(words: Sequence[bytes]) -> bytes | None:

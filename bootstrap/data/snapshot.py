@@ -6,7 +6,7 @@ decode it. That needs neither a server to start on the file, nor memory for a se
 
 from __future__ import annotations
 
-import re
+import mmap
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
@@ -16,6 +16,8 @@ import anycrc  # type: ignore[import-untyped]
 
 from valkey_bootstrap.data.files import MappedFile
 from valkey_bootstrap.data.rdb_format import (
+    HEADER_BYTES,
+    MAGIC,
     MODULE_END,
     MODULE_PARTS,
     NUMBER,
@@ -27,13 +29,12 @@ from valkey_bootstrap.data.rdb_format import (
     Shape,
     ValueType,
 )
+from valkey_bootstrap.data.rdb_reader import FOURTEEN_BITS, RdbReader
 from valkey_bootstrap.planning.slots import key_slot
 
-MAGIC = re.compile(rb"(?:REDIS0|VALKEY)(\d{3})")
 _crc64: Callable[..., int] = anycrc.Model("CRC64-REDIS").calc
 """Returns the checksum of bytes. A second argument is that of the bytes before them."""
 
-HEADER_BYTES = 9
 _VERSION_BYTES = 2
 _CHECKSUM_BYTES = 8
 _TRAILER_BYTES = 1 + _CHECKSUM_BYTES
@@ -43,18 +44,6 @@ _NO_CHECKSUM = bytes(_CHECKSUM_BYTES)
 
 DUMP_OVERHEAD = 1 + _VERSION_BYTES + _CHECKSUM_BYTES
 """The bytes that `RESTORE` needs around a value: its type before it, the format's version and a checksum after it."""
-
-# The first byte of a number or a text says how it is stored (`rdbLoadLen`). Below `_14_BITS`, it is the number itself,
-# or the length of the text.
-_14_BITS = 0x40
-_32_BITS = 0x80
-_64_BITS = 0x81
-_INTEGER_8 = 0xC0
-_INTEGER_16 = 0xC1
-_INTEGER_32 = 0xC2
-_COMPRESSED = 0xC3
-_NUMBER_BYTES = {_32_BITS: 4, _64_BITS: 8}
-_INTEGER_BYTES = {_INTEGER_8: 1, _INTEGER_16: 2, _INTEGER_32: 4}
 
 _FIRST_SPECIAL_SCORE = 253
 """From here on, the length of a score stands for NaN or an infinity, and no text follows."""
@@ -93,7 +82,7 @@ class Contents:
     needs_modules: bool = False
 
 
-class Snapshot(MappedFile):
+class Snapshot(MappedFile, RdbReader[mmap.mmap]):
     """A snapshot whose checksum is right. `functions` has the code of its libraries once all keys were read."""
 
     def __init__(self, name: str, file: IO[bytes]) -> None:
@@ -161,7 +150,7 @@ class Snapshot(MappedFile):
                 if kind in VALUE_FORMATS:
                     name, start = self._read_text(at)
                     # Most values are short strings, for which the general way takes a third of all the time.
-                    if kind == ValueType.STRING and content[start] < _14_BITS:
+                    if kind == ValueType.STRING and content[start] < FOURTEEN_BITS:
                         at = start + 1 + content[start]
                     else:
                         at = self._skip(start, VALUE_FORMATS[kind].shape)
@@ -187,44 +176,6 @@ class Snapshot(MappedFile):
             raise self.unusable(f"is damaged at byte {at}, or has a kind of data there that is not known") from error
         if at != len(content) - _TRAILER_BYTES:
             raise self.unusable(f"is damaged at byte {at}")
-
-    def _read_number(self, at: int) -> tuple[int, int]:
-        """Return a number (`rdbLoadLen`), and the position after it."""
-        first = self.content[at]
-        if first < _14_BITS:
-            return first, at + 1
-        if first < _32_BITS:
-            high_bits = first - _14_BITS
-            return high_bits << 8 | self.content[at + 1], at + 2
-        end = at + 1 + _NUMBER_BYTES[first]
-        return int.from_bytes(self.content[at + 1 : end]), end
-
-    def _text_bounds(self, at: int) -> tuple[int, int]:
-        """Return where the bytes of a text begin and end. It may be stored as an integer, or compressed."""
-        first = self.content[at]
-        if first in _INTEGER_BYTES:
-            size = _INTEGER_BYTES[first]
-            start = at + 1
-        elif first == _COMPRESSED:
-            size, after_size = self._read_number(at + 1)
-            _uncompressed_size, start = self._read_number(after_size)
-        else:
-            size, start = self._read_number(at)
-        return start, start + size
-
-    def _read_text(self, at: int) -> tuple[bytes, int]:
-        """Return a text, and the position after it."""
-        first = self.content[at]
-        if first < _14_BITS:
-            end = at + 1 + first
-            return self.content[at + 1 : end], end
-        start, end = self._text_bounds(at)
-        stored = self.content[start:end]
-        if first in _INTEGER_BYTES:
-            return b"%d" % int.from_bytes(stored, "little", signed=True), end
-        if first == _COMPRESSED:
-            return _decompress_lzf(stored), end
-        return stored, end
 
     def _skip(self, at: int, shape: Shape) -> int:
         """Return the position after the parts of a shape."""
@@ -259,35 +210,3 @@ class Snapshot(MappedFile):
             at = self._skip(at + 1, MODULE_PARTS[self.content[at]])
             self.passed(at)
         return at + 1
-
-
-_LZF_LONG_REFERENCE = 7
-"""The length in a control byte which says that the next byte has to be added to it."""
-_LZF_LENGTH_BIAS = 2
-
-
-def _decompress_lzf(stored: bytes) -> bytes:
-    """Return a text that LZF has compressed: runs of plain bytes, and references to earlier ones.
-
-    Each begins with a control byte. Its upper three bits are the length of a reference, or 0 for a run. The lower five
-    are the length of the run, or the upper bits of the reference's distance.
-    """
-    text = bytearray()
-    at = 0
-    while at < len(stored):
-        length = stored[at] >> 5
-        lower_bits = stored[at] & 0b11111
-        at += 1
-        if length == 0:
-            run_end = at + lower_bits + 1
-            text += stored[at:run_end]
-            at = run_end
-            continue
-        if length == _LZF_LONG_REFERENCE:
-            length += stored[at]
-            at += 1
-        distance = (lower_bits << 8) + stored[at] + 1
-        at += 1
-        for _ in range(length + _LZF_LENGTH_BIAS):
-            text.append(text[-distance])
-    return bytes(text)

@@ -16,8 +16,9 @@ from tempfile import TemporaryFile
 
 from valkey_bootstrap.concurrency import in_thread
 from valkey_bootstrap.data.files import PIECE
+from valkey_bootstrap.data.rdb_format import HEADER_BYTES, MAGIC
 from valkey_bootstrap.data.script import Script
-from valkey_bootstrap.data.snapshot import DUMP_OVERHEAD, HEADER_BYTES, MAGIC, Contents, Snapshot
+from valkey_bootstrap.data.snapshot import DUMP_OVERHEAD, Contents, Snapshot
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.lookup.cluster_query import is_address
