@@ -69,6 +69,15 @@ class TakeSlot(Step):
         super().__init__(node, slot, "NODE", own_id, again=True)
 
 
+class ShowOwner(Step):
+    """Tells a node who owns a slot that it imports. It goes on importing the slot."""
+
+    words = "CLUSTER SETSLOT"
+
+    def __init__(self, node: str, slot: int, owner_id: str) -> None:
+        super().__init__(node, slot, "NODE", owner_id, again=True)
+
+
 class Meet(Step):
     """Introduces `peer` to `node`, by an IP address: servers take no host names here. `again`: `peer` knows `node`."""
 

@@ -35,10 +35,12 @@ from valkey_bootstrap.reconcile.rules.commands import (
     Replicate,
     Reset,
     SetEpoch,
+    ShowOwner,
     Step,
     TakeOver,
     TakeSlot,
 )
+from valkey_bootstrap.reconcile.rules.open_slots import openings
 from valkey_bootstrap.reconcile.rules.placeholder import follows_placeholder, in_transactions, without_placeholder
 from valkey_bootstrap.reconcile.rules.topology import (
     Lost,
@@ -125,6 +127,7 @@ def next_steps(goal: Goal, views: Views) -> Next:  # noqa: PLR0911 - one for eac
     additions = (
         *slots,
         *_dropped_slots(goal, nodes),
+        *_owners_of_imported_slots(nodes),
         *_replications(layout, nodes, only_empty=True),
         *_cleanups(goal, nodes, leaving_ids | absent_ids),
         *_nudges(members),
@@ -286,6 +289,24 @@ def _dropped_slots(goal: Goal, nodes: Mapping[str, NodeView]) -> Iterator[AddSlo
         if slots - busy:
             yield AddSlots(name, merge(slots - busy), again=True)
         yield from (TakeSlot(name, slot, view.id) for slot in sorted(busy))
+
+
+def _owners_of_imported_slots(nodes: Mapping[str, NodeView]) -> Iterator[ShowOwner]:
+    """Yield the steps for nodes that have missed a new owner of a slot that they import.
+
+    Before Valkey 8, a node ignores gossip about such a slot. After a failover of the source it would show the slot as
+    that of a dead node or of none, and refuse all clients.
+    """
+    for opening in openings(nodes):
+        if opening.direction != "importing":
+            continue
+        slot = ((opening.slot, opening.slot),)
+        owners = [view for view in nodes.values() if common(view.myself.slots, slot)]
+        if len(owners) != 1:
+            continue
+        shown = nodes[opening.node].peers.get(owners[0].id)
+        if shown is not None and shown.role == "primary" and not common(shown.slots, slot):
+            yield ShowOwner(opening.node, opening.slot, shown.id)
 
 
 def _epochs(connected: Sequence[PlannedNode], nodes: Mapping[str, NodeView]) -> Iterator[SetEpoch]:
