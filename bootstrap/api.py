@@ -152,12 +152,15 @@ class Changing(TypedDict, total=False):
             progress, so a change may take longer than this.
         slots_at_once: the most slots of one primary that move at the same time. By default this depends on the size of
             the primary's data.
+        allow_eviction: move slots even if their keys will not fit into the memory of their new primary. False by
+            default: then such a change raises `Conflict` before it begins.
         observer: called with every event.
     """
 
     dry_run: bool
     timeout: float
     slots_at_once: int | None
+    allow_eviction: bool
     observer: Observer | None
 
 
@@ -464,6 +467,7 @@ class Cluster(Handle):
             timeout=how.get("timeout", 60.0),
             dry_run=dry_run,
             slots_at_once=how.get("slots_at_once"),
+            allow_eviction=how.get("allow_eviction", False),
         )
         # The nodes may differ even if this call changed nothing: another handle may have added or removed some.
         if not dry_run and (made.changed or made.deployment.nodes != self.nodes):

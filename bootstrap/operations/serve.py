@@ -18,6 +18,7 @@ from valkey_bootstrap.operations.forming.plans import plan_with, prepared, refus
 from valkey_bootstrap.operations.lifecycle.create import CreateOptions, create
 from valkey_bootstrap.operations.lifecycle.start import start
 from valkey_bootstrap.operations.security.protection import open_deployment, with_stored_login
+from valkey_bootstrap.operations.servers.costly_settings import NewSettings, weigh
 from valkey_bootstrap.operations.servers.starting import start_existing
 from valkey_bootstrap.operations.servers.stopping import stop_servers
 from valkey_bootstrap.operations.state.cluster_state import read_state
@@ -26,7 +27,8 @@ from valkey_bootstrap.operations.state.table import Condition, Intent
 from valkey_bootstrap.planning.addressing import local_addresses
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.plan import Node
-from valkey_bootstrap.planning.settings import FILE_SETTINGS
+from valkey_bootstrap.planning.setting_costs import as_flags, costs_of_start
+from valkey_bootstrap.planning.settings import FILE_SETTINGS, as_servers_read, refuse_unwritable, usual_name
 from valkey_bootstrap.planning.spec import SPEC_FLAGS, ClusterSpec
 from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.reconcile.deployment import (
@@ -42,7 +44,7 @@ from valkey_bootstrap.reconcile.rules.serving import unserved
 from valkey_bootstrap.runtimes import choose_runtime
 from valkey_bootstrap.runtimes.base import Record, Runtime
 from valkey_bootstrap.runtimes.daemons import reap_orphans
-from valkey_bootstrap.runtimes.records import differences, identity, spec_of
+from valkey_bootstrap.runtimes.records import differences, identity
 
 _SHAPE = frozenset({"nodes", "replicas", "extra_replica_of"})
 """Fields that count for a new cluster only: `scale` may have changed them, but a container keeps its arguments."""
@@ -80,14 +82,14 @@ async def served(
             if record:
                 options = _keep_shape(spec, record, reporter, options)
             if record and not (record.running or record.underway):
-                await _reconfigure(spec, record, runtime, given=options.given)
+                await _reconfigure(spec, await open_deployment(record, runtime, access), reporter, options)
         spared = record.running if record else frozenset[str]()
         try:
             made = await _bring_up(spec, record, runtime, access, observer, options)
             spared = frozenset()
             yield made
         finally:
-            await to_the_end(lambda: _stop_others(spared, spec.name, runtime))
+            await to_the_end(lambda: _stop_others(spared, runtime, access, reporter))
 
 
 async def _bring_up(
@@ -122,10 +124,11 @@ async def _bring_up(
     return await _as_it_is(spec.name, runtime, access, reporter)
 
 
-async def _stop_others(spared: frozenset[str], name: str, runtime: Runtime) -> None:
-    record = await record_of(name, runtime)
+async def _stop_others(spared: frozenset[str], runtime: Runtime, access: Access, reporter: Reporter) -> None:
+    record = await record_of(reporter.cluster, runtime)
     if record:
-        await stop_servers(runtime, name, [node.name for node in record.nodes if node.name in record.running - spared])
+        running = [node.name for node in record.nodes if node.name in record.running - spared]
+        await stop_servers(await open_deployment(record, runtime, access), running, reporter)
 
 
 def _keep_shape(spec: ClusterSpec, record: Record, reporter: Reporter, options: CreateOptions) -> CreateOptions:
@@ -144,23 +147,40 @@ def _warn_of_other_shape(spec: ClusterSpec, record: Record, fields: frozenset[st
         reporter.warn(f"the cluster keeps its {nodes}: {flags} counted only when it was created")
 
 
-async def _reconfigure(spec: ClusterSpec, record: Record, runtime: Runtime, *, given: frozenset[str] | None) -> None:
+async def _reconfigure(spec: ClusterSpec, cluster: Managed, reporter: Reporter, options: CreateOptions) -> None:
     """Record what may be new at each start of a cluster: its announced host, its modules and most settings."""
-    old = spec_of(record)
+    record = cluster.record
+    runtime = cluster.runtime
+    old = cluster.spec
     settings = {key: value for key, value in spec.settings.items() if key not in _STORAGE}
     settings |= {key: value for key, value in old.settings.items() if key in _STORAGE}
     new = replace(old, announce_host=spec.announce_host, modules=spec.modules, settings=settings)
     try:
-        refuse_differences(spec, replace(record, spec=identity(new)), given)
+        refuse_differences(spec, replace(record, spec=identity(new)), options.given)
     except Conflict as error:
         error.hint = f"use the old values; or delete the cluster with its data: `valkey-bootstrap delete {spec.name}`"
         raise
+    await _weigh_settings(cluster, new, reporter, options.timeout)
     if new == old:
         return
     nodes = record.nodes
     if new.announce_host != old.announce_host:
         nodes = tuple(replace(node, addresses=local_addresses(node.port)) for node in nodes)
     await runtime.amend(build_plan(new, await runtime.survey(record), kept=replace(record.kept, nodes=nodes)))
+
+
+async def _weigh_settings(cluster: Managed, new: ClusterSpec, reporter: Reporter, timeout: float) -> None:
+    """Weigh the settings that differ from the last start. Those that the cluster ran with only cause warnings."""
+    old_values = as_servers_read(cluster.spec.settings)
+    new_values = as_servers_read(new.settings)
+    kept = [key for key in new.settings if new_values[usual_name(key)] == old_values.get(usual_name(key))]
+    given = {key: value for key, value in new.settings.items() if key not in kept}
+    unset = [key for key in cluster.spec.settings if usual_name(key) not in new_values]
+    if given or unset:
+        refuse_unwritable(given)
+        await weigh(cluster, NewSettings(given, unset, new.modules, as_flags), reporter, timeout=timeout)
+    for cost in costs_of_start(new, kept):
+        reporter.warn(cost.with_advice(as_flags))
 
 
 async def _start_as_recorded(change: Change[Managed], timeout: float) -> None:

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
+from valkey_bootstrap.errors import Problem, SpecError
 from valkey_bootstrap.planning import slots as slot_math
 from valkey_bootstrap.planning.addressing import EVERYWHERE, Address, NodeAddresses, local_addresses, ports_used, reach
 from valkey_bootstrap.planning.configuration import server_modules, server_settings
@@ -14,6 +15,8 @@ from valkey_bootstrap.planning.members import check_members, deal, new_node, wit
 from valkey_bootstrap.planning.placement import Place, as_given, describe, place
 from valkey_bootstrap.planning.plan import Container, Creation, Kept, Plan, PlannedNode
 from valkey_bootstrap.planning.ports import choose_block
+from valkey_bootstrap.planning.setting_costs import as_flags, costs_of_start
+from valkey_bootstrap.planning.settings import refuse_unwritable
 from valkey_bootstrap.planning.site import ServerInfo, Site
 from valkey_bootstrap.planning.spec import WARNED_SETTINGS, ClusterSpec, memory_bytes, replica_counts
 from valkey_bootstrap.planning.strategy import (
@@ -36,10 +39,12 @@ def build_plan(spec: ClusterSpec, site: Site, *, kept: Kept | None = None) -> Pl
     """
     if kept is None:
         spec.check()
+        setting_warnings = _weigh_settings(spec)
         how_to_grow = "use {flags}"
     else:
         # Only a new cluster needs a block of ports with room for all nodes in a row: an existing one keeps its ports.
         replace(spec, base_port=None).check()
+        setting_warnings = ()
         how_to_grow = f"use `valkey-bootstrap scale {spec.name} {{flags}}`"
     spec = replace(spec, replicas=spec.replicas_each)
     decided, notes, warnings = _decide(spec, site, kept)
@@ -55,7 +60,7 @@ def build_plan(spec: ClusterSpec, site: Site, *, kept: Kept | None = None) -> Pl
         creations=_creations(spec, decided.network, nodes),
         arithmetic=_arithmetic(shards),
         placement=describe(shards),
-        warnings=(*_failover_warning(shards, how_to_grow), *_warnings(spec, site), *warnings),
+        warnings=(*_failover_warning(shards, how_to_grow), *_warnings(spec, site), *setting_warnings, *warnings),
         notes=notes,
         assumptions=site.assumptions,
         network=decided.network,
@@ -245,6 +250,16 @@ def _creations(spec: ClusterSpec, network: Network | None, nodes: Sequence[Plann
 def _server_detail(node: PlannedNode) -> str:
     what = f"slots {slot_math.format_ranges(node.slots)}" if node.slots else "replica"
     return f"{node.addresses.host}, bus {node.addresses.bus_port}, {what}"
+
+
+def _weigh_settings(spec: ClusterSpec) -> tuple[str, ...]:
+    """Return the warnings about the settings of a new cluster. Raises `SpecError` if it could never be ready."""
+    refuse_unwritable(spec.settings)
+    costs = costs_of_start(spec, spec.settings)
+    problems = [Problem("settings", cost.text, cost.hint(as_flags)) for cost in costs if cost.fatal]
+    if problems:
+        raise SpecError(problems)
+    return tuple(cost.with_advice(as_flags) for cost in costs)
 
 
 def _warnings(spec: ClusterSpec, site: Site) -> tuple[str, ...]:

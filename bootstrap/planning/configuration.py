@@ -6,6 +6,8 @@ from collections.abc import Mapping, Sequence
 
 from valkey_bootstrap.planning.addressing import EVERYWHERE, LOOPBACK, Address, Reach
 from valkey_bootstrap.planning.plan import PlannedNode
+from valkey_bootstrap.planning.quoting import quoted
+from valkey_bootstrap.planning.settings import as_servers_read
 from valkey_bootstrap.planning.site import ServerInfo
 from valkey_bootstrap.planning.spec import ClusterSpec, looks_like_an_address, module_words
 
@@ -49,13 +51,9 @@ def render_config(node: PlannedNode, secret: Sequence[ConfigLine] = ()) -> bytes
     """
     lines = [f"# {node.name}: valkey-bootstrap writes this file at every start, and your changes are lost"]
     modules = [("loadmodule", *words) for words in node.modules]
-    lines += [" ".join((key, *map(_quoted, values))) for key, *values in (*node.settings, *modules, *secret)]
-    return ("\n".join(lines) + "\n").encode()
-
-
-def _quoted(value: str) -> str:
-    escaped = value.replace("\\", "\\\\").replace('"', '\\"').replace("\n", "\\n").replace("\r", "\\r")
-    return f'"{escaped}"'
+    lines += [" ".join((key, *map(quoted, values))) for key, *values in (*node.settings, *modules, *secret)]
+    # Earlier versions recorded values with bytes that are not UTF-8.
+    return ("\n".join(lines) + "\n").encode(errors="surrogateescape")
 
 
 def server_settings(
@@ -89,6 +87,11 @@ def saves_every_write(settings: Mapping[str, str]) -> bool:
     return settings.get("appendonly", "yes").lower() == "yes"
 
 
+def snapshot_file(settings: Mapping[str, str]) -> str:
+    """Return the name of the file that a server loads when it starts, unless it saves every write."""
+    return settings.get("dbfilename", "dump.rdb")
+
+
 def append_only_index(settings: Mapping[str, str]) -> str:
     """Return the path of the file that lists the append-only files that a server loads when it starts."""
     folder = settings.get("appenddirname", "appendonlydir")
@@ -99,7 +102,7 @@ def append_only_index(settings: Mapping[str, str]) -> str:
 def empty_data_files(settings: Mapping[str, str]) -> dict[str, bytes]:
     """Return the data files with which a server starts without keys. Append-only files that it had stay beside them."""
     if not saves_every_write(settings):
-        return {settings.get("dbfilename", "dump.rdb"): _EMPTY_RDB}
+        return {snapshot_file(settings): _EMPTY_RDB}
     index = append_only_index(settings)
     folder, _, name = index.removesuffix(".manifest").rpartition("/")
     files = {f"{name}.{_EMPTY_AOF_SEQUENCE}.base.aof": "b", f"{name}.{_EMPTY_AOF_SEQUENCE}.incr.aof": "i"}
@@ -108,9 +111,13 @@ def empty_data_files(settings: Mapping[str, str]) -> dict[str, bytes]:
 
 
 def saves_nothing(settings: Mapping[str, str]) -> bool:
-    """Return whether servers with these settings of the specification start without any keys after each stop."""
-    # Without a value of its own, `save` makes a server write a snapshot when it stops.
-    return not saves_every_write(settings) and settings.get("save") == ""
+    """Return whether servers with these settings of the specification do not save their keys when they stop."""
+    if saves_every_write(settings):
+        return False
+    values = as_servers_read(settings)
+    at_stop = values.get("shutdown-on-sigterm", "").split()
+    # Unless it is told otherwise, a server writes a snapshot when it stops if it does so from time to time (`save`).
+    return "nosave" in at_stop or (values.get("save") == "" and "save" not in at_stop)
 
 
 def server_modules(spec: ClusterSpec, server: ServerInfo) -> tuple[tuple[str, ...], ...]:

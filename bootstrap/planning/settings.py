@@ -7,63 +7,119 @@ import shlex
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 
+from valkey_bootstrap.errors import Problem, SpecError
+from valkey_bootstrap.planning.quoting import split_words
 from valkey_bootstrap.planning.spec import RESERVED_SETTINGS
 
 FILE_SETTINGS = frozenset({"appendfilename", "appenddirname", "dbfilename"})
 """Settings that name the files with the keys. With other values, servers would start without them."""
 
+BUFFER_LIMITS = "client-output-buffer-limit"
+"""A value names some classes of clients, each with its limits. A server keeps the limits of the other classes."""
+
+_WORDS_FOR_EACH_CLASS = 4
+
+_LISTS = frozenset({
+    BUFFER_LIMITS, "save", "shutdown-on-sigint", "shutdown-on-sigterm", "oom-score-adj-values",
+    "latency-tracking-info-percentiles",
+})  # fmt: skip
+"""Settings with several words. A starting server splits their values once more, and so drops quotation marks."""
+
 _ALWAYS_WRITTEN = {"latency-tracking-info-percentiles": "50 99 99.9", "save": "3600 1 300 100 60 10000"}
 """Default values that `CONFIG REWRITE` writes, too."""
 
-_OLD_WORDS = {"slave": "replica", "master": "primary", "ziplist": "listpack", "lua-time-limit": "busy-reply-threshold"}
+_OLD_WORDS = {"slave": "replica", "master": "primary", "ziplist": "listpack"}
+_OLD_NAMES = {
+    "lua-time-limit": "busy-reply-threshold",
+    "slowlog-log-slower-than": "commandlog-execution-slower-than",
+    "slowlog-max-len": "commandlog-slow-execution-max-len",
+}
 _UNITS = {"b": 1, "k": 10**3, "m": 10**6, "g": 10**9, "kb": 2**10, "mb": 2**20, "gb": 2**30}
+
+_SURROGATE = r"[\ud800-\udfff]"
+"""What Python makes of a byte of the command line that is not UTF-8."""
 
 
 def usual_name(key: str) -> str:
     """Return the same text for all names of one setting."""
+    return _with_new_words(_OLD_NAMES.get(key, key))
+
+
+def _with_new_words(text: str) -> str:
     for old, new in _OLD_WORDS.items():
-        key = key.replace(old, new)
-    return key
+        text = text.replace(old, new)
+    return text
+
+
+def plain_value(value: str) -> str:
+    """Return a value in lower case, with sizes in bytes."""
+    in_bytes = re.sub(r"\b(\d+)([kmg]b?|b)\b", lambda match: str(int(match[1]) * _UNITS[match[2]]), value.lower())
+    return _with_new_words(" ".join(in_bytes.split()))
+
+
+def unquoted_value(key: str, value: str) -> str:
+    """Return a value as `CONFIG SET` takes it. In a configuration file, ``save ""`` means an empty value."""
+    if key not in _LISTS:
+        return value
+    with suppress(ValueError):  # A server refuses such a value.
+        return b" ".join(split_words(value.encode(errors="surrogateescape"))).decode(errors="surrogateescape")
+    return value
+
+
+def as_servers_read(settings: Mapping[str, str]) -> dict[str, str]:
+    """Return settings under their usual names, and with plain values."""
+    return {usual_name(key): plain_value(unquoted_value(key, value)) for key, value in settings.items()}
+
+
+def limits_by_class(value: str) -> dict[str, str]:
+    """Return class of clients -> its part of a value of `BUFFER_LIMITS`, such as ``pubsub 32mb 8mb 60``."""
+    words = unquoted_value(BUFFER_LIMITS, value).split()
+    starts = range(0, len(words), _WORDS_FOR_EACH_CLASS)
+    return {plain_value(words[at]): " ".join(words[at : at + _WORDS_FOR_EACH_CLASS]) for at in starts}
 
 
 def with_changes(settings: Mapping[str, str], given: Mapping[str, str], unset: Collection[str] = ()) -> dict[str, str]:
+    """Return the settings with which a server starts as it runs after `CONFIG SET` of the given values."""
     replaced = set(map(usual_name, (*given, *unset)))
-    return {key: value for key, value in settings.items() if usual_name(key) not in replaced} | {**given}
+    changed = {key: value for key, value in settings.items() if usual_name(key) not in replaced} | {**given}
+    if BUFFER_LIMITS in given and BUFFER_LIMITS in settings:
+        merged = limits_by_class(settings[BUFFER_LIMITS]) | limits_by_class(given[BUFFER_LIMITS])
+        changed[BUFFER_LIMITS] = " ".join(merged.values())
+    return changed
 
 
 def read_rewritten(content: bytes) -> dict[str, str]:
     """Return the settings in a file that `CONFIG REWRITE` wrote, without those that this tool decides, and secrets."""
     found: dict[str, list[str]] = {}
-    for line in content.decode(errors="replace").splitlines():
+    for line in content.splitlines():
+        if line.startswith(b"#"):
+            continue
         with suppress(ValueError):  # an empty line
-            key, *words = shlex.split(line, comments=True)
+            key, *words = (word.decode(errors="surrogateescape") for word in split_words(line))
             found.setdefault(key, []).extend(words)
     ignored = {*RESERVED_SETTINGS, "loadmodule", "databases"}
     return {key: " ".join(words) for key, words in found.items() if key not in ignored and "pass" not in key}
 
 
 def deviations(present: Mapping[str, str], wanted: Mapping[str, str]) -> dict[str, str]:
-    """Return the `present` values of a server that it would not have after a start with the `wanted` settings."""
-    expected = {usual_name(key): value for key, value in {**_ALWAYS_WRITTEN, **wanted}.items()}
+    """Return the `present` values of a server that differ from those that it starts with under the `wanted` settings.
+
+    Servers also round, sort and shorten values. That is not known here.
+    """
+    expected = as_servers_read({**_ALWAYS_WRITTEN, **wanted})
     found = {usual_name(key): (key, value) for key, value in present.items()}
-    return {key: value for name, (key, value) in found.items() if not _same(name, value, expected.get(name))}
+    return {key: value for name, (key, value) in found.items() if plain_value(value) != expected.get(name)}
 
 
-def _same(key: str, present: str, wanted: str | None) -> bool:
-    if wanted is None:
-        return False
-    if key == "notify-keyspace-events":
-        return set(present) == set(wanted)
-    if key == "client-output-buffer-limit":
-        # Servers list all classes of clients, and users often set one.
-        return plain_value(wanted) in plain_value(present)
-    return plain_value(wanted) == plain_value(present)
-
-
-def plain_value(value: str) -> str:
-    """Return a value in lower case, with sizes in bytes."""
-    in_bytes = re.sub(r"\b(\d+)([kmg]b?|b)\b", lambda match: str(int(match[1]) * _UNITS[match[2]]), value.lower())
-    return usual_name(" ".join(in_bytes.split()))
+def refuse_unwritable(settings: Mapping[str, str]) -> None:
+    """Raise `SpecError` for newly given values with bytes that are not UTF-8. Exported files could not have them."""
+    problems = [
+        Problem("settings", f"the value of {key} is not UTF-8: {value!a}", "switch your terminal or file to UTF-8")
+        for key, value in settings.items()
+        if re.search(_SURROGATE, value)
+    ]
+    if problems:
+        raise SpecError(problems)
 
 
 def set_command(cluster: str, settings: Mapping[str, str], unset: Collection[str] = ()) -> str:

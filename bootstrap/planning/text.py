@@ -5,6 +5,8 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 
+MEGABYTE = 1 << 20
+
 
 def plural(count: int, one: str, many: str = "") -> str:
     """Return the count with its noun, such as ``2 primaries``; `many` defaults to `one` with an s."""
@@ -58,3 +60,10 @@ def listing(items: Sequence[str], most: int = 5, *, separator: str = ", ") -> st
 def short_id(node_id: str) -> str:
     """Return the beginning of a node id, which is enough to tell nodes apart."""
     return node_id[:8]
+
+
+def megabytes(size: int) -> str:
+    """Return a size in the megabytes of `maxmemory`, such as ``2.5 MB``. A much smaller one is given in bytes."""
+    if size < MEGABYTE // 10:
+        return plural(size, "byte")
+    return f"{size / MEGABYTE:.1f} MB"

@@ -179,12 +179,9 @@ class JobMoves:
                 break
             if job.ended:
                 why = await self._why_failed(job, move.target)
-                error = move_failed(
+                raise move_failed(
                     f"{source} could not move {plural(move.count, 'slot')} to {move.target}: {why}", source, why
                 )
-                if "OOM" in why:
-                    error.hint = f"raise `maxmemory` of {move.target}, or delete keys there"
-                raise error
             self.tell(0, f"{source} to {move.target}: {which}{texts.of(job)}", [job])
             await anyio.sleep(pause)
             pause = _longer(pause)

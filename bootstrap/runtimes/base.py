@@ -229,6 +229,9 @@ class Runtime(Protocol):
     async def read(self, name: str, node: str, file: str) -> bytes:
         """Return a file in a node's folder, or nothing if it does not exist."""
 
+    async def read_beginning(self, name: str, node: str, file: str, size: int) -> bytes:
+        """Return the first `size` bytes of what `read` returns. The file may be too large for memory."""
+
     async def store_secrets(self, name: str, files: Mapping[str, bytes]) -> None:
         """Store secret files of a cluster where only the user can read them, until the cluster is removed."""
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
@@ -87,6 +88,8 @@ def state_error(path: Path, error: OSError) -> RuntimeUnavailable:
     place = Path(error.filename or path)
     reason = (error.strerror or str(error)).lower()
     hint = ROOT_HINT
+    if error.errno in (errno.ENOSPC, errno.EDQUOT):
+        hint = f"free some space on this disk, and run the same command again; or for a new cluster, {ROOT_HINT}"
     if isinstance(error, PermissionError):
         existing = next(each for each in (place, *place.parents) if os.access(each, os.F_OK))
         owner = existing.stat().st_uid

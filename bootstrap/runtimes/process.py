@@ -210,6 +210,13 @@ class ProcessRuntime:
         return b""
 
     @_in_a_thread
+    def read_beginning(self, name: str, node: str, file: str, size: int) -> bytes:
+        path = self._folder(name) / node / file
+        with state_errors(path), suppress(FileNotFoundError), path.open("rb") as opened:
+            return opened.read(size)
+        return b""
+
+    @_in_a_thread
     def store_secrets(self, name: str, files: Mapping[str, bytes]) -> None:
         store_files(self._folder(name) / FOLDER, files)
 

@@ -11,6 +11,7 @@ from valkey_bootstrap.planning.addressing import Address, Announcement, NodeAddr
 from valkey_bootstrap.planning.configuration import DEFAULT_SETTINGS
 from valkey_bootstrap.planning.plan import Plan, PlannedNode, UnfinishedChange
 from valkey_bootstrap.planning.ports import block_ports
+from valkey_bootstrap.planning.settings import as_servers_read, with_changes
 from valkey_bootstrap.planning.slots import SLOTS, SlotRange
 from valkey_bootstrap.planning.spec import ClusterSpec, memory_bytes, parse_spec, split_modules
 from valkey_bootstrap.planning.subnets import Network
@@ -109,9 +110,8 @@ def differences(spec: ClusterSpec, record: Record, given: Collection[str] | None
 
 def _has_settings(recorded: Mapping[str, str], wanted: Mapping[str, str], *, exactly: bool) -> bool:
     in_effect = {**DEFAULT_SETTINGS, **recorded}
-    if exactly:
-        return {**DEFAULT_SETTINGS, **wanted} == in_effect
-    return wanted.items() <= in_effect.items()
+    requested = with_changes(DEFAULT_SETTINGS if exactly else in_effect, wanted)
+    return as_servers_read(requested) == as_servers_read(in_effect)
 
 
 def _in_effect(record: Record) -> dict[str, Any]:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
+from copy import deepcopy
 from dataclasses import dataclass, field
 from functools import cache
 from hashlib import sha1, sha256
@@ -29,11 +31,15 @@ FAKE_SERVER = ServerInfo("valkey", (9, 1, 2), "fake-valkey-server")
 
 
 USED_MEMORY = 3_000_000
-"""The bytes that every server uses, however many keys it has."""
+"""The bytes that a server uses without keys. Each key takes `_BYTES_PER_KEY`, and its value as many as it is long."""
+
+_STARTUP_MEMORY = 2_200_000
 
 _SYSTEM_MEMORY = 8 * 1024**3
 _BYTES_PER_KEY = 40
 _MAY_DO_EVERYTHING = "on nopass ~* &* +@all"
+
+_WRITING = ("set", "setrange", "del", "unlink", "flushall", "flushdb")
 
 _FIXED_SETTINGS = {"tcp-backlog": "511"}
 """Settings that a server only takes when it starts, with their defaults."""
@@ -63,6 +69,9 @@ class FakeServer:
         files_deleted: whether its data files were deleted. It writes them again after BGREWRITEAOF.
         refusals: prefix of a command -> the error, and how often it is still given (None: always).
         password_digests: the passwords of the default user that an ACL rule has added, beside ``requirepass``.
+        snapshot: the data that it has saved last. Without ``appendonly``, it starts with these.
+        evicted: how many keys it has evicted since its start.
+        calls: how often it has run each command that writes, since its start.
     """
 
     name: str
@@ -84,6 +93,9 @@ class FakeServer:
     queue: list[Command] | None = None
     """The commands since MULTI."""
     password_digests: set[str] = field(default_factory=set)
+    snapshot: dict[str, dict[str, str]] = field(default_factory=dict)
+    evicted: int = 0
+    calls: Counter[str] = field(default_factory=Counter)
 
     @property
     def passwords(self) -> set[str]:
@@ -95,8 +107,13 @@ class FakeServer:
         return passwords
 
     @property
+    def memory_limit(self) -> int:
+        return int(plain_value(self.known_settings()["maxmemory"]))
+
+    @property
     def over_memory_limit(self) -> bool:
-        return 0 < int(plain_value(self.known_settings()["maxmemory"])) < USED_MEMORY
+        """Whether it exceeds its limit even without keys."""
+        return 0 < self.memory_limit < USED_MEMORY
 
     def refuse(self, command: Command, error: str, *, times: int | None = None) -> None:
         """Answer commands that begin with these words with an error: always, or this many times."""
@@ -125,7 +142,7 @@ def _defaults(flavor: Literal["valkey", "redis"], version: Version) -> Mapping[s
     info = ServerInfo(flavor, version, "")
     more = {key: text for key, text in DEFAULTS.items() if info.has(key)}
     login = {"aclfile": "", "requirepass": "", "masterauth": ""}
-    memory = {"maxmemory": "0", "maxmemory-policy": "noeviction"}
+    memory = {"maxmemory": "0", "maxmemory-policy": "noeviction", "maxclients": "10000"}
     return {**login, **memory, "min-replicas-to-write": "0", "timeout": "0", COVERAGE: "yes", **_FIXED_SETTINGS, **more}
 
 
@@ -137,7 +154,10 @@ def answer(simulation: Simulation, server: FakeServer, command: Command) -> Repl
     try:
         if method is None:
             raise Refused(f"unknown command '{word}', with args beginning with: {' '.join(map(repr, args))} ")
-        return _call(method, args, word.lower())
+        reply = _call(method, args, word.lower())
+        if word.lower() in _WRITING:
+            server.calls[word.lower()] += 1
+        return reply
     finally:
         server.asking = word == "ASKING"
 
@@ -193,6 +213,10 @@ class _Commands(_Receiver):
     def bgrewriteaof(self) -> Reply:
         self._server.files_deleted = False
         return "Background append only file rewriting started"
+
+    def bgsave(self) -> Reply:
+        self._server.snapshot = deepcopy(self._node.data)
+        return "Background saving started"
 
     def asking(self) -> Reply:
         return "OK"
@@ -298,9 +322,14 @@ class _Commands(_Receiver):
     # What a server has besides its keys.
 
     def info(self, *sections: str) -> Reply:
+        self._evict()
         known: Mapping[str, Callable[[], Mapping[str, object]]] = {
             "server": lambda: _server_info(self._server),
-            "memory": lambda: {"used_memory": USED_MEMORY, "total_system_memory": _SYSTEM_MEMORY},
+            "clients": lambda: {"connected_clients": 1, "cluster_connections": 2 * len(self._node.peers)},
+            "memory": self._memory_info,
+            "persistence": lambda: {"rdb_last_bgsave_status": "ok", "aof_last_bgrewrite_status": "ok"},
+            "stats": lambda: {"evicted_keys": self._server.evicted},
+            "commandstats": lambda: {f"cmdstat_{name}": f"calls={n}" for name, n in self._server.calls.items()},
             "replication": lambda: _replication_info(self._view()),
             "cluster": lambda: {"cluster_enabled": int(self._server.cluster_mode)},
             "modules": lambda: _module_info(self._server),
@@ -327,11 +356,25 @@ class _Commands(_Receiver):
         self._evict()
         return "OK"
 
+    def _memory_info(self) -> dict[str, object]:
+        return {
+            "used_memory": self._used_memory(),
+            "used_memory_startup": _STARTUP_MEMORY,
+            "total_system_memory": _SYSTEM_MEMORY,
+            "maxmemory": self._server.memory_limit,
+            "maxmemory_policy": self._server.known_settings()["maxmemory-policy"],
+        }
+
+    def _used_memory(self) -> int:
+        return USED_MEMORY + sum(_BYTES_PER_KEY + len(value) for value in self._keys.values())
+
     def _evict(self) -> None:
-        """Under a limit that even an empty server exceeds, a policy for all keys deletes them all."""
-        evicts = self._server.known_settings()["maxmemory-policy"].startswith("allkeys")
-        if evicts and self._server.over_memory_limit and self._node.primary is None:
-            self._simulation.flush(self._name)
+        """With a policy for all keys, a primary deletes keys until it is below its limit."""
+        if not self._server.known_settings()["maxmemory-policy"].startswith("allkeys") or self._node.primary:
+            return
+        while self._keys and 0 < self._server.memory_limit < self._used_memory():
+            self._simulation.discard(self._name, next(iter(self._keys)))
+            self._server.evicted += 1
 
     def module(self, what: str, name: str = "") -> Reply:
         modules = self._server.modules
@@ -360,6 +403,8 @@ class _Commands(_Receiver):
         users = self._server.users
         if what == "LIST":
             return [f"user {name} {rules}" for name, rules in sorted(users.items())]
+        if what == "CAT":
+            return list(_WRITING)
         if what == "SAVE":
             return "OK"  # a restart keeps all users here
         name, *rules = rest

@@ -5,6 +5,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from contextlib import asynccontextmanager
+from copy import deepcopy
 from dataclasses import dataclass, field, replace
 
 import anyio
@@ -13,7 +14,7 @@ import anyio.lowlevel
 from valkey_bootstrap.errors import Conflict, NodeFailed
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.planning.addressing import Address
-from valkey_bootstrap.planning.configuration import CONFIG_FILE, NODES_FILE, append_only_index
+from valkey_bootstrap.planning.configuration import CONFIG_FILE, NODES_FILE, append_only_index, saves_nothing
 from valkey_bootstrap.planning.plan import Facts, Plan, PlannedNode
 from valkey_bootstrap.planning.ports import taken_error
 from valkey_bootstrap.planning.site import Host, Site
@@ -217,6 +218,9 @@ class FakeRuntime:
             return b"file x seq 1 type b"
         return b""
 
+    async def read_beginning(self, name: str, node: str, file: str, size: int) -> bytes:
+        return (await self.read(name, node, file))[:size]
+
     async def store_secrets(self, name: str, files: Mapping[str, bytes]) -> None:
         await anyio.lowlevel.checkpoint()
         self._kept[name].secrets.update(files)
@@ -236,9 +240,12 @@ class FakeRuntime:
             self.servers[node].paused = action == "pause"
             return
         self.servers.simulation.set_up(node, up=False)
-        settings = self.servers[node].settings
-        if settings.get("appendonly") == "no" and (action == "kill" or settings.get("save") == ""):
-            self.servers.simulation.nodes[node].data.clear()
+        server = self.servers[node]
+        if server.settings.get("appendonly") == "no":
+            held = self.servers.simulation.nodes[node]
+            if action == "stop" and not saves_nothing(server.settings):
+                server.snapshot = deepcopy(held.data)
+            held.data = deepcopy(server.snapshot)
         last_words = f"* {node} ended\n" if action == "stop" else ""
         kept.logs[node].write(last_words)
 
@@ -320,6 +327,8 @@ class FakeRuntime:
             server.settings = dict(settings)
             server.paused = server.hangs = server.files_deleted = False
             server.restarts += 1
+            server.evicted = 0
+            server.calls.clear()
         else:
             where = node.addresses
             self.servers.add(node.name, where.control, bus_port=where.bus_port, settings=settings)

@@ -19,6 +19,7 @@ from valkey_bootstrap.planning.plan import PlannedNode
 from valkey_bootstrap.planning.slots import covering_key, key_slot
 from valkey_bootstrap.reconcile.nodes import ServerError, Unreachable
 from valkey_bootstrap.reconcile.proof import module_paths
+from valkey_bootstrap.reconcile.rules.census import CENSUS_COMMANDS, Stock, read_stock
 from valkey_bootstrap.reconcile.rules.migrations import modules_allow_jobs
 from valkey_bootstrap.reconcile.rules.views import NodeView, Peer, Silent, View
 from valkey_bootstrap.testing import FakeRuntime
@@ -571,6 +572,27 @@ async def test_a_memory_limit_of_one_byte_refuses_writes_or_evicts_everything(wo
     assert await world.ask(plan, 0, "GET", "key") == "value"
     assert await world.ask(plan, 0, "CONFIG", "SET", "maxmemory-policy", "allkeys-lru") == "OK"
     assert await world.ask(plan, 0, "GET", "key") is None
+
+
+async def test_a_census_counts_keys_evictions_and_writes(world: World) -> None:
+    plan = (await world.formed(nodes=1, replicas=0)).plan
+
+    async def stock() -> Stock:
+        return read_stock(*[await world.ask(plan, 0, *command) for command in CENSUS_COMMANDS])
+
+    before = await stock()
+    assert await world.ask(plan, 0, "SET", "key", "value") == "OK"
+    filled = await stock()
+    assert (filled.slots, filled.lasting_keys, filled.usage.leads) == (((0, 16383),), 1, True)
+    assert (filled.limit, filled.policy, filled.usage.databases) == (0, "noeviction", (0,))
+    assert filled.calls["set"] == before.calls.get("set", 0) + 1
+    assert 0 < filled.usage.startup_bytes < filled.usage.bytes_without_keys() <= filled.usage.used_bytes
+    assert "set" in await world.ask(plan, 0, "ACL", "CAT", "write")
+    assert await world.ask(plan, 0, "BGSAVE") == "Background saving started"
+
+    assert await world.ask(plan, 0, "CONFIG", "SET", "maxmemory", "1", "maxmemory-policy", "allkeys-lru") == "OK"
+    emptied = await stock()
+    assert (emptied.usage.keys, emptied.evicted, emptied.above_limit) == (0, 1, True)
 
 
 async def test_some_settings_are_only_taken_at_the_start(world: World) -> None:

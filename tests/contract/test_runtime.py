@@ -124,6 +124,15 @@ async def test_a_started_node_answers_and_is_adopted_when_started_again(world: W
     assert await world.ask(plan, 0, "CONFIG", "GET", "cluster-node-timeout") == ["cluster-node-timeout", "4321"]
 
 
+async def test_the_beginning_of_a_file_can_be_read(world: World) -> None:
+    plan = (await world.formed(nodes=1, replicas=0)).plan
+    node = world.node(0)
+    await world.runtime.control(plan.name, node, "stop")
+    whole = await world.runtime.read(plan.name, node, "nodes.conf")
+    assert await world.runtime.read_beginning(plan.name, node, "nodes.conf", 40) == whole[:40] != b""
+    assert await world.runtime.read_beginning(plan.name, node, "missing", 40) == b""
+
+
 async def test_files_configure_the_server_at_every_start_but_saved_users_remain(world: World) -> None:
     plan = await world.prepared(nodes=1)
 

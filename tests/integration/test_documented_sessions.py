@@ -12,7 +12,7 @@ from tests.support.needs import find_server
 BLOCK = re.compile(r"^```console\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 PAGES = [page for page in sorted((PROJECT / "docs").glob("*.md")) if BLOCK.search(page.read_text())]
 TIME = re.compile(r" *\d+\.\d ?s\b")
-HEARTBEAT = re.compile(r"^ • .*\n", re.MULTILINE)
+HEARTBEAT = re.compile(r"^( •|note: waiting up to) .*\n", re.MULTILINE)
 VARIABLES = {"BASE_PORT": "auto", "RUNTIME": "process", "PROGRAM": "valkey-bootstrap"}
 
 pytestmark = [pytest.mark.servers, pytest.mark.slow]

@@ -10,10 +10,11 @@ import redis
 import valkey_bootstrap
 from tests.support.asking import ask
 from tests.support.commands.pace import FAILOVER_TIMEOUT
-from tests.support.commands.rigs import port_of, roles
+from tests.support.commands.rigs import opened, port_of, roles
 from tests.support.doc_reader import PROJECT, run_suite
 from tests.support.engine.containers import image_of, ready_engine
 from tests.support.needs import require_root
+from tests.support.waiting import until
 from valkey_bootstrap import blocking
 
 pytestmark = pytest.mark.servers
@@ -94,6 +95,30 @@ def test_a_partition_does_not_outlive_the_removal_of_its_node(containers):
     assert "this fault was undone first" in containers.stderr("remove-node", 1, "--fewer-replicas")
     # The new node gets the address that was blocked.
     assert containers.json("add-node")["health"] == "ok"
+
+
+@pytest.mark.thorough
+@pytest.mark.root
+def test_a_node_is_cut_off_during_a_partition(containers):
+    containers.ok("--nodes", 2, "--replicas", 1)
+    containers.ok("partition", 1, "--no-wait")
+    containers.ok("cut", 0, "--no-wait")
+    assert containers.json("heal")["health"] == "ok"
+
+
+def test_an_old_server_that_imports_a_held_slot_misses_the_failover_of_its_source(tmp_path):
+    with opened("process", tmp_path / "state", "redis-7.0") as rig:
+        rig.ok("--nodes", 6, "--set", f"cluster-node-timeout={FAILOVER_TIMEOUT}")
+        rig.fill()
+        nodes = rig.by_name()
+        rig.ok("hold-slot", "--key", "order:1")
+        with rig.client() as client:
+            client.set("order:1", "at the target")
+        rig.ok("kill", 2, "--no-wait")
+        until(lambda: ask(port_of(nodes["valkey3"]), "ROLE")[0] == "master")
+        rig.ok("heal")
+        assert (roles(rig.assert_well()), rig.kept()) == (roles(nodes), True)
+        assert rig.ask("valkey2", "GET", "order:1") == "at the target"
 
 
 async def test_a_block_heals_also_after_an_error_and_so_does_a_reset(processes):

@@ -6,7 +6,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import psutil
@@ -49,6 +49,28 @@ def test_it_is_healthy_while_clients_can_write_and_ends_without_an_error(command
     assert "Not healthy: valkey1 refuses writes: NOREPLICAS" in err
     assert not healthy.exists()
     assert command.processes() == []
+
+
+def test_a_signal_after_the_first_write_only_stops_it(command: Command) -> None:
+    base = free_block(3)
+
+    def writes() -> bool:
+        with suppress(redis.RedisError):
+            return ask(base, "SET", "bar", "kept")
+        return False
+
+    with command.start("serve", "--nodes", 3, "--base-port", base, "--progress", "json") as process:
+        try:
+            # A primary takes writes as soon as it has its slots, long before the cluster is proven.
+            assert any("ADDSLOTSRANGE 0 " in line for line in process.stderr)
+            until(writes)
+            process.send_signal(signal.SIGTERM)
+            _, err = process.communicate(timeout=60)
+        finally:
+            process.kill()
+    assert (process.returncode, command.processes()) == (0, []), err
+    command.ok("start")
+    assert ask(base, "GET", "bar") == "kept"
 
 
 @contextmanager

@@ -126,13 +126,13 @@ def test_the_memory_settings_are_refused_while_the_memory_is_filled(command, set
     assert command.json("status")["faults"]
 
 
-def test_without_that_refusal_a_policy_would_evict_all_keys(command, monkeypatch):
+def test_without_that_refusal_heal_would_undo_the_value(command, monkeypatch):
     allow(monkeypatch, "set maxmemory=VALUE")
-    command.ok("--nodes", 3)
-    command.fill()
+    command.ok("--nodes", 3, "--set", "maxmemory-policy=allkeys-lru")
     command.ok("fill-memory", 0)
-    command.ok("set", "maxmemory-policy=allkeys-lru")
-    assert not command.kept()
+    command.ok("set", "maxmemory=200mb")
+    command.ok("heal")
+    assert command.servers["valkey0"].settings["maxmemory"] == "0"
 
 
 def test_heal_restores_the_policy_if_only_the_limit_was_raised_by_hand(command):

@@ -21,6 +21,8 @@ STEPS = [
     "restart", "restart --node shop0", "failover shop1", "heal",
     "kill shop1", "kill shop0 shop4 --no-wait", "freeze shop5", "fill-memory shop0 shop1", "hold-slot --key key1",
     "set timeout=300", "set tcp-backlog=400", "set maxmemory=200mb", "set maxmemory-policy=allkeys-lru",
+    "set maxclients=10", "set appendonly=no", "set appendonly=yes",
+    "set maxmemory=100 maxmemory-policy=allkeys-lru", "scale --nodes 2 --allow-eviction",
     "set --generate-password", "set --retire-old", f"upgrade --server {NEW.path}", "load seed", "load other",
     "scale --nodes 4", "scale --nodes 6", "add-node", "remove-node shop4 --fewer-replicas",
     "reshard --to shop0 --count 3", "rebalance --threshold 0",
@@ -49,8 +51,10 @@ TROUBLES = {
     "nodes-lost": [("kill shop0 shop4 --no-wait", None)],
     "memory-full": [("fill-memory shop0", None)],
     "slot-held": [("hold-slot --key key1", None)],
+    "cache": [("set maxmemory-policy=allkeys-lru", None)],
+    "only-snapshots": [("set appendonly=no", None)],
 }
-"""For each column of the table of commands and states, the steps that lead to it, each with when it is killed."""
+"""The steps that lead to each column of the table, or to settings that can cost keys, each with when it is killed."""
 
 effects = st.none() | st.integers(1, 12) | st.integers(12, 150)
 """After how many effects on servers and files a command is killed. None lets it end."""
@@ -74,7 +78,7 @@ def in_trouble(stage, trouble):
     for step, killed in TROUBLES[trouble]:
         model.take(step, killed)
     status = model.world.json("status", NAME)
-    if trouble not in ("nothing", "two-passwords"):
+    if trouble not in ("nothing", "two-passwords", "cache", "only-snapshots"):
         assert status["unfinished"] or status["faults"], "the steps do not lead to this trouble any more"
     return model
 
@@ -98,7 +102,7 @@ def test_any_sequence_of_steps(stage, trouble):
     keeps_the_promises()
 
 
-@pytest.mark.sampled("half-loaded", "upgrading", "memory-full", "nodes-lost")
+@pytest.mark.sampled("half-loaded", "upgrading", "memory-full", "nodes-lost", "cache")
 @pytest.mark.parametrize("trouble", TROUBLES)
 def test_each_step_in_each_trouble(stage, trouble):
     begin = in_trouble(stage, trouble)

@@ -1,5 +1,9 @@
 """A restart stops no primary that a replica could replace, so that clients can go on writing."""
 
+import anyio
+
+import valkey_bootstrap
+
 
 def test_each_server_is_a_replica_when_it_is_stopped(command, monkeypatch):
     command.ok("--nodes", 2, "--replicas", 1)
@@ -12,3 +16,24 @@ def test_each_server_is_a_replica_when_it_is_stopped(command, monkeypatch):
     monkeypatch.setattr(command.runtime, "control", note_role)
     command.ok("restart")
     assert roles == {"valkey0": "replica", "valkey1": "replica"}
+
+
+async def test_an_interrupted_restart_says_why_it_goes_on(command, monkeypatch):
+    cluster = await valkey_bootstrap.create(nodes=1, runtime="process")
+    control = command.runtime.control
+    told = anyio.Event()
+
+    async def stop_slowly(*args, **more):
+        interruption.cancel()
+        await told.wait()
+        await control(*args, **more)
+
+    def observe(event):
+        if event.fields.get("message", "").startswith("waiting until valkey0 runs again"):
+            told.set()
+
+    monkeypatch.setattr(command.runtime, "control", stop_slowly)
+    with anyio.CancelScope() as interruption:
+        await cluster.restart(observer=observe)
+    assert interruption.cancelled_caught
+    assert (command.servers.running("valkey0"), command.servers["valkey0"].restarts) == (True, 1)

@@ -16,7 +16,7 @@ from valkey_bootstrap import ClusterSpec, Conflict, NodeFailed
 from valkey_bootstrap.api import access_with
 from valkey_bootstrap.cli.output import OutputOptions
 from valkey_bootstrap.cli.verbs.serve import HealthyFile, _Foreground
-from valkey_bootstrap.events import Event, Observer
+from valkey_bootstrap.events import Event, Observer, Timeline
 from valkey_bootstrap.operations.lifecycle.create import Created, CreateOptions
 from valkey_bootstrap.operations.serve import Poll, served, watch
 from valkey_bootstrap.planning.site import ServerInfo
@@ -258,3 +258,25 @@ def test_a_new_command_takes_no_name_away(command: Memory, monkeypatch, words: l
     assert done.returncode == 0, done.stderr
     assert command.ok("list", "--quiet").split() == words[-1:]
     assert (f"docker exec CONTAINER valkey-bootstrap {words[-1]}" in done.stderr) == warned
+
+
+async def test_new_settings_that_would_delete_everything_are_refused(command: Memory) -> None:
+    cache = {"maxmemory-policy": "allkeys-lru"}
+    async with serving(nodes=3, settings=cache):
+        command.fill()
+    with pytest.raises(Conflict, match="would evict every key") as refused:
+        async with serving(settings={**cache, "maxmemory": "100"}):
+            pytest.fail("no server may get this limit")
+    assert (refused.value.hint, running(command)) == ("did you mean `--set maxmemory=100mb`?", [])
+    async with serving(settings=cache):
+        assert command.kept()
+
+
+async def test_a_setting_that_it_ran_with_before_is_only_a_warning(command: Memory) -> None:
+    timeline = Timeline()
+    async with serving(nodes=3):
+        # Without keys, this limit deletes nothing.
+        await (await valkey_bootstrap.attach("shop", runtime="process")).configure({"maxmemory": "100"})
+    async with serving(timeline, settings={"maxmemory": "100"}):
+        assert len(running(command)) == 3
+    assert "it can hold no key" in timeline.warnings[0]

@@ -12,6 +12,7 @@ from typing import Any
 import anyio
 import pytest
 
+from tests.support.commands.in_memory import changes
 from valkey_bootstrap.errors import BootstrapError, Conflict, NodeFailed, NotConverged, PortTaken, SpecError, UsageError
 from valkey_bootstrap.events import Event, Reporter
 from valkey_bootstrap.operations.lifecycle.create import Created, CreateOptions, create
@@ -215,12 +216,12 @@ async def test_an_orphan_is_replaced_by_a_temporary_cluster_and_kept_by_others(l
 
 async def test_another_specification_is_refused_by_field(lab: Lab) -> None:
     await lab.create()
-    before = list(lab.servers.journal)
+    lab.servers.journal.clear()
     with pytest.raises(Conflict, match="with --nodes 6, not 8; without --zones a,b") as caught:
         await lab.create(nodes=8, zones=("a", "b"))
     assert caught.value.code == "spec-differs"
     assert "`valkey-bootstrap start valkey`" in caught.value.hint
-    assert lab.servers.journal == before
+    assert not any(changes(command) for _, command in lab.servers.journal)
 
 
 def test_an_asynchronous_observer_is_refused() -> None:

@@ -35,6 +35,9 @@ def _verb_options(cluster: Callable[[F], F]) -> Callable[[F], F]:
             metavar="N",
             help="Move at most this many slots of a primary at the same time.  [default: depends on the data]",
         ),
+        click.option(
+            "--allow-eviction", is_flag=True, help="Move slots even if their keys will not fit into the memory."
+        ),
         options.where_options,
         options.output_options("text", "json"),
     )
@@ -202,10 +205,14 @@ def _change_shape(
         again: how to continue after an interrupt.
     """
     dry_run = flags.pop("dry_run")
-    timeout = flags.pop("timeout")
-    at_once = flags.pop("slots_at_once")
+    how: Changing = {
+        "dry_run": dry_run,
+        "timeout": flags.pop("timeout"),
+        "slots_at_once": flags.pop("slots_at_once"),
+        "allow_eviction": flags.pop("allow_eviction"),
+    }
     frame = ClusterFrame(flags, *nodes)
-    how: Changing = {"dry_run": dry_run, "timeout": timeout, "slots_at_once": at_once, "observer": frame.progress}
+    how["observer"] = frame.progress
     try:
         made = frame.on_cluster(lambda cluster: change(cluster, how), leave_hint=again)
     except Interrupted:

@@ -22,6 +22,7 @@ from valkey_bootstrap.released import NO_NAMES
 
 if TYPE_CHECKING:
     from valkey_bootstrap.cli.output import OutputOptions
+    from valkey_bootstrap.events import Event, Observer
     from valkey_bootstrap.operations import serve as operation
     from valkey_bootstrap.operations.forming.created import Created
     from valkey_bootstrap.planning.plan import Node
@@ -64,17 +65,21 @@ def serve(timeout: float, healthy_file: Path | None, **flags: Any) -> None:
     from valkey_bootstrap.operations.lifecycle.create import CreateOptions
     from valkey_bootstrap.operations.serve import served
 
+    opening = _Opening(frame.progress)
     how = CreateOptions(
-        timeout, login=login, certificates=certificates, given=given, sources=sources_of(*sources.values())
+        timeout,
+        login=login,
+        certificates=certificates,
+        given=given,
+        sources=sources_of(*sources.values()),
+        in_use=lambda: opening.in_use,
     )
-    serving = False
 
     async def work() -> None:
         import anyio
 
-        nonlocal serving
-        async with served(spec, access_with(), observer=frame.progress, options=how) as made:
-            serving = True
+        async with served(spec, access_with(), observer=opening, options=how) as made:
+            opening.in_use = True
             frame.progress.close()
             show_created(Cluster(made.deployment, made), output)
             print_lines([""])
@@ -93,8 +98,8 @@ def serve(timeout: float, healthy_file: Path | None, **flags: Any) -> None:
     try:
         frame.run(work, leave_hint=hint)
     except Interrupted:
-        # A signal is the usual way to end a cluster that is ready, and so no error.
-        if not serving:
+        # A signal is the usual way to end a cluster that clients use, and so no error.
+        if not opening.in_use:
             raise
         output.tell(f'Stopped cluster "{spec.name}", and kept its data')
 
@@ -112,6 +117,20 @@ def _check_plain_name(word: str, output: OutputOptions) -> None:
         raise UsageError(f"{word!r} is a command, and no name for a cluster", hint=hint)
     if word in COMMANDS:
         show_warning(output, f"{word!r} is taken as the cluster's name; if you mean the command, run it {command}")
+
+
+class _Opening:
+    """Passes events on, and notices from when on clients may write. That is before the cluster is proven ready."""
+
+    def __init__(self, observer: Observer) -> None:
+        self._observer = observer
+        self.in_use = False
+
+    def __call__(self, event: Event) -> None:
+        # A primary gets its slots as soon as it has answered.
+        if event.name == "node.answered":
+            self.in_use = True
+        self._observer(event)
 
 
 class HealthyFile:

@@ -11,12 +11,12 @@ from functools import partial
 from valkey_bootstrap.doctor.evidence import Evidence, Finding, NodeDetails, Turn
 from valkey_bootstrap.doctor.rules.membership import removal
 from valkey_bootstrap.doctor.rules.reachability import certificate, protected
-from valkey_bootstrap.doctor.rules.refusals import MEGABYTE, REPAIR_DISK, explain
+from valkey_bootstrap.doctor.rules.refusals import REPAIR_DISK, explain
 from valkey_bootstrap.doctor.rules.replication_and_settings import NEEDLESS_LOGIN
 from valkey_bootstrap.errors import see_log
 from valkey_bootstrap.planning.configuration import ACL_FILE
 from valkey_bootstrap.planning.spec import DEFAULT_USER
-from valkey_bootstrap.planning.text import listing
+from valkey_bootstrap.planning.text import MEGABYTE, listing
 from valkey_bootstrap.reconcile.rules.agreement import FORBIDDEN_STATE
 from valkey_bootstrap.reconcile.rules.topology import best_copy, unclaimed_slots
 from valkey_bootstrap.reconcile.rules.views import HIDDEN, LATE, NodeView, Silent, answering_nodes

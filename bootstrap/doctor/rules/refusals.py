@@ -7,13 +7,11 @@ from dataclasses import replace
 
 from valkey_bootstrap.doctor.evidence import Evidence, Finding, NodeDetails, Turn
 from valkey_bootstrap.errors import see_log
-from valkey_bootstrap.planning.text import listing
+from valkey_bootstrap.planning.text import MEGABYTE, listing
 from valkey_bootstrap.reconcile.rules.agreement import agree
 from valkey_bootstrap.reconcile.rules.verdict import lost_redundancy
 from valkey_bootstrap.reconcile.rules.views import answering_nodes
 from valkey_bootstrap.reconcile.rules.writes import NO_ANSWER, PROBE_KEY
-
-MEGABYTE = 1 << 20
 
 _USABLE_MEMORY = 0.75
 """The share of the memory of a machine or a container that servers may fill."""

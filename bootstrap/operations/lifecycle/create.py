@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING
@@ -17,7 +17,7 @@ from valkey_bootstrap.operations.forming.created import Created, announce_plan
 from valkey_bootstrap.operations.forming.formation import Deadline, Formation, form_and_prove
 from valkey_bootstrap.operations.forming.plans import plan_here, prepared
 from valkey_bootstrap.operations.lifecycle.delete import delete_claimed, delete_temporary
-from valkey_bootstrap.operations.lifecycle.rollback import rollback
+from valkey_bootstrap.operations.lifecycle.rollback import Rollback, rollback
 from valkey_bootstrap.operations.security.protection import (
     Certificates,
     Login,
@@ -51,6 +51,10 @@ PORT_TRIES = 5
 """How many times a creation is tried if another program takes a planned port or the planned subnet first."""
 
 
+def _never() -> bool:
+    return False
+
+
 @dataclass(frozen=True, slots=True)
 class CreateOptions:
     """The options of a creation that are not part of the cluster's specification.
@@ -67,6 +71,7 @@ class CreateOptions:
             cluster, or creates new ones.
         sources: the data that a new cluster gets before it counts as ready.
         command: the command that is at work, as the table of commands and states names it.
+        in_use: says whether clients may have written to the cluster by now. Then an interruption does not remove it.
     """
 
     timeout: float = 60.0
@@ -77,6 +82,7 @@ class CreateOptions:
     given: frozenset[str] | None = None
     sources: Sources | None = None
     command: str = "create"
+    in_use: Callable[[], bool] = field(default=_never)
 
 
 async def create(
@@ -104,7 +110,7 @@ async def create(
         # Releasing the claim cannot be cancelled. If that was tried meanwhile, it has to happen inside this block.
         await anyio.lowlevel.checkpoint()
     except BaseException:
-        if result is not None and result.made and not options.retain:
+        if result is not None and result.made and not (options.retain or options.in_use()):
             # The call was cancelled while it released the claim. The caller never learns of the new cluster.
             reporter.mention("rollback.started", reason="interrupted")
             await to_the_end(partial(delete_temporary, result.deployment))
@@ -211,7 +217,8 @@ class _Creation:
         """Take the steps of a creation. If one fails, a new cluster is removed again."""
         decided = await self._decide(change, deadline, busy_ports)
         announce_plan(decided.plan, self.reporter, exists=not decided.new)
-        async with rollback(self.runtime, self.spec.name, self.reporter, made=decided.new, retain=self.options.retain):
+        undo = Rollback(made=decided.new, retain=self.options.retain, in_use=self.options.in_use)
+        async with rollback(self.runtime, self.spec.name, self.reporter, undo):
             plan = await self._record_cluster(decided)
             secrets = await self._issue_secrets(decided, plan)
             change = await self._open(change, secrets)
@@ -327,6 +334,7 @@ class _Creation:
 
     async def _report(self, change: Change[Managed], plan: Plan, views: Views, *, new: bool, changed: bool) -> Created:
         """Report that the cluster is ready, unless a part of its first data is still missing. Return the result."""
+        await change.prove_keys()
         state = await change.final_state()
         ready = not state.has(Condition.LOADING)
         seconds = self.reporter.elapsed

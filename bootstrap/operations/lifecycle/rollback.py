@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import re
 import tempfile
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
@@ -23,22 +24,37 @@ _ON_THE_CLUSTER = re.compile("`valkey-bootstrap (?!create)")
 """A command in a hint that needs an existing cluster."""
 
 
-@asynccontextmanager
-async def rollback(runtime: Runtime, name: str, reporter: Reporter, *, made: bool, retain: bool) -> AsyncIterator[None]:
-    """Remove the cluster if the block raises or is cancelled, and if this command has `made` it.
+@dataclass(frozen=True, slots=True)
+class Rollback:
+    """Says whether a cluster is removed if a command does not end well.
 
-    With `retain` the cluster stays, and only the command that deletes it is reported.
+    Args:
+        made: whether this command has created it. Any other cluster stays.
+        retain: it stays, and only the command that deletes it is reported.
+        in_use: says whether clients may have written to it by now. Then it is only removed after an error.
     """
+
+    made: bool
+    retain: bool
+    in_use: Callable[[], bool]
+
+
+@asynccontextmanager
+async def rollback(runtime: Runtime, name: str, reporter: Reporter, undo: Rollback) -> AsyncIterator[None]:
+    """Remove the cluster if the block raises or is cancelled, as far as `undo` says so."""
     try:
         yield
     except BaseException as error:
-        if made and retain:
+        interrupted = not isinstance(error, Exception)
+        if not undo.made or (interrupted and undo.in_use()):
+            raise
+        if undo.retain:
             reporter.mention(
                 "note.made",
                 message=f'the unfinished cluster "{name}" was kept; delete it: {delete_command(name)}',
                 important=True,
             )
-        elif made and not (isinstance(error, Conflict) and error.code == "busy"):
+        elif not (isinstance(error, Conflict) and error.code == "busy"):
             # If another command holds the name, that command cleans up.
             await to_the_end(partial(_undo_in_time, runtime, name, reporter, error))
         raise

@@ -18,14 +18,13 @@ async def stop(cluster: Deployment, refs: Sequence[str | int], reporter: Reporte
     """Stop the running servers of a cluster, or those of `refs`, and return their names."""
     async with changing(managed(cluster), Intent("stop"), reporter) as change:
         deployment = change.cluster
-        runtime = deployment.runtime
         record = deployment.record
         named = [await find_node(deployment, ref) for ref in refs]
         chosen = {node.name for node in named or deployment.nodes}
         running = [name for name in deployment.addresses if name in chosen & record.running]
         async with deployment.clients() as clients:
-            await save_again(runtime, record, clients)
-            await warn_of_lost_settings(change, clients.only(running))
+            await save_again(deployment, clients, reporter)
+            await warn_of_lost_settings(change, clients.only(running), restarts=False)
         if running and deployment.saves_nothing:
             reporter.warn("these servers save nothing: keys that no running replica has are lost")
-        return await stop_servers(runtime, deployment.name, running)
+        return await stop_servers(deployment, running, reporter)

@@ -9,17 +9,20 @@ from difflib import get_close_matches
 from functools import partial
 from typing import Any
 
-from valkey_bootstrap.concurrency import to_the_end
+from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.errors import BootstrapError, Conflict, UsageError
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.forming.plans import plan_again, plan_with, prepared
+from valkey_bootstrap.operations.maintain.put_back import OldSettings
 from valkey_bootstrap.operations.maintain.restart import RollingRestart, lone_primaries, refuse_unhealthy
 from valkey_bootstrap.operations.observe.status import not_healthy
 from valkey_bootstrap.operations.security.protection import write_configuration
+from valkey_bootstrap.operations.servers.costly_settings import NewSettings, weigh
+from valkey_bootstrap.operations.servers.long_waits import finish_anyway
+from valkey_bootstrap.operations.servers.saving import SNAPSHOT, switch_on_appending, write_anew
 from valkey_bootstrap.operations.servers.unsaved_settings import (
-    present_settings,
+    outdated_nodes,
     set_by_hand,
-    switch_on_appending,
     warn_of_lost_settings,
 )
 from valkey_bootstrap.operations.state.cluster_state import ClusterState, is_recorded
@@ -28,7 +31,14 @@ from valkey_bootstrap.operations.state.frame import Change, changing
 from valkey_bootstrap.operations.state.table import Intent
 from valkey_bootstrap.planning.configuration import DEFAULT_SETTINGS, saves_every_write, saves_nothing
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
-from valkey_bootstrap.planning.settings import FILE_SETTINGS, deviations, usual_name, with_changes
+from valkey_bootstrap.planning.settings import (
+    FILE_SETTINGS,
+    refuse_unwritable,
+    set_command,
+    unquoted_value,
+    usual_name,
+    with_changes,
+)
 from valkey_bootstrap.planning.spec import RESERVED_SETTINGS, WARNED_SETTINGS
 from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.clients import Clients
@@ -36,7 +46,7 @@ from valkey_bootstrap.reconcile.deployment import Deployment, Managed, managed
 from valkey_bootstrap.reconcile.nodes import ServerError
 from valkey_bootstrap.reconcile.rules.agreement import agree
 from valkey_bootstrap.reconcile.rules.commands import config_set
-from valkey_bootstrap.reconcile.rules.views import NodeView, answering_nodes
+from valkey_bootstrap.reconcile.rules.views import NodeView, Silent, answering_nodes
 from valkey_bootstrap.reconcile.tuning import read_settings
 from valkey_bootstrap.runtimes.stored_state import UnfinishedSet
 
@@ -142,20 +152,23 @@ async def configure(
 ) -> Settings:
     """Give all nodes these settings, take back those of `unset`, and record that."""
     own = _own(deployment)
-    request = _Request(given, tuple(unset))
+    refuse_unwritable(given)
+    request = _Request({key: unquoted_value(key, value) for key, value in given.items()}, tuple(unset))
     _refuse_keys(own.name, request)
     async with changing(own, _intent(request), reporter) as change, change.cluster.clients() as clients:
         cluster = change.cluster
-        before = RollingRestart(change, cluster, await plan_again(cluster, reporter), clients, timeout)
-        settings = with_changes(cluster.spec.settings, given, unset)
+        # An interrupted change of the shape stays recorded.
+        plan = replace(await plan_again(cluster, reporter), underway=cluster.record.underway)
+        before = RollingRestart(change, cluster, plan, clients, timeout)
+        settings = with_changes(cluster.spec.settings, request.given, unset)
         after = await _with_settings(before, settings)
         _refuse_appendonly_while_stopped(cluster, settings)
-        _warn_of_risks(cluster, request, settings, reporter)
+        await _weigh_request(cluster, request, reporter, timeout)
         await warn_if_served(cluster, reporter)
         if cluster.record.running:
             await _change_running(before, after, request)
         else:
-            await _change_stopped(after)
+            await _change_stopped(before, after)
         await _record_unfinished(change, _other_unfinished(change, request.keys))
         return await _listed(await cluster.refreshed(), await change.final_state())
 
@@ -181,12 +194,14 @@ def _why_unchangeable(key: str, request: _Request) -> str | None:
 def _intent(request: _Request) -> Intent:
     if request.keys.isdisjoint(MEMORY_SETTINGS):
         return Intent("set KEY=VALUE")
+    if request.unset or not request.keys.issubset(MEMORY_SETTINGS):
+        return Intent("set maxmemory and more")
     return Intent("set maxmemory=VALUE")
 
 
 async def _with_settings(before: RollingRestart, settings: Mapping[str, str]) -> RollingRestart:
     """Return the restart after which servers have these settings."""
-    plan = await plan_with(before.cluster, settings=settings)
+    plan = replace(await plan_with(before.cluster, settings=settings), underway=before.plan.underway)
     return replace(before, plan=await prepared(plan, before.cluster.runtime))
 
 
@@ -197,11 +212,15 @@ def _refuse_appendonly_while_stopped(cluster: Managed, settings: Mapping[str, st
         raise Conflict(message, code="not-running", hint=f"start them first: {cluster.command('start')}")
 
 
-def _warn_of_risks(cluster: Managed, request: _Request, settings: Mapping[str, str], reporter: Reporter) -> None:
+async def _weigh_request(cluster: Managed, request: _Request, reporter: Reporter, timeout: float) -> None:
+    def as_command(meant: Mapping[str, str]) -> str:
+        unset = [key for key in request.unset if usual_name(key) not in meant]
+        return set_command(cluster.name, with_changes(request.given, meant), unset)
+
+    new = NewSettings(request.given, request.unset, cluster.spec.modules, as_command)
+    await weigh(cluster, new, reporter, timeout=timeout)
     for key in request.given.keys() & WARNED_SETTINGS.keys():
         reporter.warn(f"{key} {request.given[key]} {WARNED_SETTINGS[key]}")
-    if saves_nothing(settings) and not saves_nothing(cluster.spec.settings):
-        reporter.warn("these servers save nothing from now on: they lose their keys when they stop")
 
 
 async def warn_if_served(cluster: Managed, reporter: Reporter) -> None:
@@ -217,17 +236,50 @@ async def warn_if_served(cluster: Managed, reporter: Reporter) -> None:
 async def _change_running(before: RollingRestart, after: RollingRestart, request: _Request) -> None:
     """Change the settings of a cluster in which servers run."""
     survey = await _survey_servers(after, request)
+    old = await _old_settings(before, request, survey)
     earlier = await _record_request(after.change, request, survey)
-    # 1. One node tries.
     try:
+        # 1. One node tries.
+        await _write_snapshots(before, after, survey)
         trial = await _try_on_one_node(before, after, request, survey)
-    except BootstrapError:
-        await _record_unfinished(after.change, earlier)
+        # 2. The record changes.
+        await _record_settings(after, trial, survey)
+        # 3. The other nodes follow.
+        await _change_other_nodes(after, survey, trial)
+    except BootstrapError as error:
+        await _undo(old, earlier, request, error)
         raise
-    # 2. The record changes.
-    await _record_settings(after, trial, survey)
-    # 3. The other nodes follow.
-    await _change_other_nodes(after, survey, trial)
+
+
+async def _undo(old: OldSettings, earlier: Sequence[UnfinishedSet], request: _Request, error: BootstrapError) -> None:
+    """Leave every node as it was. If that fails, too, the change stays recorded as unfinished."""
+    restart = old.restart
+    try:
+        await old.put_back()
+        await _record_unfinished(restart.change, earlier)
+    except BootstrapError as second:
+        finish = set_command(restart.cluster.name, request.given, request.unset)
+        restart.reporter.warn(f"not all nodes got their old settings back: {second.message}; to go on: `{finish}`")
+    else:
+        if not isinstance(error, UsageError):
+            error.hint = "; ".join(filter(None, ("all nodes have their old settings", error.hint)))
+
+
+async def _old_settings(before: RollingRestart, request: _Request, survey: _Survey) -> OldSettings:
+    running = survey.running
+    live, _ = await run_per_node(
+        running.names, partial(read_settings, clients=running, keys=request.keys - survey.fixed)
+    )
+    runs = {name: view.run for name, view in survey.views.items()}
+    return OldSettings(before, runs, {name: values or {} for name, values in live.items()}, survey.fixed)
+
+
+async def _write_snapshots(before: RollingRestart, after: RollingRestart, survey: _Survey) -> None:
+    """Write the snapshots with which servers start once they do not read their append-only files any more."""
+    old = before.plan.spec.settings
+    new = after.plan.spec.settings
+    if saves_every_write(old) and not saves_every_write(new) and not saves_nothing(new):
+        await write_anew(SNAPSHOT, after.cluster, survey.running, after.reporter)
 
 
 async def _survey_servers(after: RollingRestart, request: _Request) -> _Survey:
@@ -238,7 +290,6 @@ async def _survey_servers(after: RollingRestart, request: _Request) -> _Survey:
     nodes = answering_nodes(views)
     if views.keys() != nodes.keys():
         raise not_healthy(cluster, agree(views, cluster.announced), len(views))
-    _refuse_fewer_databases(request, nodes)
     first = min(nodes, key=lambda name: nodes[name].myself.role == "primary")
     fixed = await _fixed_keys(first, running, [*request.known_values, *request.unknown_defaults])
     if "appendonly" in request.known_values and (fixed or request.unknown_defaults):
@@ -251,18 +302,19 @@ async def _survey_servers(after: RollingRestart, request: _Request) -> _Survey:
 
 async def _try_on_one_node(before: RollingRestart, after: RollingRestart, request: _Request, survey: _Survey) -> _Trial:
     """Let one node take the settings: by a restart if that is needed, otherwise by `CONFIG SET`."""
-    outdated = await _outdated(after, survey.fixed)
+    outdated_in = partial(outdated_nodes, after.cluster, survey.running, after.plan.spec.settings)
+    outdated = await outdated_in(survey.fixed)
     if survey.fixed:
         stopped = [name for name in after.cluster.addresses if name not in survey.views]
         outdated += stopped
 
     if outdated:
         candidates = outdated
-    elif await _outdated(after, request.unknown_defaults):
+    elif await outdated_in(request.unknown_defaults):
         # No command tells the default of a setting, so a server is restarted without it, and then asked.
         candidates = [survey.first]
     else:
-        await _try_live(survey)
+        await _try_live(after.cluster, survey)
         return _Trial(survey.live)
 
     await _check_restart(before, after, candidates)
@@ -272,16 +324,26 @@ async def _try_on_one_node(before: RollingRestart, after: RollingRestart, reques
     return _Trial({**survey.live, **defaults}, restarted, [name for name in outdated if name not in restarted])
 
 
-async def _try_live(survey: _Survey) -> None:
-    """Give the live values to the first node. Raises `UsageError` if it refuses them."""
+async def _try_live(cluster: Managed, survey: _Survey) -> None:
+    """Give the live values to the first node. Raises `UsageError` if it refuses them, or new connections then."""
     if not survey.live:
         return
     reply = (await survey.running.run(survey.first, config_set(survey.live)))[0]
     if not isinstance(reply, ServerError):
+        await _refuse_lockout(cluster, survey)
         return
     key, _, reason = re.sub(r".*argument '(.*?)'\) - ", r"\1\n", reply.text).rpartition("\n")
     what = f"{key}={survey.live[key]}" if key in survey.live else "the settings"
     raise UsageError(f"{survey.first} refuses {what}: {reason}; nothing was changed", code="bad-setting")
+
+
+async def _refuse_lockout(cluster: Managed, survey: _Survey) -> None:
+    """Raise `UsageError` unless the first node takes a new connection. The open one can still undo the settings."""
+    async with cluster.clients() as fresh:
+        [view] = (await fresh.only([survey.first]).poll_patiently()).values()
+    if isinstance(view, Silent):
+        message = f"{listing(list(survey.live))} would lock this tool out: {survey.first} {view.reason}"
+        raise UsageError(f"{message}; nothing was changed", code="bad-setting")
 
 
 async def _check_restart(before: RollingRestart, after: RollingRestart, names: Collection[str]) -> None:
@@ -305,7 +367,7 @@ async def _record_request(change: Change[Managed], request: _Request, survey: _S
 async def _record_settings(after: RollingRestart, trial: _Trial, survey: _Survey) -> None:
     # Once the record says so, a server starts from its append-only file. So that file has to be written first.
     if trial.live.get("appendonly", "").lower() == "yes":
-        await switch_on_appending(survey.running)
+        await switch_on_appending(after.cluster, survey.running, after.reporter)
     await after.cluster.runtime.amend(after.plan)
 
 
@@ -323,18 +385,6 @@ async def _change_other_nodes(after: RollingRestart, survey: _Survey, trial: _Tr
     elif survey.fixed and not trial.restarted:
         # A killed command may have restarted the last server, and not have seen it join.
         await after.settle()
-
-
-def _refuse_fewer_databases(request: _Request, nodes: Mapping[str, NodeView]) -> None:
-    default = "1" if "cluster-databases" in request.unknown_defaults else ""
-    wanted = request.known_values.get("cluster-databases", default)
-    if not wanted.isdecimal():
-        return
-    for name, view in nodes.items():
-        lost = [database for database in view.keys if int(database.removeprefix("db")) >= int(wanted)]
-        if lost:
-            hint = "move them to another database, or delete them"
-            raise Conflict(f"{name} has keys in {listing(lost)}, which would be gone", code="data-loss", hint=hint)
 
 
 async def _fixed_keys(name: str, clients: Clients, keys: Collection[str]) -> set[str]:
@@ -356,31 +406,21 @@ async def _suggest_setting(name: str, clients: Clients, misspelt: str) -> str:
     return f"did you mean {similar[0]}?" if similar else ""
 
 
-async def _outdated(after: RollingRestart, keys: Collection[str]) -> list[str]:
-    """Return the running nodes that would have another value for one of these settings after a restart."""
-    if not keys:
-        return []
-    cluster = after.cluster
-    wanted = after.plan.spec.settings
-    running = after.clients.only(cluster.record.running)
-    present = await present_settings(cluster, running, also=wanted)
-    differing = {name: set(map(usual_name, deviations(values, wanted))) for name, values in present.items()}
-    asked = set(map(usual_name, keys))
-    return [name for name in running.names if asked & differing.get(name, asked)]
-
-
-async def _change_stopped(after: RollingRestart) -> None:
+async def _change_stopped(before: RollingRestart, after: RollingRestart) -> None:
     """Let one server start with the new settings, stop it again, and record them."""
     plan = after.plan
     name = (plan.replicas or plan.primaries)[0].name
     with after.reporter.phase("trial", f"Trying {name}", f"Tried {name}"):
         try:
             await after.start([name])
+            await after.change.check_keys()
         except BootstrapError as error:
             error.hint = "nothing was changed"
+            # Docker's own commands start a container with the file that it has.
+            await write_configuration(before.plan, before.cluster, before.clients.only([name]))
             raise
         finally:
-            await to_the_end(partial(after.stop, [name]))
+            await finish_anyway(partial(after.stop, [name]), after.reporter, until=f"{name} has stopped again")
     await after.cluster.runtime.amend(plan)
 
 

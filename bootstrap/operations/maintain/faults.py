@@ -17,6 +17,11 @@ from valkey_bootstrap.concurrency import together
 from valkey_bootstrap.errors import Conflict, NotConverged, UsageError
 from valkey_bootstrap.events import PhaseReporter, Reporter
 from valkey_bootstrap.operations.lookup.find import find_node
+from valkey_bootstrap.operations.servers.broken_promises import (
+    replicas_left,
+    warn_of_no_takeover,
+    warn_of_refused_writes,
+)
 from valkey_bootstrap.operations.state.fault_kinds import KINDS, FaultKind, Victims
 from valkey_bootstrap.operations.state.frame import Change, changing
 from valkey_bootstrap.operations.state.table import Intent
@@ -95,6 +100,8 @@ async def cause(deployment: Deployment, request: FaultRequest, reporter: Reporte
         lost_primaries = _primaries_among(victims) if kind.loses_nodes else []
         if request.wait and lost_primaries:
             refuse_without_successor(victims.names, victims.all_views)
+        if kind.loses_nodes:
+            await _warn_of_settings(victims, lost_primaries, clients, reporter)
 
         names = listing(victims.names)
         successors = {}
@@ -169,6 +176,15 @@ def refuse_without_successor(names: Collection[str], nodes: Mapping[str, NodeVie
 
 
 # Before the fault.
+
+
+async def _warn_of_settings(victims: Victims, primaries: Sequence[str], clients: Clients, reporter: Reporter) -> None:
+    """Warn of settings under which the cluster does not go on without these nodes."""
+    layout = current_layout(victims.all_views)
+    answering = clients.only(victims.all_views)
+    await warn_of_refused_writes(replicas_left(layout, victims.names), "during this fault", answering, reporter)
+    successors = {name for shard in layout.shards if shard.primary in primaries for name in shard.replicas}
+    await warn_of_no_takeover(clients.only(successors.difference(victims.names)), reporter)
 
 
 async def _secure_last_writes(name: str, victims: Victims, clients: Clients, phase: PhaseReporter) -> None:

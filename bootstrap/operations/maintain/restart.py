@@ -9,7 +9,6 @@ from typing import NamedTuple
 
 import anyio
 
-from valkey_bootstrap.concurrency import to_the_end
 from valkey_bootstrap.errors import BootstrapError, Conflict
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.forming.formation import Deadline, Formation
@@ -18,7 +17,9 @@ from valkey_bootstrap.operations.lookup.find import find_node
 from valkey_bootstrap.operations.observe.status import Status, make_status, not_healthy, not_in_time
 from valkey_bootstrap.operations.reshape.failover import best_replica, promoted
 from valkey_bootstrap.operations.security.protection import load_secrets
+from valkey_bootstrap.operations.servers.broken_promises import replicas_left, warn_of_refused_writes
 from valkey_bootstrap.operations.servers.keeping_keys import save_again
+from valkey_bootstrap.operations.servers.long_waits import finish_anyway
 from valkey_bootstrap.operations.servers.starting import start_existing
 from valkey_bootstrap.operations.servers.stopping import stop_servers
 from valkey_bootstrap.operations.servers.unsaved_settings import warn_of_lost_settings
@@ -80,6 +81,11 @@ def refuse_unhealthy(cluster: Managed, views: Views, names: Collection[str], *, 
 
 def _is_busy(view: View) -> bool:
     return isinstance(view, Silent) and view.code == "busy"
+
+
+def _until_running(names: Sequence[str]) -> str:
+    verb = "runs" if len(names) == 1 else "run"
+    return f"{listing(names, 3)} {verb} again"
 
 
 class RestartOrder(NamedTuple):
@@ -147,13 +153,19 @@ class RollingRestart:
         """Say before a server stops what would be lost or missing, such as keys, a password or a certificate."""
         runtime = self.cluster.runtime
         record = self.cluster.record
-        await save_again(runtime, record, self.clients)
+        await save_again(self.cluster, self.clients, self.reporter)
         alone = lone_primaries(self.plan, record.running.intersection(names), views)
         if len(alone) == 1:
             self.reporter.warn(f"{listing(alone)} has no replica: its slots are not available during the restart")
         elif alone:
             self.reporter.warn(f"{listing(alone)} have no replica: their slots are not available during the restart")
+        await self._warn_of_refused_writes(names, views)
         await load_secrets(self.plan, runtime, self.cluster.access, self.clients.only(record.running), starting=())
+
+    async def _warn_of_refused_writes(self, names: Collection[str], views: Views) -> None:
+        nodes = answering_nodes(views)
+        replicas = replicas_left(current_layout(nodes), names, in_turn=True)
+        await warn_of_refused_writes(replicas, "while a server restarts", self.clients.only(nodes), self.reporter)
 
     async def run(self, names: Collection[str]) -> Views:
         """Restart servers, and return the views of the last poll. A primary first hands over to its best replica."""
@@ -184,7 +196,7 @@ class RollingRestart:
                 else:
                     await self._in_turn(first[0], tell)
             except BootstrapError as error:
-                await to_the_end(partial(before.put_back, known, tell))
+                await finish_anyway(partial(before.put_back, known, tell), self.reporter, _until_running(first))
                 error.hint = f"{listing(first)} runs as before, and no other node was touched"
                 raise
         return first
@@ -229,13 +241,14 @@ class RollingRestart:
         """Restart servers at the same time, and wait until every node agrees."""
         if names:
             tell(listing(names, 3))
+            await self.change.check_keys()
             # An interruption must not leave a server stopped.
-            await to_the_end(partial(self._stop_and_start, names))
+            await finish_anyway(partial(self._stop_and_start, names), self.reporter, _until_running(names))
         return await self.settle(tell)
 
     async def stop(self, names: Sequence[str]) -> None:
         running = (await self.cluster.refreshed()).record.running
-        await stop_servers(self.cluster.runtime, self.plan.name, [name for name in names if name in running])
+        await stop_servers(self.cluster, [name for name in names if name in running], self.reporter)
 
     async def _stop_and_start(self, names: Sequence[str]) -> None:
         await self.change.end_faults_of(names)

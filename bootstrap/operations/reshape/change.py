@@ -27,7 +27,9 @@ from valkey_bootstrap.operations.reshape.decision import (
 )
 from valkey_bootstrap.operations.reshape.loop import reach_goal
 from valkey_bootstrap.operations.reshape.requests import RemoveNodes, Request, Scale, check, counts_slots
+from valkey_bootstrap.operations.reshape.room import raise_limit_command, refuse_lockout, refuse_overflow
 from valkey_bootstrap.operations.reshape.servers import ChangeOptions, ClusterServers, external_servers
+from valkey_bootstrap.operations.servers.broken_promises import warn_of_refused_writes
 from valkey_bootstrap.operations.state import frame
 from valkey_bootstrap.operations.state.fault_kinds import describe_fault
 from valkey_bootstrap.operations.state.frame import D
@@ -95,6 +97,7 @@ async def reshape(
     timeout: float = 60.0,
     dry_run: bool = False,
     slots_at_once: int | None = None,
+    allow_eviction: bool = False,
 ) -> ShapeChange:
     """Change the shape of a running cluster. Nothing is changed if the cluster already has the requested shape."""
     check(request)
@@ -103,10 +106,11 @@ async def reshape(
     again = AGAIN
     if counts_slots(request) and not isinstance(deployment, Managed):
         again = "run `reshard` again with the number of slots that are still missing"
-    options = ChangeOptions(reporter, timeout, slots_at_once, dry_run, again)
+    options = ChangeOptions(reporter, timeout, slots_at_once, dry_run, again, allow_eviction)
     if not isinstance(deployment, Managed):
         servers = await external_servers(deployment, request, options)
-        return await _change(frame.Change(deployment, reporter), servers, options)
+        async with frame.changing(deployment, _intent(request), reporter, dry_run=dry_run) as external:
+            return await _change(external, servers, options)
     if _removes_strangers(request, deployment):
         return await _remove_strangers(deployment, request, options)
 
@@ -151,6 +155,7 @@ async def _change(change: frame.Change[D], servers: ClusterServers, options: Cha
                 views, finished_moves = await _settle(servers, clients, views, phase, options)
         decision = decide_change(situation, views)
         await refuse_moves(clients, views, decision.moves)
+        await _check_goal(change, situation, decision, clients.only(answering_nodes(views)), options)
         if options.dry_run:
             return ShapeChange(
                 situation.cluster, decision.changes, decision.moves, changed=False, seconds=reporter.elapsed
@@ -166,7 +171,7 @@ async def _change(change: frame.Change[D], servers: ClusterServers, options: Cha
         for fault in await change.finish_other_work():
             reporter.warn(f"this fault was undone first: {describe_fault(fault)}")
         cluster, goal = await servers.begin(decision, clients)
-        with _advising(options.again):
+        with _advising(cluster, options.again):
             if decision.given_up:
                 await _outrank(goal, clients, views, reporter)
             views = await _carry_out(servers, cluster, goal, clients, options)
@@ -174,6 +179,23 @@ async def _change(change: frame.Change[D], servers: ClusterServers, options: Cha
     _warn_of_given_up(cluster, decision, reporter)
     status = make_status(cluster, await change.final_state(), {name: views[name] for name in cluster.addresses})
     return ShapeChange(cluster, decision.changes, decision.moves, changed=True, seconds=reporter.elapsed, status=status)
+
+
+async def _check_goal(
+    change: frame.Change[D], situation: Situation, decision: Decision, answering: Clients, options: ChangeOptions
+) -> None:
+    """Refuse a shape that the servers' settings do not allow, and warn of one in which they refuse writes."""
+    if decision.empty:
+        return
+    if change.key_proof is not None:
+        change.key_proof.allow_eviction = options.allow_eviction
+    # A change that has begun has to be finished in any case.
+    if situation.resumed is None:
+        await refuse_lockout(situation.cluster, decision, answering)
+        if not options.allow_eviction:
+            await refuse_overflow(change, situation.cluster, decision, answering)
+    fewest = min(len(shard.replicas) for shard in decision.layout.shards if shard.slots)
+    await warn_of_refused_writes(fewest, "after this change", answering, options.reporter)
 
 
 async def _finish_unchanged(servers: ClusterServers, decision: Decision) -> Deployment:
@@ -262,12 +284,15 @@ async def _carry_out(
 
 
 @contextmanager
-def _advising(again: str) -> Iterator[None]:
+def _advising(cluster: Deployment, again: str) -> Iterator[None]:
     """Let the errors of a change that has begun say how to continue it."""
     try:
         yield
     except NodeFailed as error:
-        if error.code == "settings-not-restored":
+        if any("OOM" in text for text in error.nodes.values()):
+            raise_limit = raise_limit_command(cluster, "SIZE")
+            error.hint = f"give the nodes more memory: `{raise_limit}`, or delete keys; then {again}"
+        elif error.code == "settings-not-restored":
             error.hint = f"{again}: it restores them"
         elif not isinstance(error, MoveFailed) and error.code not in _WITH_NEXT_STEP:
             error.hint = "; ".join(filter(None, (error.hint, f"{again} to continue")))

@@ -9,14 +9,17 @@ from contextlib import suppress
 import anyio
 
 from valkey_bootstrap.concurrency import beside
-from valkey_bootstrap.errors import RuntimeUnavailable
+from valkey_bootstrap.errors import Conflict, NodeFailed, RuntimeUnavailable
+from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.forming.newcomers import copy_functions
 from valkey_bootstrap.operations.observe.status import not_in_time
 from valkey_bootstrap.operations.reshape.servers import ChangeOptions
+from valkey_bootstrap.operations.servers.saving import SNAPSHOT, write_anew
+from valkey_bootstrap.planning.configuration import saves_every_write
 from valkey_bootstrap.planning.moves import SlotMove
 from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.reconcile.clients import Clients
-from valkey_bootstrap.reconcile.deployment import Deployment
+from valkey_bootstrap.reconcile.deployment import Deployment, Managed
 from valkey_bootstrap.reconcile.loop import Loop, look_seconds
 from valkey_bootstrap.reconcile.move_slots import move_slots
 from valkey_bootstrap.reconcile.progress import Phases, change_phases
@@ -101,3 +104,15 @@ async def _move(
             timeout=options.timeout,
             again=options.again,
         )
+    await _save_moved_keys(cluster, clients.only({move.target for move in moves}), options.reporter)
+
+
+async def _save_moved_keys(cluster: Deployment, targets: Clients, reporter: Reporter) -> None:
+    """Write snapshots of the new owners, if servers start from these. The keys were only in those of the old ones."""
+    if not isinstance(cluster, Managed) or cluster.saves_nothing or saves_every_write(cluster.spec.settings):
+        return
+    try:
+        await write_anew(SNAPSHOT, cluster, targets, reporter)
+    except (NodeFailed, Conflict) as error:
+        # The slots have moved, so the change has to go on.
+        reporter.warn(f"the moved keys are not on disk yet: {error.message}")

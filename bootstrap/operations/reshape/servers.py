@@ -49,6 +49,7 @@ class ChangeOptions(NamedTuple):
     at_once: int | None
     dry_run: bool
     again: str
+    allow_eviction: bool = False
 
 
 class ClusterServers(Protocol):

@@ -7,12 +7,14 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 import anyio
 
 from valkey_bootstrap.concurrency import run_per_node
-from valkey_bootstrap.errors import Conflict, NotConverged
+from valkey_bootstrap.errors import Conflict, NodeFailed, NotConverged
 from valkey_bootstrap.events import Reporter
+from valkey_bootstrap.operations.servers.saving import APPEND_ONLY, write_anew
 from valkey_bootstrap.planning.configuration import NODES_FILE, append_only_index, saves_every_write
 from valkey_bootstrap.planning.layout import Layout
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.clients import Clients
+from valkey_bootstrap.reconcile.deployment import Managed
 from valkey_bootstrap.reconcile.loop import poll_seconds, run_steps
 from valkey_bootstrap.reconcile.rules.commands import BumpEpoch
 from valkey_bootstrap.reconcile.rules.returning import Claim, outranking, read_claim
@@ -23,10 +25,6 @@ from valkey_bootstrap.runtimes.records import spec_of
 
 OUTRANK_SECONDS = 30.0
 """Seconds for raising config epochs. Nodes hear of each other's epochs by pings, a second or more apart."""
-
-SAVE_SECONDS = 60.0
-
-_SAVE_POLL_SECONDS = 0.2
 
 
 async def read_claims(runtime: Runtime, cluster: str, names: Iterable[str]) -> dict[str, Claim]:
@@ -87,22 +85,22 @@ async def refuse_deleted_files(record: Record, clients: Clients) -> None:
         )
 
 
-async def save_again(runtime: Runtime, record: Record, clients: Clients) -> None:
+async def save_again(cluster: Managed, clients: Clients, reporter: Reporter) -> None:
     """Let running servers whose data files were deleted write them again, before a server stops."""
+    record = cluster.record
     await refuse_deleted_files(record, clients)
-    left = await without_data(runtime, record, record.running)
-    with anyio.move_on_after(SAVE_SECONDS):
-        while left:
-            # A server refuses this while it saves its data already.
-            await run_per_node(left, lambda name: clients.run(name, ("BGREWRITEAOF",)))
-            await anyio.sleep(_SAVE_POLL_SECONDS)
-            left = await without_data(runtime, record, left)
-    if left:
+    deleted = await without_data(cluster.runtime, record, record.running)
+    if not deleted:
+        return
+    try:
+        await write_anew(APPEND_ONLY, cluster, clients.only(deleted), reporter)
+    except NodeFailed as error:
         raise Conflict(
-            f"the data files of {listing(sorted(left))} were deleted, and the servers cannot write them again",
+            f"the data files of {listing(sorted(deleted))} were deleted, and the servers cannot write them again",
             code="data-loss",
-            hint=f"see why: `valkey-bootstrap logs {min(left)}`",
-        )
+            nodes=error.nodes,
+            hint=error.hint,
+        ) from error
 
 
 async def _read_file(runtime: Runtime, cluster: str, names: Iterable[str], file: str) -> Mapping[str, bytes]:

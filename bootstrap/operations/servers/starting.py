@@ -97,9 +97,9 @@ async def start_nodes(
         await _outrank_returning(formation, runtime, [node.name for node in starting_first], record.running)
     servers = plural(len(idle), "container" if plan.network else "server")
     with formation.reporter.phase("start", f"Starting {servers}", f"Started {servers}", total=len(idle)) as phase:
-        start = _Start(formation, starting_first, runtime, phase, files)
         if keep_keys and not saves_every_write(plan.spec.settings):
-            await _keep_unsaved_writes(formation, record, starting_first)
+            starting_first = await _with_latest_writes(formation, runtime, record, starting_first)
+        start = _Start(formation, starting_first, runtime, phase, files)
         damaged = await _start_readable(start)
         lost = [node for node in idle if node not in starting_first or node.name in damaged]
         if lost:
@@ -130,15 +130,25 @@ async def _outrank_returning(
     return claims
 
 
-async def _keep_unsaved_writes(formation: Formation, record: Record, returning: Sequence[PlannedNode]) -> None:
-    """Let running replicas take over from servers that may come back without their last writes, or without any keys.
+async def _with_latest_writes(
+    formation: Formation, runtime: Runtime, record: Record, returning: Sequence[PlannedNode]
+) -> list[PlannedNode]:
+    """Return the nodes that may start now, of servers that come back with their last snapshot or without any keys.
 
-    Replicas that went on running have these keys, unless they were never in sync.
+    Replicas that went on running have later writes, unless they were never in sync. They take over at once. Stopped
+    replicas with a later snapshot have to start first.
     """
+    # Imported here, because most clusters save every write.
+    from valkey_bootstrap.operations.servers.stopped_copies import compare_snapshots
+
     views = answering_nodes(await formation.clients.only(record.running).poll_patiently())
     replicas = {name: view for name, view in views.items() if view.myself.role == "replica"}
     behind = {name for name, view in replicas.items() if not view.synced or view.offset <= 1}
-    await _keep_last_copies(formation, record, returning, record.running - behind)
+    up_to_date = answering_nodes(await _keep_last_copies(formation, record, returning, record.running - behind))
+    outdated = await compare_snapshots(
+        runtime, record, [node.name for node in returning], up_to_date, formation.reporter
+    )
+    return [node for node in returning if node.name not in outdated]
 
 
 async def _await_listening(formation: Formation, running: Collection[str]) -> None:

@@ -2,25 +2,109 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from functools import partial
 
-from valkey_bootstrap.concurrency import run_per_node
-from valkey_bootstrap.errors import NodeFailed
+import anyio
+
+from valkey_bootstrap.concurrency import beside, run_per_node
+from valkey_bootstrap.errors import BootstrapError, NodeFailed
+from valkey_bootstrap.events import HEARTBEAT_SECONDS, Reporter
+from valkey_bootstrap.operations.servers.saving import cannot_save, is_saving
 from valkey_bootstrap.planning.text import listing
-from valkey_bootstrap.runtimes.base import Runtime
+from valkey_bootstrap.reconcile.clients import Clients
+from valkey_bootstrap.reconcile.deployment import Managed
+from valkey_bootstrap.reconcile.nodes import ServerError, Unreachable
+from valkey_bootstrap.reconcile.rules.views import parse_info
+from valkey_bootstrap.reconcile.tuning import read_settings
+from valkey_bootstrap.runtimes.base import STOP_SECONDS, Runtime
+
+_ASK_SECONDS = 1.0
+"""The pause before a server that has not ended yet is asked why."""
+
+_AT_SIGNAL = "shutdown-on-sigterm"
+"""The setting with the words of `SHUTDOWN` that the signal to stop stands for."""
+
+_SAFE = "safe"
+"""With this word, a primary with slots refuses to stop."""
 
 
-async def stop_servers(runtime: Runtime, cluster: str, running: Sequence[str]) -> tuple[str, ...]:
-    """Stop running servers side by side, and return their names."""
-    _, errors = await run_per_node(running, lambda node: runtime.control(cluster, node, "stop"))
+async def stop_servers(cluster: Managed, running: Sequence[str], reporter: Reporter) -> tuple[str, ...]:
+    """Stop running servers side by side, and return their names.
+
+    Raises:
+        NodeFailed: a server refuses to stop, for example because its disk is full, or has not ended in time.
+    """
+    left = list(running)
+
+    async def stop(name: str) -> None:
+        try:
+            async with beside(partial(_watch_for_refusal, name, cluster, clients)):
+                await cluster.runtime.control(cluster.name, name, "stop")
+        finally:
+            left.remove(name)
+
+    async def note_wait() -> None:
+        await anyio.sleep(HEARTBEAT_SECONDS)
+        message = f"waiting up to {STOP_SECONDS:g} s for {listing(left, 3)} to finish work, save and stop"
+        reporter.mention("note.made", message=message, important=True)
+
+    async with cluster.clients() as clients, beside(note_wait):
+        _, errors = await run_per_node(running, stop)
     if errors:
-        raise NodeFailed(
-            f"{listing(list(errors))} did not stop",
-            code="does-not-end",
-            nodes={name: error.message for name, error in errors.items()},
-            hint=f"see what keeps it busy: `valkey-bootstrap logs {next(iter(errors))}`",
-        )
+        raise _not_stopped(errors)
     return tuple(running)
+
+
+async def _watch_for_refusal(name: str, cluster: Managed, clients: Clients) -> None:
+    """Raise `NodeFailed` as soon as a server refuses to stop. It only logs that, and goes on serving its clients."""
+    while True:
+        await anyio.sleep(_ASK_SECONDS)
+        # A server answers nothing while it saves, and closes the connection when it ends.
+        with suppress(Unreachable):
+            if await _has_reason_to_wait(name, clients):
+                continue
+            settings = await read_settings(name, clients, [_AT_SIGNAL])
+            if not settings:
+                continue
+            # Unlike the signal, the command is answered.
+            words = [word for word in settings[_AT_SIGNAL].split() if word != "default"]
+            [reply] = await clients.run(name, ("SHUTDOWN", "NOW", *words))
+            refused = isinstance(reply, ServerError) and "Errors trying to SHUTDOWN" in reply.text
+            if refused and not await _has_reason_to_wait(name, clients):
+                raise await _refusal(name, cluster, words)
+
+
+async def _has_reason_to_wait(name: str, clients: Clients) -> bool:
+    """Return whether a server runs a script, waits for its replicas, or writes data files."""
+    [reply] = await clients.run(name, ("INFO", "server", "persistence"))
+    if isinstance(reply, ServerError):
+        return True
+    info = parse_info(str(reply))
+    return "shutdown_in_milliseconds" in info or is_saving(info)
+
+
+async def _refusal(name: str, cluster: Managed, words: Sequence[str]) -> NodeFailed:
+    if _SAFE in words:
+        unset = f"`valkey-bootstrap set {cluster.name} {_AT_SIGNAL}=default`"
+        return NodeFailed(f"{name} has slots, and {_AT_SIGNAL} is {_SAFE}", hint=f"allow it: {unset}")
+    error = await cannot_save(cluster, name)
+    at_once = f"`valkey-bootstrap call -c {cluster.name} --node {name} SHUTDOWN NOSAVE`"
+    error.hint += f"; or stop it without the writes that are not on its disk: {at_once}"
+    return error
+
+
+def _not_stopped(errors: Mapping[str, BootstrapError]) -> NodeFailed:
+    name, first = next(iter(errors.items()))
+    message = f"{listing(list(errors))} did not stop"
+    hint = f"see what keeps it busy: `valkey-bootstrap logs {name}`"
+    return NodeFailed(
+        message,
+        code="does-not-end",
+        nodes={name: error.message.removeprefix(f"{name} ") for name, error in errors.items()},
+        hint=first.hint or hint,
+    )
 
 
 async def delete_nodes(runtime: Runtime, cluster: str, nodes: Sequence[str]) -> None:

@@ -2,35 +2,38 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
-
-import anyio
+from collections.abc import Collection, Iterable, Mapping
+from contextlib import suppress
 
 from valkey_bootstrap.concurrency import run_per_node
-from valkey_bootstrap.errors import Conflict
+from valkey_bootstrap.operations.servers.saving import cannot_save, shows_full_disk, switch_on_appending
 from valkey_bootstrap.operations.state.cluster_state import ClusterState
 from valkey_bootstrap.operations.state.frame import Change
-from valkey_bootstrap.planning.configuration import CONFIG_FILE, DEFAULT_SETTINGS
-from valkey_bootstrap.planning.settings import deviations, read_rewritten, set_command, usual_name
+from valkey_bootstrap.planning.configuration import CONFIG_FILE, DEFAULT_SETTINGS, saves_every_write, saves_nothing
+from valkey_bootstrap.planning.settings import deviations, read_rewritten, set_command, unquoted_value, usual_name
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Managed
-from valkey_bootstrap.reconcile.rules.commands import COVERAGE
+from valkey_bootstrap.reconcile.nodes import ServerError, Unreachable
+from valkey_bootstrap.reconcile.rules.commands import COVERAGE, config_set
 from valkey_bootstrap.reconcile.rules.pace import left_by_command
-from valkey_bootstrap.reconcile.rules.views import HIDDEN, answering_nodes, parse_info
+from valkey_bootstrap.reconcile.rules.views import HIDDEN, answering_nodes
 from valkey_bootstrap.reconcile.tuning import read_settings
 
-WRITE_SECONDS = 300.0
-"""Seconds that a server may take to write all of its keys to disk."""
-
-_WRITE_POLL_SECONDS = 0.05
+_ACTS_AT_ONCE = ("appendonly", "maxmemory")
+"""Settings that a server must not have even for a moment: it would begin to write files, or to evict keys."""
 
 
-async def present_settings(cluster: Managed, clients: Clients, also: Iterable[str] = ()) -> dict[str, dict[str, str]]:
+async def present_settings(
+    cluster: Managed, clients: Clients, also: Iterable[str] = (), *, needs_disk: bool = False
+) -> dict[str, dict[str, str]]:
     """Return each node's values of the configured settings, and of all others that differ from the server's defaults.
 
     No command tells these defaults. But `CONFIG REWRITE` writes what differs from them into the configuration file,
     which is put back afterwards. Nodes that do not answer, or refuse that, are left out.
+
+    Raises:
+        NodeFailed: the command `needs_disk`, and a server had no room even for this small file.
     """
     runtime = cluster.runtime
     configured = {*DEFAULT_SETTINGS, *cluster.spec.settings, *also}
@@ -43,25 +46,72 @@ async def present_settings(cluster: Managed, clients: Clients, also: Iterable[st
         await runtime.put(cluster.name, name, {CONFIG_FILE: original})
         return values
 
-    found, _ = await run_per_node(clients.names, read)
+    found, errors = await run_per_node(clients.names, read)
+    for name, error in errors.items():
+        if needs_disk and shows_full_disk(error.message):
+            raise await cannot_save(cluster, name, error.message)
     return found
 
 
-async def set_by_hand(cluster: Managed, state: ClusterState, clients: Clients) -> dict[str, dict[str, str]]:
+async def outdated_nodes(
+    cluster: Managed, running: Clients, wanted: Mapping[str, str], keys: Collection[str]
+) -> list[str]:
+    """Return the nodes that would have another value for one of these keys after a start with the `wanted` settings."""
+    if not keys:
+        return []
+    present = await present_settings(cluster, running, also=wanted)
+    differing = {name: set(map(usual_name, deviations(values, wanted))) for name, values in present.items()}
+    asked = set(map(usual_name, keys))
+    return [name for name in running.names if asked & differing.get(name, asked)]
+
+
+async def set_by_hand(
+    cluster: Managed, state: ClusterState, clients: Clients, *, needs_disk: bool = False
+) -> dict[str, dict[str, str]]:
     """Return node name -> the values that it would lose. Those that a command of this tool has left do not count."""
+    configured = {**DEFAULT_SETTINGS, **cluster.spec.settings}
     found = {}
-    for name, present in (await present_settings(cluster, clients)).items():
+    for name, present in (await present_settings(cluster, clients, needs_disk=needs_disk)).items():
         explained = state.explained_settings(name)
         if "cluster-ping-interval" in present:
             explained.update(left_by_command(present, cluster.configured))
         if COVERAGE in present and await _hides_its_state(name, clients):
             explained.add(COVERAGE)
         ignored = set(map(usual_name, explained))
-        differing = deviations(present, {**DEFAULT_SETTINGS, **cluster.spec.settings})
-        values = {key: value for key, value in differing.items() if usual_name(key) not in ignored}
+        differing = set(map(usual_name, deviations(present, configured))) - ignored
+        for key, value in configured.items():
+            if usual_name(key) in differing and await _has_value(name, clients, key, value):
+                ignored.add(usual_name(key))
+        values = {
+            key: value for key, value in deviations(present, configured).items() if usual_name(key) not in ignored
+        }
         if values:
             found[name] = values
     return found
+
+
+async def _has_value(name: str, clients: Clients, key: str, value: str) -> bool:
+    """Return whether a server has what it makes of a value: ``hz 1000`` becomes 500, ``Ex`` becomes ``xE``.
+
+    It takes the value within a transaction, which gives it the present one back. So no client sees a change.
+    """
+    if key in _ACTS_AT_ONCE:
+        return False
+    with suppress(Unreachable):
+        [present] = await clients.read(name, ("CONFIG", "GET", key))
+        if not isinstance(present, list) or not present:
+            return False
+        trial = [config_set({key: unquoted_value(key, value)}), ("CONFIG", "GET", key), ("CONFIG", "SET", *present)]
+        *_, replies = await clients.read(name, ("MULTI",), *trial, ("EXEC",))
+        match replies:
+            # A setting that only counts at the start cannot have been changed since.
+            case [ServerError(), _, ServerError()]:
+                return True
+            case [taken, normalized, _]:
+                return not isinstance(taken, ServerError) and normalized == present
+            case _:
+                pass
+    return False
 
 
 async def _hides_its_state(name: str, clients: Clients) -> bool:
@@ -70,13 +120,16 @@ async def _hides_its_state(name: str, clients: Clients) -> bool:
     return any(view.state == HIDDEN for view in views.values())
 
 
-async def warn_of_lost_settings(change: Change[Managed], stopping: Clients, replaced: Collection[str] = ()) -> None:
-    """Name what servers lose when they stop, without the settings that are `replaced` anyway."""
-    found = await set_by_hand(change.cluster, change.state, stopping)
-    not_appending = [name for name, values in found.items() if values.get("appendonly") == "no"]
-    if not_appending:
-        # These servers would start with the keys that they had when it was switched off.
-        await switch_on_appending(stopping.only(not_appending))
+async def warn_of_lost_settings(
+    change: Change[Managed], stopping: Clients, replaced: Collection[str] = (), *, restarts: bool = True
+) -> None:
+    """Name what servers lose when they stop, without the settings that are `replaced` anyway.
+
+    Raises:
+        NodeFailed: the command `restarts` servers, and one could not start again, because its disk is full.
+    """
+    found = await set_by_hand(change.cluster, change.state, stopping, needs_disk=restarts)
+    await _save_as_recorded(change, stopping, found)
     lost = {key: value for values in found.values() for key, value in values.items() if key not in replaced}
     if lost:
         was, it = ("was", "it") if len(lost) == 1 else ("were", "them")
@@ -86,19 +139,15 @@ async def warn_of_lost_settings(change: Change[Managed], stopping: Clients, repl
         )
 
 
-async def switch_on_appending(clients: Clients) -> None:
-    """Let servers save every write, and wait until their files have all keys. Servers read no snapshot then."""
-    await clients.run_checked({name: [("CONFIG", "SET", "appendonly", "yes")] for name in clients.names})
-    done = {"aof_rewrite_in_progress": "0", "aof_rewrite_scheduled": "0", "aof_last_bgrewrite_status": "ok"}
-    left = list(clients.names)
-    with anyio.move_on_after(WRITE_SECONDS):
-        while left:
-            replies = await clients.run_checked({name: [("INFO", "persistence")] for name in left})
-            left = [name for name, (reply,) in replies.items() if not done.items() <= parse_info(reply).items()]
-            await anyio.sleep(_WRITE_POLL_SECONDS if left else 0)
-    if left:
-        raise Conflict(
-            f"{listing(left)} did not write an append-only file within {WRITE_SECONDS:g} s",
-            code="data-loss",
-            hint=f"see why: `valkey-bootstrap logs {left[0]}`",
-        )
+async def _save_as_recorded(
+    change: Change[Managed], clients: Clients, by_hand: Mapping[str, Mapping[str, str]]
+) -> None:
+    """Make servers write the files that they will start with, whatever was set by hand."""
+    recorded = change.cluster.spec.settings
+    not_appending = [name for name, values in by_hand.items() if values.get("appendonly") == "no"]
+    if not_appending:
+        # These servers would start with the keys that they had when it was switched off.
+        await switch_on_appending(change.cluster, clients.only(not_appending), change.reporter)
+    if not (saves_every_write(recorded) or saves_nothing(recorded)):
+        unsaved = [name for name, values in by_hand.items() if saves_nothing({**values, "appendonly": "no"})]
+        await clients.run_checked({name: [config_set({"shutdown-on-sigterm": "save"})] for name in unsaved})

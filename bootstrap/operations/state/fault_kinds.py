@@ -54,6 +54,8 @@ class FaultKind(ABC):
     """Whether the other nodes take them for dead, so that replicas take over."""
     silences = True
     """Whether the nodes do not answer this tool any more."""
+    ends_first = False
+    """Whether it has to end before other faults can, even newer ones."""
 
     def check(self) -> None:  # noqa: B027 - most faults are always possible
         """Raise `UsageError` if this cluster cannot have the fault."""
@@ -139,6 +141,8 @@ class Partition(FaultKind):
     effect = "kept from the other nodes"
     condition = Condition.PARTITIONED
     silences = False
+    # The engine refuses to connect a container that has routes into its subnet, as these are after a `cut`.
+    ends_first = True
 
     def check(self) -> None:
         _require_own_addresses(self.cluster, "partition")

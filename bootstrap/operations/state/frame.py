@@ -4,6 +4,7 @@
 2. Read its state, and check it against the nodes.
 3. Ask the table whether the command may begin. If it may not, nothing has been changed.
 4. Run the command's own steps. After its own checks, it ends what the table says it has to end first.
+5. Prove that the keys are still there, and say how many were evicted.
 
 The command records what it leaves *before* it does it, and takes that back when it is done. So the state is right
 wherever the command is killed.
@@ -22,7 +23,8 @@ from valkey_bootstrap.errors import Conflict
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.state.cluster_state import ClusterState, describe_state, read_state
 from valkey_bootstrap.operations.state.fault_kinds import KINDS
-from valkey_bootstrap.operations.state.table import Admission, Condition, Intent, decide
+from valkey_bootstrap.operations.state.key_proof import KeyProof
+from valkey_bootstrap.operations.state.table import WITHOUT_KEY_PROOF, Admission, Condition, Intent, decide
 from valkey_bootstrap.reconcile.deployment import Deployment, Managed
 from valkey_bootstrap.runtimes.base import Runtime
 from valkey_bootstrap.runtimes.stored_state import InjectedFault, StoredState
@@ -38,6 +40,7 @@ class Change(Generic[D]):
     reporter: Reporter
     state: ClusterState = field(default_factory=ClusterState)
     admission: Admission = field(default_factory=Admission)
+    key_proof: KeyProof | None = None
 
     @property
     def stored(self) -> StoredState:
@@ -71,11 +74,22 @@ class Change(Generic[D]):
         if not faults or not isinstance(cluster, Managed):
             return []
         async with cluster.clients() as clients:
-            # The newest fault ends first. So nodes answer again before they get their oldest settings back.
-            for fault in reversed(faults):
+            # Newer faults end first. So nodes answer again before they get their oldest settings back.
+            for fault in sorted(faults, key=lambda fault: (KINDS[fault.kind].ends_first, fault.at), reverse=True):
                 await KINDS[fault.kind](cluster, clients).undo(fault)
         await self.record(replace(self.stored, faults=tuple(each for each in self.stored.faults if each not in faults)))
         return faults
+
+    async def check_keys(self) -> None:
+        """Raise `NodeFailed` if a shard has lost its keys so far. A command calls this before it stops a server."""
+        if self.key_proof is not None:
+            await self.key_proof.check(self.cluster)
+
+    async def prove_keys(self) -> None:
+        """Do step 5 of the frame."""
+        if self.key_proof is not None:
+            await self.key_proof.check(self.cluster)
+            self.key_proof.warn_of_evictions(self.reporter)
 
     async def final_state(self) -> ClusterState:
         """Return the state at the end of the command. A step such as a restart may have ended what lasted."""
@@ -99,17 +113,25 @@ async def changing(
     async with AsyncExitStack() as stack:
         if deployment.runtime is not None and not dry_run:
             await stack.enter_async_context(claim_in_turn(deployment.runtime, deployment.name, until=wait_until))
-        yield await admit(await deployment.refreshed(), intent, reporter, dry_run=dry_run)
+        change = await admit(await deployment.refreshed(), intent, reporter, dry_run=dry_run)
+        yield change
+        await change.prove_keys()
 
 
 async def admit(cluster: D, intent: Intent, reporter: Reporter, *, dry_run: bool = False) -> Change[D]:
-    """Do steps 2 and 3 of the frame, for a command that has claimed a name before it knew whether a cluster has it."""
+    """Do steps 2 and 3 of the frame, for a command that has claimed a name before it knew whether a cluster has it.
+
+    The command ends with `Change.prove_keys`.
+    """
     state = await read_state(cluster)
     change = Change(cluster, reporter, state, decide(intent, state.lasting))
     for warning in change.admission.warnings:
         reporter.warn(warning)
-    if not dry_run:
-        await _record_checked_state(change, cluster)
+    if dry_run:
+        return change
+    await _record_checked_state(change, cluster)
+    if intent.row not in WITHOUT_KEY_PROOF:
+        change.key_proof = await KeyProof.begin(cluster, state.lost_nodes)
     return change
 
 

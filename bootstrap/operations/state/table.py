@@ -57,10 +57,12 @@ TABLE: Mapping[str, tuple[Verdict, ...]] = {
     "announce":                 (REFUSE, REFUSE, GO,     GO,     GO,     GO,     GO,     GO,     GO,     GO),
 
     "restart":                  (REFUSE, REFUSE, GO,     GO,     GO,     GO,     GO,     GO,     GO,     GO),
-    # Without arguments, `set` lists the settings. The third row is also for `maxmemory-policy`.
+    # Without arguments, `set` lists the settings. `maxmemory` stands for `maxmemory-policy`, too. By themselves, they
+    # need no restart, and a change of the shape may need more memory to be finished.
     "set":                      (GO,     GO,     GO,     GO,     GO,     GO,     GO,     GO,     GO,     GO),
     "set KEY=VALUE":            (REFUSE, REFUSE, GO,     GO,     GO,     GO,     GO,     GO,     GO,     GO),
-    "set maxmemory=VALUE":      (REFUSE, REFUSE, GO,     GO,     GO,     GO,     GO,     GO,     REFUSE, GO),
+    "set maxmemory=VALUE":      (GO,     REFUSE, GO,     GO,     GO,     GO,     GO,     GO,     REFUSE, GO),
+    "set maxmemory and more":   (REFUSE, REFUSE, GO,     GO,     GO,     GO,     GO,     GO,     REFUSE, GO),
     "set --password-file":      (REFUSE, REFUSE, GO,     GO,     GO,     REPEAT, GO,     GO,     GO,     GO),
     "set --generate-password":  (REFUSE, REFUSE, GO,     GO,     GO,     GO,     GO,     GO,     GO,     GO),
     "set --retire-old":         (REFUSE, REFUSE, GO,     GO,     GO,     GO,     GO,     GO,     GO,     GO),
@@ -99,6 +101,15 @@ WITHOUT_ROW: Mapping[str, str] = {
     **dict.fromkeys(("list", "status", "wait", "logs", "doctor", "export", "completion"), "changes nothing"),
 }
 """The commands that the table does not decide on, each with the reason."""
+
+WITHOUT_KEY_PROOF: Mapping[str, str] = {
+    **dict.fromkeys(("reset", "reset after attach"), "deletes all keys"),
+    **dict.fromkeys(("kill", "freeze", "cut", "partition"), "may lose keys, as the real fault would"),
+    **dict.fromkeys(("set", "save"), "changes nothing"),
+    **dict.fromkeys(("set --password-file", "set --generate-password", "set --retire-old"), "changes only the login"),
+    "stop": "leaves no server to ask",
+}
+"""The rows whose commands do not prove that the keys are still there, each with the reason."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,6 +6,7 @@ import io
 import tarfile
 from collections.abc import Iterable, Mapping
 from pathlib import PurePosixPath
+from typing import Any
 
 from valkey_bootstrap.planning.configuration import NODES_FILE
 
@@ -54,3 +55,11 @@ def unpack_one(chunks: Iterable[bytes]) -> bytes:
             if file is not None:
                 return file.read()
     raise ValueError("the archive holds no file")
+
+
+def unpack_beginning(stream: Any, size: int) -> bytes:
+    """Return the first bytes of the first file in an archive, without reading the rest of the stream."""
+    with tarfile.open(fileobj=stream, mode="r|") as archive:
+        entry = archive.next()
+        file = archive.extractfile(entry) if entry else None
+        return file.read(size) if file else b""

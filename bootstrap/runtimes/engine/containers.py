@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+from http import HTTPStatus
 from pathlib import PurePosixPath
 from typing import Any
 
@@ -18,7 +19,7 @@ from valkey_bootstrap.planning.plan import Container, PlannedNode
 from valkey_bootstrap.runtimes.base import Action
 from valkey_bootstrap.runtimes.claims import deleted_meanwhile
 from valkey_bootstrap.runtimes.engine import labels
-from valkey_bootstrap.runtimes.engine.archives import SERVER_UID, pack, unpack_one
+from valkey_bootstrap.runtimes.engine.archives import SERVER_UID, pack, unpack_beginning, unpack_one
 from valkey_bootstrap.runtimes.engine.failures import control_error, engine_errors, not_running, start_error
 from valkey_bootstrap.runtimes.engine.inventory import UP, find_container, find_network
 from valkey_bootstrap.runtimes.nodes_file import with_equal_shards
@@ -104,6 +105,23 @@ def read_node_file(api: APIClient, name: str, node: str, file: str) -> bytes:
         if not found:
             return b""
         return _read(api, found["Id"], file)
+
+
+def read_beginning(api: APIClient, name: str, node: str, file: str, size: int) -> bytes:
+    """Return the first bytes of a file in a node's folder, or nothing if it does not exist."""
+    with engine_errors(f"read {file} of {node}"):
+        found = find_container(api, name, node)
+        if not found:
+            return b""
+        # The engine locks the container until the transfer ends, and the SDK's `get_archive` cannot end it early.
+        url = f"{api.base_url}/v{api.api_version}/containers/{found['Id']}/archive"
+        query = {"path": f"{DATA_FOLDER}/{file}"}
+        plain = {"Accept-Encoding": "identity"}
+        with api.get(url, params=query, headers=plain, stream=True, timeout=api.timeout) as response:
+            if response.status_code == HTTPStatus.NOT_FOUND:
+                return b""
+            response.raise_for_status()
+            return unpack_beginning(response.raw, size)
 
 
 def _read(api: APIClient, container: str, file: str) -> bytes:

@@ -36,6 +36,7 @@ from valkey_bootstrap.runtimes.engine.connection import CONTACT_SECONDS, connect
 from valkey_bootstrap.runtimes.engine.containers import (
     control_node,
     put_files,
+    read_beginning,
     read_node_file,
     remove_stopped,
     start_node,
@@ -203,6 +204,9 @@ class EngineRuntime:
 
     async def read(self, name: str, node: str, file: str) -> bytes:
         return await self._call(read_node_file, name, node, file)
+
+    async def read_beginning(self, name: str, node: str, file: str, size: int) -> bytes:
+        return await self._call(read_beginning, name, node, file, size)
 
     async def control(self, name: str, node: str, action: Action, *, timeout: float = STOP_SECONDS) -> None:
         def send() -> Callable[[], bool]:

@@ -122,7 +122,9 @@ class ClusterModel:
             return "failed"
         return "done"
 
-    def _set(self, word):
+    def _set(self, word, *more):
+        if word == "maxmemory=100":
+            return self._set_fatal_limit(word, *more)
         key, _, value = word.partition("=")
         earlier = self.confirmed.pop(key, None)
         outcome = self._run("set", word)
@@ -132,10 +134,19 @@ class ClusterModel:
             self.confirmed[key] = earlier
         return outcome
 
+    def _set_fatal_limit(self, *words):
+        """Try a limit that evicts all keys. Without keys, it would be allowed, and keep clients from writing."""
+        if not self.keys:
+            return "refused"
+        assert self._run("set", *words) != "done", str(self)
+        return "refused"
+
     def _load(self, source):
         outcome = self._run("load", self.stage.write_source(source))
         if outcome == "done":
-            self.keys |= SOURCES[source]
+            # Without append-only files, a crash may lose what was written since the last snapshot.
+            if all(server.settings["appendonly"] == "yes" for server in self.world.servers):
+                self.keys |= SOURCES[source]
             self.half_loaded &= source != "seed"
         return outcome
 

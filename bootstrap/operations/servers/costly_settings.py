@@ -1,0 +1,141 @@
+"""Weighs new settings against what the servers hold. `planning/setting_costs.py` has the table."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Collection, Mapping
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, replace
+from functools import partial
+
+from valkey_bootstrap.concurrency import run_per_node
+from valkey_bootstrap.errors import BootstrapError, Conflict, UsageError
+from valkey_bootstrap.events import Reporter
+from valkey_bootstrap.operations.forming.formation import Deadline, Formation
+from valkey_bootstrap.operations.forming.plans import plan_with, prepared
+from valkey_bootstrap.operations.servers.long_waits import finish_anyway
+from valkey_bootstrap.operations.servers.saving import APPEND_ONLY, SNAPSHOT, write_anew
+from valkey_bootstrap.operations.servers.starting import start_existing
+from valkey_bootstrap.operations.servers.stopping import stop_servers
+from valkey_bootstrap.planning.configuration import saves_every_write
+from valkey_bootstrap.planning.setting_costs import Case, Cost, Stake, Wording, find_costs, judged_settings, tightened
+from valkey_bootstrap.planning.settings import with_changes
+from valkey_bootstrap.planning.slots import gaps
+from valkey_bootstrap.planning.text import listing, plural
+from valkey_bootstrap.reconcile.census import take_census
+from valkey_bootstrap.reconcile.clients import Clients
+from valkey_bootstrap.reconcile.deployment import Managed
+from valkey_bootstrap.reconcile.rules.census import Census, leaders
+from valkey_bootstrap.reconcile.tuning import read_settings
+
+_DATABASES = "cluster-databases"
+
+
+@dataclass(frozen=True, slots=True)
+class NewSettings:
+    """The settings that a cluster is to get.
+
+    Args:
+        given: the new values.
+        unset: the settings that get their default again.
+        modules: the modules with which its servers start from now on.
+        wording: how hints name other values.
+    """
+
+    given: Mapping[str, str]
+    unset: Collection[str]
+    modules: Collection[str]
+    wording: Wording
+
+    def applied_to(self, case: Case) -> Case:
+        return replace(case, settings=with_changes(case.settings, self.given, self.unset))
+
+
+async def weigh(cluster: Managed, new: NewSettings, reporter: Reporter, *, timeout: float) -> None:
+    """Refuse settings that would delete everything or lock this tool out, and warn of what others cost.
+
+    Only a server can tell what its files hold. So stopped servers run for a moment, if their keys are at stake.
+    """
+    recorded = Case(cluster.spec.settings, len(cluster.nodes), cluster.spec.replicas_each)
+    async with cluster.clients() as clients:
+        census = await take_census(clients.only(cluster.record.running))
+        cases = await _cases(recorded, census, cluster, clients)
+        at_stake = {key for case in cases for key in tightened(case, new.applied_to(case))}
+        needed = _needed_servers(cluster, census, at_stake)
+        async with _running_for_a_moment(needed, cluster, new, at_stake, reporter, timeout=timeout):
+            running = clients.only({*cluster.record.running, *needed})
+            if needed:
+                cases = await _cases(recorded, await take_census(running), cluster, clients)
+            _refuse_or_warn([new.applied_to(case) for case in cases], new, reporter)
+            if _DATABASES in at_stake:
+                # Old files may have commands for databases that are empty by now. A server with fewer databases would
+                # run them in database 0.
+                files = APPEND_ONLY if saves_every_write(cluster.spec.settings) else SNAPSHOT
+                await write_anew(files, cluster, running, reporter)
+
+
+async def _cases(recorded: Case, census: Census, cluster: Managed, clients: Clients) -> list[Case]:
+    """Return each server with the settings that it has now, and with those of its next start."""
+    present, _ = await run_per_node(census, partial(read_settings, clients=clients, keys=judged_settings()))
+    cases = []
+    for name, stock in census.items():
+        at_next_start = replace(recorded, node=name, usage=stock.usage, stopped=name not in cluster.record.running)
+        cases += [replace(at_next_start, settings=present.get(name) or recorded.settings), at_next_start]
+    return cases or [recorded]
+
+
+def _needed_servers(cluster: Managed, census: Census, at_stake: Collection[str]) -> list[str]:
+    """Return the stopped servers that have to be asked for their keys."""
+    record = cluster.record
+    all_keys_known = not gaps(pair for stock in leaders(census).values() for pair in stock.slots)
+    if not at_stake or (all_keys_known and _DATABASES not in at_stake):
+        return []
+    return [name for name in cluster.addresses if name not in record.running | record.empty]
+
+
+@asynccontextmanager
+async def _running_for_a_moment(
+    names: list[str], cluster: Managed, new: NewSettings, at_stake: set[str], reporter: Reporter, *, timeout: float
+) -> AsyncIterator[None]:
+    """Let stopped servers run during the block. They get the new settings, except those that are `at_stake`."""
+    if not names:
+        yield
+        return
+    # With the old values of the other settings, the servers may not start or not answer.
+    harmless = {key: value for key, value in new.given.items() if key not in at_stake}
+    settings = with_changes(cluster.spec.settings, harmless, set(new.unset) - at_stake)
+    _refuse(find_costs([Case(settings, len(cluster.nodes), cluster.spec.replicas_each)], harmless), new)
+    plan = await prepared(await plan_with(cluster, settings=settings, modules=tuple(new.modules)), cluster.runtime)
+
+    async def stop_again() -> None:
+        running = (await cluster.refreshed()).record.running
+        await stop_servers(cluster, [name for name in names if name in running], reporter)
+
+    servers = plural(len(names), "stopped server")
+    try:
+        with reporter.phase("look", f"Asking {servers} for their keys", f"Asked {servers}"):
+            async with cluster.clients() as clients:
+                formation = Formation.of(cluster, plan, clients, reporter.warnings_only(), Deadline.after(timeout))
+                await start_existing(formation, cluster.runtime, only=names)
+        yield
+    finally:
+        await finish_anyway(stop_again, reporter, until=f"{listing(names, 3)} stopped again")
+
+
+def _refuse_or_warn(cases: list[Case], new: NewSettings, reporter: Reporter) -> None:
+    costs = find_costs(cases, [*new.given, *new.unset])
+    _refuse(costs, new)
+    for _, cost in costs:
+        reporter.warn(cost.with_advice(new.wording))
+
+
+def _refuse(costs: Collection[tuple[Stake, Cost]], new: NewSettings) -> None:
+    for stake, cost in costs:
+        if cost.fatal:
+            raise _refusal(stake, cost, new)
+
+
+def _refusal(stake: Stake, cost: Cost, new: NewSettings) -> BootstrapError:
+    hint = cost.hint(new.wording)
+    if stake is Stake.ACCESS:
+        return UsageError(cost.text, code="bad-setting", hint=hint)
+    return Conflict(cost.text, code="data-loss", hint=hint)

@@ -1,0 +1,41 @@
+"""Tells the user what a command waits for, if that takes long or cannot be interrupted."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine
+from contextlib import AbstractAsyncContextManager
+from typing import Any
+
+import anyio
+
+from valkey_bootstrap.concurrency import beside, to_the_end
+from valkey_bootstrap.events import HEARTBEAT_SECONDS, Reporter
+
+
+def noting_if_slow(reporter: Reporter, message: str) -> AbstractAsyncContextManager[None]:
+    """Report a note if the block takes more than `HEARTBEAT_SECONDS`."""
+
+    async def note() -> None:
+        await anyio.sleep(HEARTBEAT_SECONDS)
+        reporter.emit("note.made", message=message, important=True)
+
+    return beside(note)
+
+
+async def finish_anyway(call: Callable[[], Coroutine[Any, Any, object]], reporter: Reporter, until: str) -> None:
+    """Run a call to its end. If the command is interrupted meanwhile, say at once `until` what it goes on."""
+    finished = False
+
+    async def note_interruption() -> None:
+        try:
+            await anyio.sleep_forever()
+        finally:
+            if not finished:
+                message = f"waiting until {until}; interrupt again to stop waiting"
+                reporter.mention("note.made", message=message, important=True)
+
+    async with beside(note_interruption):
+        try:
+            await to_the_end(call)
+        finally:
+            finished = True

@@ -1,0 +1,24 @@
+"""Asks servers what they hold. `rules/census.py` reads the replies."""
+
+from __future__ import annotations
+
+from valkey_bootstrap.concurrency import run_per_node
+from valkey_bootstrap.reconcile.clients import Clients
+from valkey_bootstrap.reconcile.nodes import ServerError
+from valkey_bootstrap.reconcile.rules.census import CENSUS_COMMANDS, Stock, read_stock
+
+
+async def take_census(clients: Clients) -> dict[str, Stock]:
+    """Return the stock of each node. Those that cannot tell it now are left out: a poll of them says why."""
+
+    async def ask(name: str) -> Stock | None:
+        info, nodes = await clients.run(name, *CENSUS_COMMANDS)
+        if isinstance(info, ServerError) or isinstance(nodes, ServerError):
+            return None
+        try:
+            return read_stock(str(info), str(nodes))
+        except ValueError:
+            return None
+
+    stocks, _ = await run_per_node(clients.names, ask)
+    return {name: stock for name, stock in stocks.items() if stock is not None}

@@ -1,0 +1,153 @@
+"""Settings that servers accept, although they cost keys, the way in, or what is on disk."""
+
+import re
+
+import pytest
+
+from tests.support.asking import ask, setting
+from tests.support.commands.rigs import opened
+
+pytestmark = pytest.mark.servers
+
+CACHE = ("--set", "maxmemory-policy=allkeys-lru")
+VALUE = "x" * 4000
+
+
+def fill_megabytes(rig, keys):
+    with rig.client() as client, client.pipeline() as writes:
+        for number in range(keys):
+            writes.set(f"large{number}", VALUE)
+        writes.execute()
+
+
+def key_count(rig):
+    with rig.client() as client:
+        return client.dbsize(target_nodes=client.PRIMARIES)
+
+
+def evicted(told):
+    return int(re.search(r"evicted (\d+) keys", told)[1])
+
+
+def test_a_cache_may_become_smaller_but_not_empty(processes):
+    rig = processes
+    rig.ok("--nodes", 1, *CACHE)
+    fill_megabytes(rig, 3000)
+    assert "set valkey maxmemory=100mb`" in rig.error(4, "data-loss", "set", "maxmemory=100")
+    assert key_count(rig) == 3000
+    told = rig.stderr("set", "maxmemory=10mb")
+    left = key_count(rig)
+    # The next commands of any client may cost a full cache some more keys.
+    assert left > 0
+    assert evicted(told) == pytest.approx(3000 - left, abs=100)
+
+    rig.ok("stop")
+    rig.error(4, "data-loss", "set", "maxmemory=2mb")
+    assert rig.running() == {}
+    rig.ok("start")
+    assert key_count(rig) == pytest.approx(left, abs=100)
+
+
+@pytest.mark.sampled("valkey-9.1")
+@pytest.mark.parametrize("version", ["valkey-9.1", "valkey-8.1", "redis-7.0"])
+def test_keys_that_will_not_fit_move_only_with_the_flag(tmp_path, version):
+    with opened("process", tmp_path / "state", version) as rig:
+        rig.ok("--nodes", 2, "--set", "maxmemory=10mb", *CACHE)
+        fill_megabytes(rig, 2400)
+        assert "for 2400 keys, and may use 10.0 MB" in rig.error(4, "no-room", "scale", "--nodes", 1)
+        assert (key_count(rig), rig.json("status")["unfinished"]) == (2400, None)
+        told = rig.stderr("scale", "--nodes", 1, "--allow-eviction")
+        assert evicted(told) == pytest.approx(2400 - key_count(rig), abs=100)
+
+
+@pytest.mark.sampled("valkey-9.1")
+@pytest.mark.parametrize("version", ["valkey-9.1", "valkey-8.1", "redis-7.0"])
+def test_a_move_that_runs_out_of_memory_can_be_finished(tmp_path, version):
+    with opened("process", tmp_path / "state", version) as rig:
+        rig.ok("--nodes", 2, "--set", "maxmemory=10mb")
+        fill_megabytes(rig, 2400)
+        assert "set valkey maxmemory=SIZE" in rig.fails(5, "scale", "--nodes", 1, "--allow-eviction")
+        rig.ok("set", "maxmemory=30mb")
+        assert "scale --nodes 1" in rig.json("status")["unfinished"]
+        rig.ok("scale", "--nodes", 1)
+        assert key_count(rig) == 2400
+
+
+def test_the_fewest_clients_that_are_allowed_let_this_tool_in(processes):
+    rig = processes
+    rig.error(2, "invalid-spec", "--nodes", 2, "--replicas", 1, "--set", "maxclients=4")
+    rig.ok("--nodes", 2, "--replicas", 1, "--set", "maxclients=5")
+    rig.error(2, "bad-setting", "set", "maxclients=4")
+    rig.error(4, "no-room", "add-node")
+    rig.ok("restart")
+
+
+def test_a_setting_that_refuses_new_connections_is_taken_back(processes):
+    processes.ok("--nodes", 1, "--tls")
+    told = processes.error(2, "bad-setting", "set", "tls-protocols=TLSv1.1")
+    assert "would lock this tool out" in told
+    assert processes.json("status")["health"] == "ok"
+
+
+@pytest.mark.sampled("process")
+def test_fewer_databases_neither_lose_nor_mix_keys(rig):
+    rig.ok("--nodes", 1, "--set", "cluster-databases=4")
+    (port,) = rig.ports()
+    ask(port, "SET", "key", "zero")
+    ask(port, "COPY", "key", "key", "DB", 2)
+    rig.ok("stop")
+    assert "db2" in rig.error(4, "data-loss", "set", "--unset", "cluster-databases")
+    assert rig.running() == {}
+
+    rig.ok("start")
+    # This stays in the append-only file. A server with one database would run it in database 0.
+    ask(port, "EVAL", "redis.call('SELECT', 2) return redis.call('DEL', KEYS[1])", 1, "key")
+    rig.ok("stop")
+    rig.ok("set", "--unset", "cluster-databases")
+    rig.ok("start")
+    assert (ask(port, "GET", "key"), setting(port, "cluster-databases")) == ("zero", "1")
+
+
+def test_keys_that_were_on_disk_outlive_a_crash_without_appendonly(processes):
+    rig = processes
+    rig.ok("--nodes", 2)
+    rig.fill()
+    assert "loses the writes since its last snapshot" in rig.stderr("set", "appendonly=no")
+    rig.ok("scale", "--nodes", 1)
+    rig.kill()
+    rig.ok("start")
+    assert rig.kept()
+
+
+def test_a_server_saves_at_its_stop_whatever_was_set_by_hand(processes):
+    rig = processes
+    rig.ok("--nodes", 1, "--set", "appendonly=no")
+    rig.fill()
+    rig.ask(rig.node(0), "CONFIG", "SET", "save", "")
+    rig.ok("stop")
+    rig.ok("start")
+    assert rig.kept()
+
+
+def test_values_mean_what_they_mean_to_the_server(processes):
+    rig = processes
+    spellings = (
+        "hz=1000",
+        "slowlog-max-len=5",
+        "proc-title-template={title} büro",
+        "shutdown-on-sigint=now nosave",
+        "notify-keyspace-events=Kg$lshzxetd",
+        "client-output-buffer-limit=slave 1gb 512mb 120",
+        "appendonly=NO",
+        'save=""',
+    )
+    rig.ok("--nodes", 1, *(f"--set={each}" for each in spellings))
+    assert rig.json("set", "client-output-buffer-limit=pubsub 128mb 64mb 90")["by_hand"] == {}
+    (port,) = rig.ports()
+    limits = setting(port, "client-output-buffer-limit")
+    ask(port, "CONFIG", "SET", "hz", 30)
+    assert rig.json("set")["by_hand"] == {rig.node(0): {"hz": "30"}}
+    assert setting(port, "hz") == "30"
+    assert "save nothing" in rig.stderr("stop")
+    rig.ok("start")
+    assert setting(port, "client-output-buffer-limit") == limits

@@ -1,0 +1,56 @@
+"""Servers that cannot stop, or take long for it: commands say so at once, and leave them running."""
+
+import subprocess
+from contextlib import suppress
+
+import pytest
+
+from tests.support.asking import ask, setting
+from tests.support.commands.rigs import KEYS, opened
+from tests.support.needs import require_root
+
+pytestmark = pytest.mark.servers
+
+
+@pytest.fixture
+def small_disk(tmp_path):
+    require_root()
+    disk = tmp_path / "disk"
+    disk.mkdir()
+    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=4m", "none", str(disk)], check=True)
+    yield disk
+    subprocess.run(["umount", "--lazy", str(disk)], check=True)
+
+
+def fill_up(disk):
+    with suppress(OSError):
+        (disk / "ballast").write_bytes(bytes(8 << 20))
+
+
+@pytest.mark.root
+@pytest.mark.sampled("valkey-9.1")
+@pytest.mark.parametrize("version", ["valkey-9.1", "valkey-8.1", "redis-7.0"])
+def test_a_full_disk_is_named_at_once(small_disk, version):
+    with opened("process", small_disk / "state", version) as rig:
+        rig.ok("--nodes", 1)
+        rig.fill()
+        servers = rig.running()
+        fill_up(small_disk)
+        assert "SHUTDOWN NOSAVE" in rig.error(5, "does-not-end", "stop")
+        assert "its disk is full" in rig.error(5, "cannot-save", "restart")
+        assert "free some space" in rig.error(3, "state-root", "set", "appendonly=no")
+        assert (rig.running(), setting(rig.ports()[0], "appendonly")) == (servers, "yes")
+        (small_disk / "ballast").unlink()
+        rig.ok("restart")
+        assert rig.kept()
+
+
+def test_a_server_that_saves_slowly_is_waited_for(processes):
+    rig = processes
+    rig.ok("--nodes", 1, "--set", "appendonly=no")
+    rig.fill()
+    # The server takes eight seconds for its keys, and answers nothing meanwhile.
+    ask(rig.ports()[0], "CONFIG", "SET", "rdb-key-save-delay", 8_000_000 // KEYS)
+    assert "for valkey0 to finish work, save and stop" in rig.stderr("stop")
+    rig.ok("start")
+    assert rig.kept()
