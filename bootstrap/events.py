@@ -167,10 +167,10 @@ class Reporter:
         self.emit("warning.raised", message=message)
 
     def warnings_only(self) -> Reporter:
-        """Return a reporter for an inner step, whose phases are no news. Its warnings reach this one."""
+        """Return a reporter for an inner step, whose phases are no news. Its new warnings reach this one."""
 
         def pass_on(event: Event) -> None:
-            if event.name == "warning.raised":
+            if event.name == "warning.raised" and event.fields["message"] not in self.timeline.warnings:
                 self.warn(event.fields["message"])
 
         return Reporter(self.cluster, pass_on)

@@ -207,15 +207,30 @@ def status_text(status: Status, style: Style, verbose: int = 0) -> Iterable[str]
         health = style.paint("not healthy", fg="red")
         yield _serving(status)
     answering = len(status.nodes) - len(status.agreement.of("silent"))
-    yield f'Cluster "{status.name}" is {health}: {answering} of {plural(len(status.nodes), "node")} answered'
+    headline = f'Cluster "{status.name}" is {health}: {answering} of {plural(len(status.nodes), "node")} answered'
+    servers = _nodes_by_server(status)
+    if len(servers) == 1:
+        headline += f" ({min(servers)})"
+    yield headline
     yield ""
     yield from _health_table(status, style, verbose)
+    if len(servers) > 1:
+        yield from _paragraph(f"{server}: {listing(names)}" for server, names in servers.items())
     yield from _paragraph(_problems(status, style))
     yield from _paragraph(_advice(status))
     warnings = [str(gap) for gap in status.gaps]
     if status.unfinished:
         warnings.append(status.unfinished)
     yield from _paragraph(_warning_lines(warnings, style))
+
+
+def _nodes_by_server(status: Status) -> dict[str, list[str]]:
+    """Return software -> the nodes that answer with it."""
+    found: dict[str, list[str]] = {}
+    for node in status.nodes:
+        if node.server:
+            found.setdefault(node.server, []).append(node.name)
+    return found
 
 
 def _paragraph(lines: Iterable[str]) -> list[str]:
@@ -442,15 +457,20 @@ def records_text(records: Sequence[Record]) -> list[str]:
         running = f"{len(record.running)} of {len(record.nodes)}"
         ports = format_ranges(merge(node.port for node in record.nodes))
         created = datetime.fromisoformat(record.created_at).astimezone().strftime("%Y-%m-%d %H:%M")
-        rows.append((record.name, record.runtime, running, ports, record.server, created))
+        rows.append((record.name, record.runtime, running, ports, _servers_of(record), created))
     return columns(rows)
+
+
+def _servers_of(record: Record) -> str:
+    """Return what the nodes run, or ran last. That may be another server than the recorded one, or several."""
+    return ", ".join(dict.fromkeys(str(record.program_of(node.name)) for node in record.nodes)) or record.server
 
 
 def record_dict(record: Record) -> dict[str, Any]:
     return {
         "name": record.name,
         "runtime": record.runtime,
-        "server": record.server,
+        "server": _servers_of(record),
         "created_at": record.created_at,
         "folder": record.folder or None,
         "announce": record.announcement.strategy if record.announcement else None,
@@ -465,6 +485,7 @@ def record_dict(record: Record) -> dict[str, Any]:
                 "zone": node.zone or None,
                 "addresses": node.addresses.as_dict(),
                 "running": node.name in record.running,
+                "server": str(record.program_of(node.name)),
             }
             for node in record.nodes
         ],

@@ -15,6 +15,19 @@ MAGIC = re.compile(rb"(?:REDIS0|VALKEY)(\d{3})")
 
 HEADER_BYTES = 9
 
+COMPRESSED_MAGIC = b"VCS"
+"""The beginning of a snapshot that is compressed as a whole: `rdbcompression lz4` of Valkey 9.2."""
+
+_FIRST_COMPRESSED_FORMAT = 81
+
+
+def format_of(beginning: bytes) -> int:
+    """Return the format of the snapshot that begins so, 0 if it is none. A compressed one has at least that format."""
+    if beginning.startswith(COMPRESSED_MAGIC):
+        return _FIRST_COMPRESSED_FORMAT
+    magic = MAGIC.match(beginning)
+    return int(magic[1]) if magic else 0
+
 
 class ValueType:
     """The ways in which a value is stored: `RDB_TYPE_...`."""
@@ -42,11 +55,15 @@ class ValueType:
     HASH_2 = 22
     HASH_METADATA = 24
     HASH_LISTPACK_EX = 25
+    STREAM_LISTPACKS_4 = 26
+    STREAM_LISTPACKS_5 = 27
+    ARRAY = 28
 
 
 class Opcode:
     """The records that are no keys: `RDB_OPCODE_...`."""
 
+    SLOT_IMPORT_OR_KEY_METADATA = 243
     SLOT_SIZES = 244
     FUNCTION = 245
     MODULE_STATE = 247
@@ -64,12 +81,13 @@ EXPIRING_FIELDS = frozenset({ValueType.HASH_2, ValueType.HASH_METADATA, ValueTyp
 """The kinds of hashes whose fields have expiry times. Such a key is gone with its last field."""
 
 Shape: TypeAlias = "tuple[str | int | Shape, ...]"
-"""The parts of a record: one of the four below, so many bytes, or a shape that is `_repeated`."""
+"""The parts of a record: one of the five below, so many bytes, or a shape that is `_repeated`."""
 
 TEXT = "text"
 NUMBER = "number"
 SCORE_AS_TEXT = "score"
 MODULE_DATA = "module"
+ARRAY_ELEMENTS = "array"
 
 # The parts that have a fixed number of bytes.
 _FLOAT = 4
@@ -83,13 +101,25 @@ def _repeated(*parts: str | int | Shape) -> Shape:
     return parts
 
 
-def _stream(*, numbers: int, group_numbers: int, consumer_times: int) -> Shape:
-    """Return the shape of a stream. Its versions differ in how many numbers and times they store."""
+def _stream(*, numbers: int, group_numbers: int, consumer_times: int, released: bool = False) -> Shape:
+    """Return the shape of a stream. Its versions differ in how many numbers and times they store.
+
+    With `released`, each group also lists the entries that `XNACK` has given back.
+    """
     entries = _repeated(TEXT, TEXT)
     pending = _repeated(_STREAM_ID + _TIME, NUMBER)
     consumers = _repeated(TEXT, consumer_times * _TIME, _repeated(_STREAM_ID))
-    groups = _repeated(TEXT, *[NUMBER] * group_numbers, pending, consumers)
-    return (entries, *[NUMBER] * numbers, groups)
+    group = _repeated(TEXT, *[NUMBER] * group_numbers, pending, consumers)
+    if released:
+        group += (_repeated(_STREAM_ID),)
+    return (entries, *[NUMBER] * numbers, group)
+
+
+_PRODUCERS: Shape = (NUMBER, NUMBER, _repeated(TEXT, _repeated(TEXT, NUMBER, NUMBER)), NUMBER, NUMBER)
+"""What a stream remembers for `XADD IDMP`: two limits, the entries of each producer, and two counters."""
+
+_STREAM_4: Shape = (*_stream(numbers=8, group_numbers=3, consumer_times=2), *_PRODUCERS)
+_STREAM_5: Shape = (*_stream(numbers=8, group_numbers=3, consumer_times=2, released=True), *_PRODUCERS)
 
 
 class ValueFormat(NamedTuple):
@@ -122,8 +152,37 @@ VALUE_FORMATS: dict[int, ValueFormat] = {
     ValueType.STREAM_LISTPACKS: ValueFormat("stream", _stream(numbers=3, group_numbers=2, consumer_times=1)),
     ValueType.STREAM_LISTPACKS_2: ValueFormat("stream", _stream(numbers=8, group_numbers=3, consumer_times=1)),
     ValueType.STREAM_LISTPACKS_3: ValueFormat("stream", _stream(numbers=8, group_numbers=3, consumer_times=2)),
+    ValueType.STREAM_LISTPACKS_4: ValueFormat("stream", _STREAM_4),
+    ValueType.STREAM_LISTPACKS_5: ValueFormat("stream", _STREAM_5),
+    ValueType.ARRAY: ValueFormat("array", (ARRAY_ELEMENTS,)),
     ValueType.MODULE: ValueFormat("", (NUMBER, MODULE_DATA)),
 }
+
+_FIRST_UNSHARED_TYPE = 22
+"""From this number on, Valkey and Redis count their types separately."""
+
+_TYPES_OF_VALKEY = frozenset({ValueType.HASH_2})
+
+FULLY_KNOWN_FORMATS = frozenset({*range(13), 80})
+"""The formats in which a server that is not importing slots writes only records that are known here."""
+
+
+def value_formats(*, of_valkey: bool) -> dict[int, ValueFormat]:
+    """Return the types whose layout is known, in a file that begins with ``VALKEY`` or in one with ``REDIS``."""
+    return {
+        kind: layout
+        for kind, layout in VALUE_FORMATS.items()
+        if kind < _FIRST_UNSHARED_TYPE or (kind in _TYPES_OF_VALKEY) == of_valkey
+    }
+
+
+def name_unknown(kind: int, *, of_valkey: bool) -> str:
+    """Return the words for a record whose layout is not known."""
+    if kind == Opcode.SLOT_IMPORT_OR_KEY_METADATA:
+        return "half imported slots" if of_valkey else "metadata of a module for a key"
+    server = "Valkey" if of_valkey else "Redis"
+    return f"data of {server}'s type {kind}"
+
 
 SKIPPED_RECORDS: dict[int, Shape] = {
     Opcode.SLOT_SIZES: (NUMBER, NUMBER, NUMBER),
@@ -134,6 +193,10 @@ SKIPPED_RECORDS: dict[int, Shape] = {
     Opcode.TABLE_SIZES: (NUMBER, NUMBER),
 }
 """The records that are not loaded."""
+
+ARRAY_VALUES: dict[int, Shape] = {0: (TEXT,), 1: (8,), 2: (_DOUBLE,), 3: (TEXT,)}
+"""`ARRAY_ELEMENTS` are a count, a flag, and with that flag the next index. Each element has its index, one of these
+numbers, and then its value: a long text, an integer, a fraction or a short text."""
 
 MODULE_END = 0
 MODULE_PARTS: dict[int, Shape] = {1: (NUMBER,), 2: (NUMBER,), 3: (_FLOAT,), 4: (_DOUBLE,), 5: (TEXT,)}

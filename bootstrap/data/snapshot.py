@@ -16,20 +16,26 @@ import anycrc  # type: ignore[import-untyped]
 
 from valkey_bootstrap.data.files import MappedFile
 from valkey_bootstrap.data.rdb_format import (
+    ARRAY_ELEMENTS,
+    ARRAY_VALUES,
+    COMPRESSED_MAGIC,
+    FULLY_KNOWN_FORMATS,
     HEADER_BYTES,
-    MAGIC,
     MODULE_END,
     MODULE_PARTS,
     NUMBER,
     SCORE_AS_TEXT,
     SKIPPED_RECORDS,
     TEXT,
-    VALUE_FORMATS,
     Opcode,
     Shape,
     ValueType,
+    format_of,
+    name_unknown,
+    value_formats,
 )
 from valkey_bootstrap.data.rdb_reader import FOURTEEN_BITS, RdbReader
+from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.planning.slots import key_slot
 
 _crc64: Callable[..., int] = anycrc.Model("CRC64-REDIS").calc
@@ -82,21 +88,41 @@ class Contents:
     needs_modules: bool = False
 
 
+class UnknownData(UsageError):
+    """A snapshot is whole, but has something whose layout is not known here. Its own server can read it."""
+
+
 class Snapshot(MappedFile, RdbReader[mmap.mmap]):
     """A snapshot whose checksum is right. `functions` has the code of its libraries once all keys were read."""
 
     def __init__(self, name: str, file: IO[bytes]) -> None:
         super().__init__(name, file)
-        magic = MAGIC.match(self.content[:HEADER_BYTES])
-        if not magic:
+        beginning = self.content[:HEADER_BYTES]
+        if beginning.startswith(COMPRESSED_MAGIC):
+            hint = "let its server save with `rdbcompression yes`, or give HOST:PORT of that server"
+            raise self._unknown("is compressed as a whole, which this tool cannot unpack", hint)
+        self.format = format_of(beginning)
+        if not self.format:
             raise self.unusable("is no snapshot of a server")
-        self.format = int(magic[1])
+        self._of_valkey = beginning.startswith(b"VALKEY")
         self._version = self.format.to_bytes(_VERSION_BYTES, "little")
         self.functions: set[bytes] = set()
         if not self._is_whole():
             raise self.unusable(
                 "is cut off or damaged: its checksum is wrong", "copy it again, after the server has saved"
             )
+
+    def _unknown(self, reason: str, hint: str) -> UnknownData:
+        return UnknownData(f"`{self.name}` {reason}", code="bad-source", hint=hint)
+
+    def _skip_record(self, kind: int, at: int) -> int:
+        """Return the position after a record that is not loaded. One with an unknown layout is named, not guessed."""
+        if kind in SKIPPED_RECORDS:
+            return self._skip(at, SKIPPED_RECORDS[kind])
+        if self.format in FULLY_KNOWN_FORMATS and kind != Opcode.SLOT_IMPORT_OR_KEY_METADATA:
+            raise KeyError(kind)
+        reason = f"has {name_unknown(kind, of_valkey=self._of_valkey)} at byte {at - 1}, which this tool cannot read"
+        raise self._unknown(reason, "start a server of the same version on this file")
 
     def _is_whole(self) -> bool:
         if self.content[-_TRAILER_BYTES] != Opcode.END:
@@ -141,19 +167,20 @@ class Snapshot(MappedFile, RdbReader[mmap.mmap]):
     def read_keys(self) -> Iterator[Key]:
         """Yield all keys. Records before a key give its database and its expiry time."""
         content = self.content
+        known_types = value_formats(of_valkey=self._of_valkey)
         at = HEADER_BYTES
         database = 0
         expiry = 0
         try:
             while (kind := content[at]) != Opcode.END:
                 at += 1
-                if kind in VALUE_FORMATS:
+                if kind in known_types:
                     name, start = self._read_text(at)
                     # Most values are short strings, for which the general way takes a third of all the time.
                     if kind == ValueType.STRING and content[start] < FOURTEEN_BITS:
                         at = start + 1 + content[start]
                     else:
-                        at = self._skip(start, VALUE_FORMATS[kind].shape)
+                        at = self._skip(start, known_types[kind].shape)
                     if at >= self._release_at:
                         self.passed(at)
                     yield Key(database, name, expiry, kind, start, at)
@@ -171,7 +198,7 @@ class Snapshot(MappedFile, RdbReader[mmap.mmap]):
                     code, at = self._read_text(at)
                     self.functions.add(code)
                 else:
-                    at = self._skip(at, SKIPPED_RECORDS[kind])
+                    at = self._skip_record(kind, at)
         except LookupError as error:
             raise self.unusable(f"is damaged at byte {at}, or has a kind of data there that is not known") from error
         if at != len(content) - _TRAILER_BYTES:
@@ -193,6 +220,8 @@ class Snapshot(MappedFile, RdbReader[mmap.mmap]):
                     self.passed(at)
             elif part == SCORE_AS_TEXT:
                 at = self._skip_score(at)
+            elif part == ARRAY_ELEMENTS:
+                at = self._skip_array(at)
             else:
                 at = self._skip_module_data(at)
         if at > len(self.content):
@@ -204,6 +233,18 @@ class Snapshot(MappedFile, RdbReader[mmap.mmap]):
         if length >= _FIRST_SPECIAL_SCORE:
             return at + 1
         return at + 1 + length
+
+    def _skip_array(self, at: int) -> int:
+        count, at = self._read_number(at)
+        has_next_index, at = self._read_number(at)
+        if has_next_index:
+            _, at = self._read_number(at)
+        for _ in range(count):
+            _index, at = self._read_number(at)
+            kind, at = self._read_number(at)
+            at = self._skip(at, ARRAY_VALUES[kind])
+            self.passed(at)
+        return at
 
     def _skip_module_data(self, at: int) -> int:
         while self.content[at] != MODULE_END:

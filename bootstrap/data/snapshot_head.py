@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from valkey_bootstrap.data.rdb_format import HEADER_BYTES, MAGIC, Opcode
+from valkey_bootstrap.data.rdb_format import COMPRESSED_MAGIC, HEADER_BYTES, MAGIC, Opcode
 from valkey_bootstrap.data.rdb_reader import RdbReader
 
 HEAD_BYTES = 4096
@@ -28,6 +28,10 @@ class SnapshotHead:
     has_data: bool
 
 
+UNKNOWN_MOMENT = SnapshotHead(history="", offset=0, saved_at=0, has_data=True)
+"""The head of a snapshot that is compressed as a whole."""
+
+
 class _HeadReader(RdbReader[bytes]):
     def __init__(self, content: bytes) -> None:
         self.content = content
@@ -48,6 +52,8 @@ class _HeadReader(RdbReader[bytes]):
 
 def read_head(beginning: bytes) -> SnapshotHead | None:
     """Return the head of a snapshot. Return None if the file is missing or damaged: its server reports that."""
+    if beginning.startswith(COMPRESSED_MAGIC):
+        return UNKNOWN_MOMENT
     if not MAGIC.match(beginning):
         return None
     try:

@@ -19,6 +19,7 @@ from jinja2 import Environment, StrictUndefined
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.exports.text import quoted
 from valkey_bootstrap.planning.configuration import DEFAULT_SETTINGS
+from valkey_bootstrap.planning.server_facts import BUS_PROTECTION
 from valkey_bootstrap.planning.spec import (
     DEFAULT_IMAGE,
     TOOL_IMAGE,
@@ -28,6 +29,7 @@ from valkey_bootstrap.planning.spec import (
     replica_counts,
 )
 from valkey_bootstrap.planning.text import plural
+from valkey_bootstrap.runtimes.trial_runs import ACCEPTED
 
 _SETTINGS = {
     "dir": "/data",
@@ -84,6 +86,8 @@ def kubernetes_file(spec: ClusterSpec, hosting: Hosting) -> str:
         flavor="redis" if "redis" in image.rpartition("/")[2] else "valkey",
         memory=_memory_quantity(spec),
         settings=list(_config_lines(spec)),
+        bus_protection=BUS_PROTECTION,
+        accepted=ACCEPTED,
     )
 
 

@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from valkey_bootstrap.planning.addressing import EVERYWHERE, LOOPBACK, Address, Reach
 from valkey_bootstrap.planning.plan import PlannedNode
 from valkey_bootstrap.planning.quoting import quoted
+from valkey_bootstrap.planning.server_facts import BUS_PROTECTION
 from valkey_bootstrap.planning.settings import as_servers_read
 from valkey_bootstrap.planning.site import ServerInfo
 from valkey_bootstrap.planning.spec import ClusterSpec, looks_like_an_address, module_words
@@ -76,6 +77,9 @@ def server_settings(
         **DEFAULT_SETTINGS,
         "daemonize": "no",
     }
+    if server.has(BUS_PROTECTION) and not spec.tls:
+        # As with protected mode, the addresses and the network decide who reaches the bus.
+        found[BUS_PROTECTION] = "no"
     if server.has("cluster-announce-human-nodename"):
         found["cluster-announce-human-nodename"] = node.name
     if node.zone and server.has("availability-zone"):

@@ -9,6 +9,7 @@ from contextlib import suppress
 
 from valkey_bootstrap.errors import Problem, SpecError
 from valkey_bootstrap.planning.quoting import split_words
+from valkey_bootstrap.planning.server_facts import BUS_PROTECTION
 from valkey_bootstrap.planning.spec import RESERVED_SETTINGS
 
 FILE_SETTINGS = frozenset({"appendfilename", "appenddirname", "dbfilename"})
@@ -97,7 +98,7 @@ def read_rewritten(content: bytes) -> dict[str, str]:
         with suppress(ValueError):  # an empty line
             key, *words = (word.decode(errors="surrogateescape") for word in split_words(line))
             found.setdefault(key, []).extend(words)
-    ignored = {*RESERVED_SETTINGS, "loadmodule", "databases"}
+    ignored = {*RESERVED_SETTINGS, BUS_PROTECTION, "loadmodule", "databases"}
     return {key: " ".join(words) for key, words in found.items() if key not in ignored and "pass" not in key}
 
 

@@ -7,12 +7,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Literal
 
+from valkey_bootstrap.planning.server_facts import Version, brings_modules, is_optional, listed_settings
 from valkey_bootstrap.planning.spec import DEFAULT_IMAGE, ClusterSpec
-
-Version = tuple[int, int, int]
-
-OLDEST: Version = (7, 0, 0)
-"""The oldest server that works: the first with CLUSTER ADDSLOTSRANGE, CLUSTER LINKS and INFO of several sections."""
 
 ASSUMED_SERVER: Version = (9, 1, 0)
 """The version of Valkey that is assumed for a server that was not asked."""
@@ -26,30 +22,36 @@ _TAG = r"(?P<flavor>valkey|redis)[^/:@]*:v?(?P<version>\d+(\.\d+){0,2})"
 
 EnginePlace = Literal["local", "desktop", "rootless", "nested", "remote", "dind"]
 
-_SETTING_SINCE: Mapping[str, Version] = {
-    # The first Valkey version with each setting; Redis is never given any of them. Human node names came with 7.2
-    # (valkey-io/valkey#52 keeps those of Redis 7.2), zones with 8.0 (valkey-io/valkey#700). Redis 7.0 has neither, and
-    # a server does not start with a setting that it does not know.
-    "cluster-announce-human-nodename": (7, 2, 0),
-    "cluster-ping-interval": (7, 2, 0),
-    "availability-zone": (8, 0, 0),
-    "cluster-announce-client-ipv4": (8, 1, 0),
-    "cluster-announce-client-port": (9, 0, 0),
-    "cluster-announce-client-tls-port": (9, 0, 0),
-}
-
 
 @dataclass(frozen=True, slots=True)
 class ServerInfo:
     """A server binary or image: its flavor, its version, and its path or image name.
 
-    `modules` has the paths of the modules that the image's own entry point loads.
+    Args:
+        modules: the paths of the modules that the image's own entry point loads.
+        build: what tells two programs of one version apart, such as the id of an image. "" if that is not known.
+        optional_settings: those that it has accepted, None if it was not asked.
+        snapshot_format: the format that it writes, 0 if it was not asked.
     """
 
     flavor: Literal["valkey", "redis"]
     version: Version
     path: str
     modules: tuple[str, ...] = ()
+    build: str = field(default="", compare=False)
+    optional_settings: frozenset[str] | None = field(default=None, compare=False)
+    snapshot_format: int = field(default=0, compare=False)
+
+    @classmethod
+    def named(cls, name: str, path: str, modules: tuple[str, ...] = (), build: str = "") -> ServerInfo:
+        """Return the server whose text is `name`, such as ``valkey 9.1.0``."""
+        flavor, _, version = name.partition(" ")
+        return cls("valkey" if flavor == "valkey" else "redis", parse_version(version), path, modules, build)
+
+    def is_same(self, other: ServerInfo) -> bool:
+        """Return whether two are one program: the same path as it was given, and the same build, as far as known."""
+        builds = {self.build, other.build} - {""}
+        return (str(self), self.path) == (str(other), other.path) and len(builds) <= 1
 
     @property
     def program(self) -> str:
@@ -62,12 +64,12 @@ class ServerInfo:
     @property
     def brings_modules(self) -> bool:
         """Whether the official image of this server has modules, which its entry point loads."""
-        return self.flavor == "redis" and self.version >= (8,)
+        return brings_modules(self)
 
     def has(self, setting: str) -> bool:
-        """Return whether the server knows a setting; True for every setting that `_SETTING_SINCE` does not list."""
-        since = _SETTING_SINCE.get(setting)
-        return since is None or (self.flavor == "valkey" and self.version >= since)
+        """Return whether the server knows a setting. That is only in doubt for those that older servers lack."""
+        known = listed_settings(self) if self.optional_settings is None else self.optional_settings
+        return setting in known or not is_optional(setting)
 
     def __str__(self) -> str:
         return f"{self.flavor} {'.'.join(map(str, self.version))}"

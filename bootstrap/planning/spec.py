@@ -84,6 +84,7 @@ RESERVED_SETTINGS: Mapping[str, str] = {
     **dict.fromkeys(("replicaof", "slaveof"), "valkey-bootstrap attaches the replicas"),
     **dict.fromkeys(_LOGIN_SETTINGS, "use --password-file, --user or --acl-file"),
     **dict.fromkeys(_TLS_SETTINGS, "use --tls"),
+    "cluster-protocol": "valkey-bootstrap forms clusters by gossip, and nodes of another protocol join in other steps",
     "rename-command": "valkey-bootstrap needs the commands under their own names",
 }
 """Server settings that ``--set`` refuses, each with the reason."""

@@ -11,10 +11,11 @@ import anyio
 
 from valkey_bootstrap.concurrency import together
 from valkey_bootstrap.planning.addressing import Address
+from valkey_bootstrap.planning.server_facts import holds_setslot
 from valkey_bootstrap.reconcile.clients import CLOSE_SECONDS
 from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.nodes import Credentials, NodeClient, RawCommand, Reply, ServerError, Unreachable
-from valkey_bootstrap.reconcile.rules.migrations import holds_setslot, lost_keys, move_failed
+from valkey_bootstrap.reconcile.rules.migrations import lost_keys, move_failed
 from valkey_bootstrap.reconcile.rules.views import NodeView
 
 LANES = 32

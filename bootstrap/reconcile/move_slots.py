@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
@@ -18,12 +19,13 @@ from valkey_bootstrap.events import PhaseReporter
 from valkey_bootstrap.planning.moves import SlotMove, split
 from valkey_bootstrap.planning.plan import PlannedNode
 from valkey_bootstrap.planning.slots import SlotRange, common, count, expand
+from valkey_bootstrap.reconcile.abilities import moving_ranges, with_formats
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.move_by_job import JobMoves, wait_for_jobs
 from valkey_bootstrap.reconcile.nodes import Unreachable
 from valkey_bootstrap.reconcile.rules.batches import slots_in_job
-from valkey_bootstrap.reconcile.rules.migrations import Migration, lost_keys, modules_allow_jobs, moves_ranges
+from valkey_bootstrap.reconcile.rules.migrations import Migration, lost_keys, modules_allow_jobs
 from valkey_bootstrap.reconcile.rules.topology import without
 from valkey_bootstrap.reconcile.rules.views import NodeView, Silent, View, Views, answering_nodes, parse_info
 
@@ -71,20 +73,28 @@ async def move_slots(  # noqa: PLR0913 - the last four are optional
         ends = _answers(views, [name for move in moves for name in (move.source, move.target)])
         able = await _able(clients, ends)
 
-        async def move_from(source: str) -> None:
+        by_key: list[SlotMove] = []
+
+        async def move_by_jobs(source: str) -> None:
             for move in (move for move in moves if move.source == source):
                 left = move.slots
                 if {source, move.target} <= able:
                     left = await _move_by_jobs(clients, move, ends, progress, at_once)
                 if left:
-                    from valkey_bootstrap.reconcile.move_by_key import move_keys
-                    from valkey_bootstrap.reconcile.move_links import Links
+                    by_key.append(replace(move, slots=left))
 
-                    links = Links(deployment, answering_nodes(views))
-                    tell = partial(progress.keys, source, move.target)
-                    await move_keys(links, source, move.target, sorted(expand(left)), tell, at_once=at_once)
+        async def move_by_key(source: str) -> None:
+            from valkey_bootstrap.reconcile.move_by_key import move_keys
+            from valkey_bootstrap.reconcile.move_links import Links
 
-        await together(partial(move_from, source) for source in dict.fromkeys(move.source for move in moves))
+            links = Links(deployment, answering_nodes(views))
+            for move in (move for move in by_key if move.source == source):
+                tell = partial(progress.keys, source, move.target)
+                await move_keys(links, source, move.target, sorted(expand(move.slots)), tell, at_once=at_once)
+
+        # A server refuses jobs while it has open slots, and the other way round. So the two kinds take turns.
+        await together(partial(move_by_jobs, source) for source in dict.fromkeys(move.source for move in moves))
+        await together(partial(move_by_key, source) for source in dict.fromkeys(move.source for move in by_key))
 
 
 async def _move_by_jobs(
@@ -115,21 +125,22 @@ async def _slots_in_job(clients: Clients, move: SlotMove, source: NodeView) -> i
 
 async def refuse_moves(clients: Clients, views: Views, moves: Sequence[SlotMove]) -> None:
     """Raise `Conflict` if keys could not follow their slots. New servers may be missing in `views`."""
-    nodes = answering_nodes(views)
+    if not moves:
+        return
+    nodes = await with_formats(answering_nodes(views), clients)
     for move in moves:
         if move.source not in nodes:
             continue
         error = lost_keys(move.source, move.target, nodes)
         if error:
             ends = {name: nodes[name] for name in (move.source, move.target) if name in nodes}
-            if not ends.keys() <= await _able(clients, ends):
+            if error.code == "older-server" or not ends.keys() <= await _able(clients, ends):
                 raise error
 
 
 async def _able(clients: Clients, nodes: Mapping[str, NodeView]) -> set[str]:
     """Return the nodes that can move whole ranges by themselves."""
-    newer = {name: [("INFO", "modules")] for name, view in nodes.items() if moves_ranges(view.flavor, view.version)}
-    replies = await clients.run_checked(newer)
+    replies = await clients.run_checked({name: [("INFO", "modules")] for name in await moving_ranges(nodes, clients)})
     return {name for name, (info,) in replies.items() if modules_allow_jobs(str(info))}
 
 
@@ -168,7 +179,9 @@ async def settle(
     Args:
         given_up: nodes that do not answer, and whose data the user gave up. Their moves end without them.
     """
-    able = {name: view.id for name, view in answering_nodes(views).items() if moves_ranges(view.flavor, view.version)}
+    nodes = answering_nodes(views)
+    with_jobs = await moving_ranges(nodes, clients)
+    able = {name: view.id for name, view in nodes.items() if name in with_jobs}
     with _supervised(phase, timeout, again) as progress:
         waited = await wait_for_jobs(clients, able, partial(progress.tell, ()))
         done = waited

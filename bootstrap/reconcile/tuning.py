@@ -236,7 +236,7 @@ class Tempo:
 
         If the block fails, the end of the window restores the node timeouts.
         """
-        from valkey_bootstrap.reconcile.rules.migrations import moves_ranges
+        from valkey_bootstrap.planning.server_facts import moves_ranges
 
         if all(moves_ranges(view.flavor, view.version) for view in answering_nodes(views).values()):
             yield

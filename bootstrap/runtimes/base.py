@@ -12,7 +12,7 @@ from valkey_bootstrap.errors import Conflict, UsageError
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.planning.addressing import Announcement
 from valkey_bootstrap.planning.plan import Facts, Kept, Plan, PlannedNode, UnfinishedChange
-from valkey_bootstrap.planning.site import Site
+from valkey_bootstrap.planning.site import ServerInfo, Site
 from valkey_bootstrap.planning.spec import Pull
 from valkey_bootstrap.planning.subnets import Network
 from valkey_bootstrap.runtimes.node_names import NodeNames
@@ -69,6 +69,7 @@ class Record:
         empty: the names of the nodes without data: their servers never ran, or their folders or volumes were removed.
         error: the reason why the record cannot be read. Then only the name and the runtime are known.
         state: what else lasts in the cluster, as commands have noted it down.
+        programs: node name -> the program that its server runs, or ran last. See `program_of` for the other nodes.
     """
 
     name: str
@@ -90,9 +91,21 @@ class Record:
     empty: frozenset[str] = frozenset()
     error: Conflict | None = None
     state: StoredState = field(default_factory=StoredState, repr=False)
+    programs: Mapping[str, ServerInfo] = field(default_factory=dict, repr=False, compare=False)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "running", NodeNames(self.running))
+
+    @property
+    def program(self) -> ServerInfo:
+        """The recorded server. If nodes run it, they also know its build."""
+        recorded = ServerInfo.named(self.server, self.server_path, self.server_modules)
+        build = next((each.build for each in self.programs.values() if each.is_same(recorded)), "")
+        return replace(recorded, build=build)
+
+    def program_of(self, node: str) -> ServerInfo:
+        """Return the program that wrote a node's files. If that is not noted, it is the recorded one."""
+        return self.programs.get(node) or self.program
 
     @property
     def kept(self) -> Kept:
@@ -171,6 +184,9 @@ class Runtime(Protocol):
         An existing cluster (`record`) keeps its server binary or image, unless this runtime is from `with_server`.
         """
 
+    async def ask_format(self, server: ServerInfo) -> int:
+        """Run a program for a moment, and return the format of its snapshots. Return 0 if it cannot be run."""
+
     async def inventory(self, name: str | None = None) -> Sequence[Record]:
         """List the clusters that this tool created, also stopped and partly created ones, or the one with this name.
 
@@ -195,8 +211,9 @@ class Runtime(Protocol):
         """Replace the record of an existing cluster: from now on its nodes are those of the plan.
 
         No server is started or removed. The time of creation, the state and the owner stay as they were recorded. But
-        an orphan belongs to no process afterwards, because its user goes on working with it. The call can be repeated.
-        If it is killed, either the old or the new record remains.
+        an orphan belongs to no process afterwards, because its user goes on working with it. The server stays as long
+        as nodes run another one than the plan's. The call can be repeated. If it is killed, either the old or the new
+        record remains.
 
         Raises:
             PortTaken: a port of a new node is in use.

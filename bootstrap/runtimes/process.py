@@ -42,23 +42,27 @@ from valkey_bootstrap.runtimes.base import (
     Vantage,
     no_network,
 )
-from valkey_bootstrap.runtimes.binaries import find_server
+from valkey_bootstrap.runtimes.binaries import find_server, server_environment
 from valkey_bootstrap.runtimes.claims import claimed, default_root, deleted_meanwhile, state_error, state_errors
 from valkey_bootstrap.runtimes.ending import await_end
 from valkey_bootstrap.runtimes.nodes_file import with_equal_shards
 from valkey_bootstrap.runtimes.records import (
     amended_record,
     dump_record,
+    load_program,
     load_record,
     newcomers,
+    program_text,
     record_text,
     reserved_ports,
 )
 from valkey_bootstrap.runtimes.secret_files import FOLDER, store_files, stored_files
 from valkey_bootstrap.runtimes.servers import Server, ServerState
 from valkey_bootstrap.runtimes.stored_state import StoredState
+from valkey_bootstrap.runtimes.trial_runs import written_format
 
 RECORD_FILE = "cluster.json"
+PROGRAM_FILE = "program.json"
 PORTS_LOCK = ".ports"
 FOLLOW_SECONDS = (0.2, 1.0)
 """The shortest and the longest pause between two reads of a log. The pause doubles while nothing is written."""
@@ -110,11 +114,7 @@ class ProcessRuntime:
         from valkey_bootstrap.runtimes import listening
 
         del names  # local processes announce no names
-        # The recorded server may be gone: this tool may run in a container whose newer image has the server elsewhere.
-        path = self._given_server
-        if record and shutil.which(record.server_path) and not self._replaces_server:
-            path = record.server_path
-        server = find_server(path)
+        server = self._find_server(record)
         self._server = server
         records = self._inventory(None)
         return Site(
@@ -126,6 +126,24 @@ class ProcessRuntime:
             ephemeral_ports=listening.ephemeral_ports(),
             seed=int.from_bytes(os.urandom(4)),
         )
+
+    def _find_server(self, record: Record | None) -> ServerInfo:
+        if record is None or self._replaces_server:
+            return find_server(self._given_server)
+        if shutil.which(record.server_path):
+            return find_server(record.server_path)
+        # This tool may run in a container whose newer image has the server elsewhere. Commands compare the two.
+        try:
+            return find_server(self._given_server)
+        except RuntimeUnavailable as error:
+            upgrade = f"`valkey-bootstrap upgrade {record.name} --server PATH`"
+            error.message = f'the server of "{record.name}" is gone: {record.server} was at {record.server_path}'
+            error.hint = f"put it back, or name another one: {upgrade}"
+            raise
+
+    @_in_a_thread
+    def ask_format(self, server: ServerInfo) -> int:
+        return written_format(server.path, server_environment())
 
     @_in_a_thread
     def inventory(self, name: str | None = None) -> Sequence[Record]:
@@ -195,7 +213,7 @@ class ProcessRuntime:
                     files = {file: content for file, content in files.items() if file != ACL_FILE}
             if not any(folder.iterdir()):
                 files = {**first, **files}
-            _put_files(folder, files)
+            _put_files(folder, {**files, PROGRAM_FILE: program_text(self._server).encode()})
             daemons.spawn(self._server.path, folder / CONFIG_FILE, folder)
 
     @_in_a_thread
@@ -351,6 +369,7 @@ class ProcessRuntime:
             running=frozenset(folders[each] for each in daemons.running(list(folders))),
             empty=frozenset(name for each, name in folders.items() if not (each / NODES_FILE).exists()),
             orphan=daemons.owner_gone(record.owner),
+            programs=_programs(folders),
         )
 
     def _make_folder(self, folder: Path, plan: Plan) -> None:
@@ -383,6 +402,17 @@ class ProcessRuntime:
                 hint=f"start it: `valkey-bootstrap start {name}`",
             )
         return daemons.control_process(pid, action)
+
+
+def _programs(folders: Mapping[Path, str]) -> dict[str, ServerInfo]:
+    """Return node name -> the program that was last started in its folder, as far as that is noted there."""
+    found = {}
+    for folder, name in folders.items():
+        with suppress(OSError):
+            program = load_program((folder / PROGRAM_FILE).read_bytes())
+            if program is not None:
+                found[name] = program
+    return found
 
 
 def _put_files(folder: Path, files: Mapping[str, bytes]) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from typing import Any, TypeVar
 
 from valkey_bootstrap.planning.addressing import Address, Announcement, NodeAddresses, ports_used, serves
@@ -12,6 +12,7 @@ from valkey_bootstrap.planning.configuration import DEFAULT_SETTINGS
 from valkey_bootstrap.planning.plan import Plan, PlannedNode, UnfinishedChange
 from valkey_bootstrap.planning.ports import block_ports
 from valkey_bootstrap.planning.settings import as_servers_read, with_changes
+from valkey_bootstrap.planning.site import ServerInfo
 from valkey_bootstrap.planning.slots import SLOTS, SlotRange
 from valkey_bootstrap.planning.spec import ClusterSpec, memory_bytes, parse_spec, split_modules
 from valkey_bootstrap.planning.subnets import Network
@@ -32,6 +33,7 @@ FORMAT_WITH_STATE = 2
 _NODE = {"name": str, "index": int, "primary": str | None, "slots": [[int]]}
 _RECORD = {"name": str, "spec": dict, "base_port": int, "nodes": [_NODE], "owner": dict}
 _OWNER = {"pid": int, "started": str | float | None, "machine": str}
+_PROGRAM = {"name": str, "path": str, "build": str}
 _UNDERWAY = {"command": str, "leaving": [str]}
 
 OPEN: Mapping[str, tuple[Any, ...]] = {
@@ -151,7 +153,25 @@ def dump_record(plan: Plan, *, created_at: str, owner: dict[str, Any], state: St
 def amended_record(plan: Plan, existing: Record) -> str:
     """Return the record that `Runtime.amend` stores, as JSON text."""
     owner = {} if existing.orphan else dict(existing.owner)
+    with_files = {node.name for node in plan.nodes} & {node.name for node in existing.nodes} - existing.empty
+    if not all(plan.server.is_same(existing.program_of(name)) for name in with_files):
+        plan = replace(plan, server=existing.program)
     return dump_record(plan, created_at=existing.created_at, owner=owner, state=existing.state)
+
+
+def program_text(program: ServerInfo) -> str:
+    """Return what a runtime notes with a node when it starts it, as JSON text."""
+    return json.dumps({"name": str(program), "path": program.path, "build": program.build})
+
+
+def load_program(text: str | bytes) -> ServerInfo | None:
+    """Read `program_text`. Return None if it is damaged: then the record counts."""
+    try:
+        document = json.loads(text)
+        check_types(document, _PROGRAM)
+    except (ValueError, KeyError, TypeError):
+        return None
+    return ServerInfo.named(document["name"], document["path"], build=document["build"])
 
 
 def record_text(record: Record) -> str:

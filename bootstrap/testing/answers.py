@@ -15,13 +15,13 @@ from types import MethodType
 from typing import Literal
 
 from valkey_bootstrap.planning.addressing import Address
+from valkey_bootstrap.planning.server_facts import Version, listed_format, moves_ranges
 from valkey_bootstrap.planning.settings import plain_value
-from valkey_bootstrap.planning.site import ServerInfo, Version
+from valkey_bootstrap.planning.site import ServerInfo
 from valkey_bootstrap.planning.slots import SLOTS, SlotRange, count, format_ranges
 from valkey_bootstrap.planning.spec import BUS_OFFSET
 from valkey_bootstrap.reconcile.nodes import Reply
 from valkey_bootstrap.reconcile.rules.commands import COVERAGE, Command
-from valkey_bootstrap.reconcile.rules.migrations import moves_ranges
 from valkey_bootstrap.reconcile.rules.views import NodeView, Peer
 from valkey_bootstrap.reconcile.tuning import DEFAULTS
 from valkey_bootstrap.testing.simulation import Job, Refused, SimulatedNode, Simulation, slot_of
@@ -221,7 +221,10 @@ class _Commands(_Receiver):
     def asking(self) -> Reply:
         return "OK"
 
-    def command(self, _getkeys: str, word: str, *args: str) -> Reply:
+    def command(self, what: str, word: str, *args: str) -> Reply:
+        if what == "INFO":
+            known = word == "cluster|migrateslots" and moves_ranges(self._server.flavor, self._server.version)
+            return [[word] if known else None]
         names = signature(getattr(self, word.lower(), self.ping)).parameters
         keys = [arg for name, arg in zip(names, args, strict=False) if name == "key"]
         if not keys:
@@ -387,6 +390,8 @@ class _Commands(_Receiver):
         libraries = self._server.functions
         if what == "LIST":
             return [_library(name, code, with_code="WITHCODE" in rest) for name, code in libraries.items()]
+        if what == "DUMP":
+            return self._dump_of_nothing()
         self._check_replicas()
         self._simulation.write(self._name)
         if what == "FLUSH":
@@ -398,6 +403,11 @@ class _Commands(_Receiver):
             raise Refused(f"Library '{name}' already exists")
         libraries[name] = code
         return name
+
+    def _dump_of_nothing(self) -> str:
+        """Return the number of the server's format in two bytes, and a checksum that is left open."""
+        written = listed_format(ServerInfo(self._server.flavor, self._server.version, ""))
+        return (written.to_bytes(2, "little") + bytes(8)).decode(errors="surrogateescape")
 
     def acl(self, what: str, *rest: str) -> Reply:
         users = self._server.users

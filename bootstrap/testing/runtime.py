@@ -17,7 +17,8 @@ from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.configuration import CONFIG_FILE, NODES_FILE, append_only_index, saves_nothing
 from valkey_bootstrap.planning.plan import Facts, Plan, PlannedNode
 from valkey_bootstrap.planning.ports import taken_error
-from valkey_bootstrap.planning.site import Host, Site
+from valkey_bootstrap.planning.server_facts import key_format
+from valkey_bootstrap.planning.site import Host, ServerInfo, Site
 from valkey_bootstrap.runtimes import daemons
 from valkey_bootstrap.runtimes.base import NOTHING, STOP_SECONDS, Action, Ask, Record, Secrets, Vantage, no_network
 from valkey_bootstrap.runtimes.claims import deleted_meanwhile
@@ -102,6 +103,7 @@ class FakeRuntime:
         self._created = 0
         self._kept: dict[str, _Stored] = {}
         self._claimed: set[str] = set()
+        self._programs: dict[str, ServerInfo] = {}
 
     def with_server(self, path: str, *, pull: str = "missing") -> FakeRuntime:
         """There is only the server of `servers`."""
@@ -123,6 +125,10 @@ class FakeRuntime:
         self.taken_ports |= self.taken_after_survey
         self.taken_after_survey.clear()
         return site
+
+    async def ask_format(self, server: ServerInfo) -> int:
+        await anyio.lowlevel.checkpoint()
+        return key_format(server)
 
     async def inventory(self, name: str | None = None) -> Sequence[Record]:
         await anyio.lowlevel.checkpoint()
@@ -192,6 +198,7 @@ class FakeRuntime:
             is_new = node.name not in self.servers.simulation.nodes
             gets_nodes_file = NODES_FILE in files or (is_new and NODES_FILE in first)
             self._run(node, _read_config(files[CONFIG_FILE]), created=gets_nodes_file)
+            self._programs[node.name] = self.servers.server
             self.servers[node.name].modules = _read_modules(files[CONFIG_FILE])
             self.servers[node.name].password_digests = _read_passwords(files[CONFIG_FILE])
             log.write(f"* {node.name} is ready to accept connections at {where}\n")
@@ -342,7 +349,8 @@ class FakeRuntime:
         names = {node.name for node in record.nodes}
         running = frozenset(each for each in names if each in logs and self.servers.running(each))
         empty = frozenset(names - known.keys())
-        return replace(record, running=running, empty=empty, orphan=daemons.owner_gone(record.owner))
+        programs = {each: self._programs[each] for each in names - empty if each in self._programs}
+        return replace(record, running=running, empty=empty, orphan=daemons.owner_gone(record.owner), programs=programs)
 
     def _taken(self) -> dict[int, str]:
         running = [each for each in self.servers if self.servers.running(each.name)]

@@ -9,6 +9,7 @@ from dataclasses import replace
 import anyio.lowlevel
 
 from valkey_bootstrap.planning.addressing import Address
+from valkey_bootstrap.planning.server_facts import holds_setslot
 from valkey_bootstrap.planning.site import ServerInfo
 from valkey_bootstrap.planning.spec import BUS_OFFSET
 from valkey_bootstrap.reconcile.nodes import (
@@ -22,7 +23,6 @@ from valkey_bootstrap.reconcile.nodes import (
     harmless_reply,
 )
 from valkey_bootstrap.reconcile.rules.commands import Command
-from valkey_bootstrap.reconcile.rules.migrations import holds_setslot
 from valkey_bootstrap.testing.answers import FAKE_SERVER, FakeServer, answer, digest_of
 from valkey_bootstrap.testing.simulation import Refused, Simulation
 

@@ -19,13 +19,14 @@ def test_each_server_is_a_replica_when_it_is_stopped(command, monkeypatch):
 
 
 async def test_an_interrupted_restart_says_why_it_goes_on(command, monkeypatch):
-    cluster = await valkey_bootstrap.create(nodes=1, runtime="process")
+    cluster = await valkey_bootstrap.create(name="valkey", nodes=1, runtime="process")
     control = command.runtime.control
     told = anyio.Event()
 
     async def stop_slowly(*args, **more):
         interruption.cancel()
-        await told.wait()
+        with anyio.fail_after(30):
+            await told.wait()
         await control(*args, **more)
 
     def observe(event):

@@ -30,6 +30,9 @@ REMEDIES = {
 """What brings each thing that a machine may lack."""
 
 VERSIONS = ("valkey-9.1", "valkey-8.1", "redis-7.0")
+FURTHER_VERSIONS = ("valkey-9.0", "redis-8.8")
+"""The servers that only `scripts/test all` installs."""
+ALL_VERSIONS = (*VERSIONS, *FURTHER_VERSIONS)
 
 
 def skip_or_fail(need: str, reason: str) -> NoReturn:
@@ -67,7 +70,7 @@ def find_server(version: str) -> str:
     """The path of a server of that version; a test without one is skipped, or fails."""
     path = server_path(version)
     if path is None:
-        skip_or_fail("servers", f"no {version}")
+        skip_or_fail("further" if version in FURTHER_VERSIONS else "servers", f"no {version}")
     return path
 
 

@@ -22,7 +22,8 @@ from valkey_bootstrap.planning.addressing import (
     reach,
     serves,
 )
-from valkey_bootstrap.planning.site import Engine, EnginePlace, Host, Resolved, ServerInfo, Site, Version
+from valkey_bootstrap.planning.server_facts import Version
+from valkey_bootstrap.planning.site import Engine, EnginePlace, Host, Resolved, ServerInfo, Site
 from valkey_bootstrap.planning.spec import RESERVED_SETTINGS, ClusterSpec
 from valkey_bootstrap.planning.strategy import (
     announcement_notes,
@@ -474,8 +475,7 @@ def test_settings_that_only_newer_servers_know(setting: str, before: Version, si
     assert not ServerInfo("valkey", before, "").has(setting)
     assert ServerInfo("valkey", since, "").has(setting)
     assert ServerInfo("valkey", (10, 0, 0), "").has(setting)
-    # Redis has none of them, whatever its version.
-    assert not ServerInfo("redis", (8, 4, 0), "").has(setting)
+    assert ServerInfo("redis", (8, 4, 0), "").has(setting) == (setting == "cluster-ping-interval")
     assert ServerInfo("redis", (7, 0, 0), "").has("cluster-announce-hostname")
 
 

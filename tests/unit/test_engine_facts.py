@@ -14,7 +14,8 @@ from docker import APIClient
 
 from valkey_bootstrap.errors import RuntimeUnavailable
 from valkey_bootstrap.planning.addressing import Address
-from valkey_bootstrap.planning.site import Engine, EnginePlace, ServerInfo, Version, server_of_tag
+from valkey_bootstrap.planning.server_facts import Version
+from valkey_bootstrap.planning.site import Engine, EnginePlace, ServerInfo, server_of_tag
 from valkey_bootstrap.planning.subnets import choose_network
 from valkey_bootstrap.runtimes import addresses
 from valkey_bootstrap.runtimes.dialling import LocalVantage

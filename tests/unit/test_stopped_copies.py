@@ -2,7 +2,7 @@
 
 import pytest
 
-from valkey_bootstrap.data.snapshot_head import SnapshotHead, read_head
+from valkey_bootstrap.data.snapshot_head import UNKNOWN_MOMENT, SnapshotHead, read_head
 from valkey_bootstrap.reconcile.rules.returning import Claim
 from valkey_bootstrap.reconcile.rules.stopped_copies import Copy, choose_copies
 
@@ -35,6 +35,7 @@ def choose(copies):
         pytest.param(head("b", 9, 2, has_data=False), head("a", 5, 1), set(), {"r"}, id="emptied after a restart"),
         pytest.param(head("b", 1, 2), head("a", 9, 1), set(), {"r"}, id="restarted without its keys"),
         pytest.param(head("a", 5, 1), head("b", 9, 2, has_data=False), set(), set(), id="no guess deletes keys"),
+        pytest.param(UNKNOWN_MOMENT, head("a", 9, 1), set(), {"r"}, id="compressed as a whole"),
         pytest.param(head("", 0, 2), head("", 0, 1), set(), {"r"}, id="no history is not the same history"),
     ],
 )

@@ -135,6 +135,7 @@ def _death_repair(cause: str, name: str, server: Server) -> str:
         "read-only": "make its folder writable",
         "permission": "let its user write to its folder",
         "nodes-conf-unsaved": REPAIR_DISK,
+        "foreign-files": "give it the server and the modules that wrote them",
         "nodes-conf": "move its `nodes.conf` away, so that it returns with a new node id",
     }.get(cause, see_log(name))
 
@@ -276,6 +277,8 @@ _LOG_CAUSES: tuple[tuple[str, str, str], ...] = (
     ("Read-only file system", "read-only", "its folder is on a read-only file system"),
     ("Permission denied", "permission", "it may not write to its folder"),
     ("Out Of Memory", "memory", "it ran out of memory"),
+    ("Can't handle RDB format version", "foreign-files", "its data files are from a newer or another server"),
+    ("Unknown command '", "foreign-files", "its data files have commands of a newer server, or of a module"),
     ("Can't open the append-only", "append-only", "its append-only file cannot be opened"),
     ("reading the append only file", "append-only", "its append-only file is damaged"),
     ("FATAL AOF MANIFEST", "append-only", "the list of its append-only files is damaged"),

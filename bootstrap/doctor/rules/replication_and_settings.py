@@ -14,7 +14,7 @@ from valkey_bootstrap.planning.spec import DEFAULT_USER
 from valkey_bootstrap.planning.text import listing, short_id
 from valkey_bootstrap.reconcile.rules.agreement import Agreement
 from valkey_bootstrap.reconcile.rules.pace import left_by_command
-from valkey_bootstrap.reconcile.rules.views import NodeView, answering_nodes, nameless
+from valkey_bootstrap.reconcile.rules.views import answering_nodes, nameless
 
 _FORBIDDEN = re.compile(r"NOPERM (?:User (?P<user>\S+) has no permissions|.*)")
 """What a primary replies to a replica whose user may not replicate."""
@@ -215,14 +215,10 @@ def versions(evidence: Evidence) -> Iterator[Finding]:
         if leader is not None and (major, minor) < leader.version[:2]:
             words = "runs an older version than its primary, and may not understand the data that it receives"
             repair = "upgrade replicas before their primaries"
-            line = f"{_version(view)}, and {names[leader.id]} is {_version(leader)}"
+            line = f"{view.server}, and {names[leader.id]} is {leader.server}"
             level: Level = "warning" if view.link == "up" else "error"
             yield Finding(name, "replica-older", words, repair, "version", (line,), level)
     if len(kinds) > 1:
         words = "; ".join(f"{kind}: {listing(members, 3)}" for kind, members in sorted(kinds.items()))
         repair = "use the same version on all nodes: the oldest one limits what the cluster can do"
         yield Finding("", "mixed-versions", f"nodes have different versions: {words}", repair, level="warning")
-
-
-def _version(view: NodeView) -> str:
-    return f"{view.flavor} {'.'.join(map(str, view.version))}"

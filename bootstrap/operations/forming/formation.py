@@ -333,6 +333,7 @@ _REFUSALS: Mapping[FaultKind, _Refusal] = {
     "unreachable": _Refusal(code="unreachable", hint="start the servers, or correct the addresses"),
     "mode": _Refusal(code="no-cluster-mode", hint="start the servers with `cluster-enabled yes`"),
     "version": _Refusal(code="server-too-old", hint="use Valkey 7.2 or newer, or Redis 7.0"),
+    "clash": _Refusal(code="incompatible-servers", hint="use either Valkey or Redis on all nodes"),
     "copy": _Refusal(
         code="same-node-id",
         hint="stop these servers, delete the `nodes.conf` in the folder of each, and start them again",

@@ -33,11 +33,13 @@ from valkey_bootstrap.operations.security.protection import (
 )
 from valkey_bootstrap.operations.servers.liveness import watching
 from valkey_bootstrap.operations.servers.new_certificates import renew
+from valkey_bootstrap.operations.servers.programs import with_format
 from valkey_bootstrap.operations.servers.starting import start_nodes
 from valkey_bootstrap.operations.state.cluster_state import loading_subject
 from valkey_bootstrap.operations.state.frame import Change, admit
 from valkey_bootstrap.operations.state.table import Condition, Intent
 from valkey_bootstrap.planning.plan import Plan
+from valkey_bootstrap.planning.server_facts import is_untested
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.reconcile.deployment import Access, Managed, existing_record, record_of
 from valkey_bootstrap.reconcile.rules.views import Views
@@ -228,6 +230,9 @@ class _Creation:
                 started = await self._start_servers(change, formation, secrets, decided.old_secrets)
                 async with watching(plan, self.runtime):
                     views, formed = await form_and_prove(formation)
+            if not plan.server.is_same(change.cluster.record.program):
+                # Once all nodes run another program, it is the cluster's.
+                await self.runtime.amend(plan)
             await self._load_data(change, decided)
             changed = started or formed or decided.data is not None
             # The observer may raise here, too. Then the rollback removes the cluster.
@@ -260,7 +265,11 @@ class _Creation:
             self.reporter.emit("note.made", message=message, important=True)
             return None
         data = await sources.read(self.reporter, self.options.timeout)
-        data.refuse_unfit(plan.server, plan.spec.settings, modules=any(node.modules for node in plan.nodes))
+        server = plan.server
+        if data.snapshots and is_untested(server):
+            server = await with_format(server, self.runtime)
+        has_modules = server.brings_modules or any(node.modules for node in plan.nodes)
+        data.refuse_unfit(server, plan.spec.settings, modules=has_modules)
         if data.scripts and not fresh:
             raise Conflict(
                 f'some commands for the data of "{plan.name}" may have run, and must not be repeated',

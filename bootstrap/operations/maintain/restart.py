@@ -14,12 +14,14 @@ from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.forming.formation import Deadline, Formation
 from valkey_bootstrap.operations.forming.plans import plan_again
 from valkey_bootstrap.operations.lookup.find import find_node
+from valkey_bootstrap.operations.maintain.going_back import drop_newer_files, end_without_saving
 from valkey_bootstrap.operations.observe.status import Status, make_status, not_healthy, not_in_time
 from valkey_bootstrap.operations.reshape.failover import best_replica, promoted
 from valkey_bootstrap.operations.security.protection import load_secrets
 from valkey_bootstrap.operations.servers.broken_promises import replicas_left, warn_of_refused_writes
 from valkey_bootstrap.operations.servers.keeping_keys import save_again
 from valkey_bootstrap.operations.servers.long_waits import finish_anyway
+from valkey_bootstrap.operations.servers.programs import check_program
 from valkey_bootstrap.operations.servers.starting import start_existing
 from valkey_bootstrap.operations.servers.stopping import stop_servers
 from valkey_bootstrap.operations.servers.unsaved_settings import warn_of_lost_settings
@@ -136,6 +138,7 @@ class RollingRestart:
     """Restarts servers so that they run as `plan` says. `timeout` counts for each of them.
 
     The runtime of `cluster` starts the servers. `others` are the versions that nodes may run before their turn.
+    `upgrades` says that the user has asked for another program.
     """
 
     change: Change[Managed]
@@ -144,6 +147,7 @@ class RollingRestart:
     clients: Clients
     timeout: float
     others: Collection[ServerInfo] = ()
+    upgrades: bool = False
 
     @property
     def reporter(self) -> Reporter:
@@ -153,6 +157,8 @@ class RollingRestart:
         """Say before a server stops what would be lost or missing, such as keys, a password or a certificate."""
         runtime = self.cluster.runtime
         record = self.cluster.record
+        if not self.upgrades:
+            await check_program(self.plan, names, record, runtime, self.clients, self.reporter)
         await save_again(self.cluster, self.clients, self.reporter)
         alone = lone_primaries(self.plan, record.running.intersection(names), views)
         if len(alone) == 1:
@@ -207,11 +213,16 @@ class RollingRestart:
 
     async def put_back(self, known: Mapping[str, bytes], tell: Tell) -> None:
         """Start nodes with the `nodes.conf` that they had, and record that no change is underway."""
-        await self.stop(list(known))
+        names = list(known)
+        if self.upgrades:
+            await end_without_saving(names, self.plan.server, self.cluster, self.clients)
+        await self.stop(names)
         for name, content in known.items():
             if content:
                 await self.cluster.runtime.put(self.plan.name, name, {NODES_FILE: content})
-        await self._restart(list(known), tell)
+        if self.upgrades:
+            await drop_newer_files(names, self.plan.server, self.cluster, self.clients)
+        await self._restart(names, tell)
         await self.cluster.runtime.amend(self.plan)
 
     async def _in_turn(self, name: str, tell: Tell) -> Views:

@@ -3,21 +3,24 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from pathlib import PurePath
 from typing import Any
 
-from valkey_bootstrap.errors import BootstrapError, Conflict, UsageError
+from valkey_bootstrap.errors import BootstrapError, Conflict, RuntimeUnavailable, UsageError
 from valkey_bootstrap.events import Reporter
+from valkey_bootstrap.operations.forming import plans
 from valkey_bootstrap.operations.forming.plans import plan_with, prepared
 from valkey_bootstrap.operations.maintain.restart import RollingRestart, lone_primaries, refuse_unhealthy, restart_order
 from valkey_bootstrap.operations.observe.status import Status, make_status
 from valkey_bootstrap.operations.reshape.failover import best_replica
 from valkey_bootstrap.operations.security.protection import write_configuration
+from valkey_bootstrap.operations.servers.programs import Succession
 from valkey_bootstrap.operations.servers.unsaved_settings import warn_of_lost_settings
 from valkey_bootstrap.operations.state.frame import Change, changing
 from valkey_bootstrap.operations.state.table import Condition, Intent
+from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.configuration import ANNOUNCE_HOSTNAME, ENDPOINT_TYPE
 from valkey_bootstrap.planning.plan import FORMAT_VERSION, Plan, PlannedNode, UnfinishedChange
 from valkey_bootstrap.planning.site import ServerInfo
@@ -25,8 +28,8 @@ from valkey_bootstrap.planning.spec import Pull
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment, Managed, managed
-from valkey_bootstrap.reconcile.rules.migrations import reads_keys_of
 from valkey_bootstrap.reconcile.rules.views import Views, answering_nodes
+from valkey_bootstrap.runtimes.base import Record
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,14 +71,19 @@ class _Survey:
 
     Args:
         plan: the plan with the new server.
-        running: node -> the server that it runs now. Only the nodes that answer are here.
         outdated: the nodes that have to restart.
+        succession: the formats of the new server, and of the nodes.
     """
 
     plan: Plan
     views: Views
-    running: Mapping[str, ServerInfo]
     outdated: Sequence[str]
+    succession: Succession
+
+    @property
+    def running(self) -> dict[str, ServerInfo]:
+        """Node -> the server that it runs now. Only the nodes that answer are here."""
+        return {name: ServerInfo(view.flavor, view.version, "") for name, view in self.succession.running.items()}
 
 
 async def upgrade(
@@ -90,20 +98,22 @@ async def upgrade(
         if not dry_run:
             await upgraded.runtime.fetch(cluster.record, reporter)
         survey = await _survey_servers(upgraded, target, clients)
-        _refuse_unsafe(change, survey)
+        old = await _with_old_server(cluster)
+        _refuse_unsafe(change, survey, old_is_gone=old is None)
         steps = _describe_steps(survey)
-        _warn_if_irreversible(survey, reporter)
+        survey.succession.warn_if_irreversible(reporter)
         server = str(survey.plan.server)
         if dry_run:
             return Upgrade(cluster.name, server, steps)
 
         plan = await prepared(survey.plan, upgraded.runtime)
-        after = RollingRestart(change, upgraded, plan, clients, timeout, tuple(survey.running.values()))
+        after = RollingRestart(change, upgraded, plan, clients, timeout, tuple(survey.running.values()), upgrades=True)
         await _check_restarts(after, survey)
-        before = await _with_old_server(cluster, after)
-        mixed = replace(after, plan=_beside_older(after.plan, before.plan))
+        old_plan = await prepared(await _plan_as_recorded(old or upgraded, cluster.record), cluster.runtime)
+        mixed = replace(after, plan=_beside_older(after.plan, old_plan))
 
-        await _record_underway(cluster, before.plan, target, survey.plan.server)
+        await _record_underway(cluster, old_plan, target, survey.plan.server)
+        before = replace(after, cluster=old, plan=old_plan) if old else None
         remaining = await _try_on_one_node(before, mixed, survey)
         views = await _upgrade_other_nodes(mixed, after, remaining)
         await cluster.runtime.amend(after.plan)
@@ -150,31 +160,38 @@ async def _survey_servers(upgraded: Managed, target: UpgradeTarget, clients: Cli
     views = await clients.poll_patiently()
     new = plan.server
     plan = replace(plan, spec=replace(plan.spec, image=target.image, server=target.server and new.path))
-    running = {name: ServerInfo(view.flavor, view.version, "") for name, view in answering_nodes(views).items()}
-    # Another build of the same version cannot be told from the old one, so that all nodes restart again.
-    rebuilt = str(new) == record.server and new.path != record.server_path
-    outdated = [name for name in views if rebuilt or str(running.get(name)) != str(new)]
-    return _Survey(plan, views, running, outdated)
+    nodes = answering_nodes(views)
+
+    def runs_it(name: str) -> bool:
+        # A server that was started by hand may be another one than is noted.
+        return name in nodes and nodes[name].server == str(new) and new.is_same(record.program_of(name))
+
+    outdated = [name for name in views if not runs_it(name)]
+    return _Survey(plan, views, outdated, await Succession.ask(new, outdated, record, upgraded.runtime, clients))
 
 
-def _refuse_unsafe(change: Change[Managed], survey: _Survey) -> None:
-    """Raise `Conflict` if the cluster is not healthy, or if the new server cannot read its data."""
+def _refuse_unsafe(change: Change[Managed], survey: _Survey, *, old_is_gone: bool) -> None:
+    """Raise `Conflict` if the cluster is not healthy, or if the new server cannot take its place."""
     cluster = change.cluster
-    resumed = change.state.has(Condition.UPGRADING)
-    may_be_silent = survey.outdated if resumed else ()
+    # Without their old server, stopped nodes can only be started this way.
+    record = cluster.record
+    lacks_server = old_is_gone or not all(map(record.program.is_same, record.programs.values()))
+    may_be_silent = survey.outdated if lacks_server or change.state.has(Condition.UPGRADING) else ()
     refuse_unhealthy(cluster, survey.views, may_be_silent, patient=True)
-    _refuse_unreadable(survey.plan.server, survey.running.values(), cluster.record.server_modules)
-
-
-def _refuse_unreadable(new: ServerInfo, running: Collection[ServerInfo], modules: Collection[str]) -> None:
-    for old in running:
-        if not reads_keys_of(old, new):
-            hint = "choose a newer version" if old.flavor == new.flavor else f"stay with {old.flavor}"
-            raise Conflict(f"{new} cannot read the data of {old}", code="older-server", hint=hint)
-    missing = {PurePath(path).name for path in modules} - {PurePath(path).name for path in new.modules}
+    new = survey.plan.server
+    for name, readers in survey.succession.unreadable().items():
+        old = survey.running.get(name) or cluster.record.program_of(name)
+        hint = f"choose {readers}" if old.flavor == new.flavor else f"stay with {old.flavor}"
+        raise Conflict(f"{new} cannot read the data of {old}", code="older-server", hint=hint)
+    survey.succession.refuse_shared_bus()
+    missing = _file_names(cluster.record.server_modules) - _file_names(new.modules)
     if missing:
         message = f"{new.path} lacks modules that the data may need: {listing(sorted(missing))}"
         raise Conflict(message, code="older-server", hint="choose an image that has them")
+
+
+def _file_names(paths: Collection[str]) -> set[str]:
+    return {PurePath(path).name for path in paths}
 
 
 def _describe_steps(survey: _Survey) -> tuple[tuple[str, str], ...]:
@@ -193,25 +210,31 @@ def _describe_steps(survey: _Survey) -> tuple[tuple[str, str], ...]:
     return tuple((name, describe(name)) for name in (*at_once, *following))
 
 
-def _warn_if_irreversible(survey: _Survey, reporter: Reporter) -> None:
-    new = survey.plan.server
-    too_old = {str(old) for old in survey.running.values() if not reads_keys_of(new, old)}
-    if too_old:
-        reporter.warn(f"this cannot be undone: {listing(sorted(too_old))} cannot read what {new} writes")
-
-
 async def _check_restarts(after: RollingRestart, survey: _Survey) -> None:
     """Say what would be lost or missing when the outdated nodes restart."""
     await after.check(survey.outdated, survey.views)
     await warn_of_lost_settings(after.change, after.clients.only(survey.running.keys() & survey.outdated))
 
 
-async def _with_old_server(cluster: Managed, after: RollingRestart) -> RollingRestart:
-    """Return the restart after which nodes run the recorded server again."""
-    old_path = (await plan_with(cluster)).server.path
-    old = replace(cluster, runtime=cluster.runtime.with_server(old_path))
-    plan = await prepared(await plan_with(old), old.runtime)
-    return replace(after, cluster=old, plan=plan)
+async def _with_old_server(cluster: Managed) -> Managed | None:
+    """Return the cluster with a runtime that starts the recorded server. Return None if that is gone or replaced."""
+    recorded = cluster.record.program
+    old = replace(cluster, runtime=cluster.runtime.with_server(recorded.path))
+    try:
+        found = (await plans.survey(cluster.spec, old.runtime, cluster.record)).server
+    except RuntimeUnavailable as error:
+        if error.code != "no-server":
+            raise
+        return None
+    return old if found.is_same(recorded) else None
+
+
+async def _plan_as_recorded(cluster: Managed, record: Record) -> Plan:
+    """Return the plan with the recorded server, also if the runtime of `cluster` has another one."""
+    site = await plans.survey(cluster.spec, cluster.runtime, record)
+    if not site.server.is_same(record.program):
+        site = replace(site, server=record.program)
+    return build_plan(cluster.spec, site, kept=record.kept)
 
 
 def _beside_older(new: Plan, old: Plan) -> Plan:
@@ -238,13 +261,17 @@ async def _record_underway(cluster: Managed, old_plan: Plan, target: UpgradeTarg
     await cluster.runtime.amend(replace(old_plan, underway=UnfinishedChange(command, ())))
 
 
-async def _try_on_one_node(before: RollingRestart, mixed: RollingRestart, survey: _Survey) -> Sequence[str]:
+async def _try_on_one_node(before: RollingRestart | None, mixed: RollingRestart, survey: _Survey) -> Sequence[str]:
     """Try the new server on one node, unless a node runs it already. Return the nodes that still have to restart."""
     none_upgraded = survey.running.keys() <= set(survey.outdated)
-    if survey.running and none_upgraded and before.plan.server != survey.plan.server:
-        tried = await mixed.try_first(survey.outdated, before)
-        return [name for name in survey.outdated if name not in tried]
-    return survey.outdated
+    if not (survey.running and none_upgraded):
+        return survey.outdated
+    if before is None:
+        recorded = mixed.cluster.record.program
+        mixed.reporter.warn(f"{recorded.path} is no longer {recorded} as the nodes run it: none can be put back")
+        return survey.outdated
+    tried = await mixed.try_first(survey.outdated, before)
+    return [name for name in survey.outdated if name not in tried]
 
 
 async def _upgrade_other_nodes(mixed: RollingRestart, after: RollingRestart, names: Sequence[str]) -> Views:

@@ -52,6 +52,7 @@ class NodeStatus:
         slots: the slot ranges that the node serves.
         primary: the name of the primary that the node replicates. It is None for a primary.
         health: ``ok``, or what is wrong with the node. A node that only reports another one as failing is ``ok``.
+        server: the software that answers, such as ``valkey 9.1.0``; "" if the node does not answer.
     """
 
     name: str
@@ -64,6 +65,7 @@ class NodeStatus:
     slots: tuple[SlotRange, ...]
     primary: str | None
     health: str
+    server: str = ""
 
     def as_dict(self) -> dict[str, Any]:
         """Return the JSON form."""
@@ -78,6 +80,7 @@ class NodeStatus:
             "zone": self.zone or None,
             "addresses": self.addresses.as_dict(),
             "health": self.health,
+            "server": self.server or None,
         }
 
 
@@ -339,7 +342,8 @@ def _node_status(node: Node, nodes: dict[str, NodeView], names_by_id: dict[str, 
     primary = None
     if peer.primary:
         primary = names_by_id.get(peer.primary, short_id(peer.primary))
-    return replace(unknown, id=peer.id, role=peer.role, slots=peer.slots, primary=primary)
+    server = view.server if view is not None else ""
+    return replace(unknown, id=peer.id, role=peer.role, slots=peer.slots, primary=primary, server=server)
 
 
 def _known_by_others(node: Node, nodes: dict[str, NodeView]) -> Peer | None:

@@ -17,7 +17,7 @@ from valkey_bootstrap.concurrency import beside, run_per_node
 from valkey_bootstrap.errors import NodeFailed, RuntimeUnavailable
 from valkey_bootstrap.operations.observe.status import Status, make_status, with_stopped
 from valkey_bootstrap.operations.state.cluster_state import ClusterState, read_state
-from valkey_bootstrap.planning.site import ServerInfo
+from valkey_bootstrap.planning.server_facts import moves_ranges
 from valkey_bootstrap.planning.slots import expand
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment
@@ -25,7 +25,7 @@ from valkey_bootstrap.reconcile.nodes import Reply
 from valkey_bootstrap.reconcile.probe import refused_writes
 from valkey_bootstrap.reconcile.rules.commands import Command
 from valkey_bootstrap.reconcile.rules.history import History, Incident
-from valkey_bootstrap.reconcile.rules.migrations import Migration, moves_ranges, read_migrations
+from valkey_bootstrap.reconcile.rules.migrations import Migration, read_migrations
 from valkey_bootstrap.reconcile.rules.open_slots import openings
 from valkey_bootstrap.reconcile.rules.views import NodeView, View, answering_nodes, parse_info
 
@@ -128,7 +128,7 @@ class _Watcher:
             loads = {
                 name: _load(nodes[name], info, rates.per_second.get(name, 0), nodes) for name, info in infos.items()
             }
-            versions = frozenset(str(ServerInfo(view.flavor, view.version, "")) for view in nodes.values())
+            versions = frozenset(view.server for view in nodes.values())
             report(Sample(status, versions, loads, moving, self.history.incidents))
             await anyio.sleep(max(PAUSE_SECONDS, _PAUSE_ROUND_TRIPS * answering.round_trip))
 

@@ -24,6 +24,7 @@ from valkey_bootstrap.operations.reshape.decision import (
     given_up,
     passing_doubts,
     refuse_early_removal,
+    refuse_older_replicas,
 )
 from valkey_bootstrap.operations.reshape.loop import reach_goal
 from valkey_bootstrap.operations.reshape.requests import RemoveNodes, Request, Scale, check, counts_slots
@@ -37,6 +38,7 @@ from valkey_bootstrap.operations.state.table import Intent
 from valkey_bootstrap.planning.moves import SlotMove
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
 from valkey_bootstrap.planning.scaling import Change
+from valkey_bootstrap.reconcile.abilities import with_formats
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment, Managed
 from valkey_bootstrap.reconcile.loop import poll_seconds
@@ -155,7 +157,7 @@ async def _change(change: frame.Change[D], servers: ClusterServers, options: Cha
                 views, finished_moves = await _settle(servers, clients, views, phase, options)
         decision = decide_change(situation, views)
         await refuse_moves(clients, views, decision.moves)
-        await _check_goal(change, situation, decision, clients.only(answering_nodes(views)), options)
+        await _check_goal(change, situation, decision, views, clients, options)
         if options.dry_run:
             return ShapeChange(
                 situation.cluster, decision.changes, decision.moves, changed=False, seconds=reporter.elapsed
@@ -182,15 +184,23 @@ async def _change(change: frame.Change[D], servers: ClusterServers, options: Cha
 
 
 async def _check_goal(
-    change: frame.Change[D], situation: Situation, decision: Decision, answering: Clients, options: ChangeOptions
+    change: frame.Change[D],
+    situation: Situation,
+    decision: Decision,
+    views: Views,
+    clients: Clients,
+    options: ChangeOptions,
 ) -> None:
-    """Refuse a shape that the servers' settings do not allow, and warn of one in which they refuse writes."""
+    """Refuse a shape that the servers or their settings do not allow, and warn of one in which they refuse writes."""
     if decision.empty:
         return
+    nodes = answering_nodes(views)
+    answering = clients.only(nodes)
     if change.key_proof is not None:
         change.key_proof.allow_eviction = options.allow_eviction
     # A change that has begun has to be finished in any case.
     if situation.resumed is None:
+        refuse_older_replicas(situation, decision.layout, await with_formats(nodes, clients))
         await refuse_lockout(situation.cluster, decision, answering)
         if not options.allow_eviction:
             await refuse_overflow(change, situation.cluster, decision, answering)

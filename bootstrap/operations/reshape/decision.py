@@ -13,6 +13,8 @@ from valkey_bootstrap.planning.moves import SlotMove
 from valkey_bootstrap.planning.placement import Place
 from valkey_bootstrap.planning.plan import PlannedNode, UnfinishedChange
 from valkey_bootstrap.planning.scaling import Change, PlacedLayout, changes, moves_between
+from valkey_bootstrap.planning.server_facts import Release, can_follow
+from valkey_bootstrap.planning.site import ServerInfo
 from valkey_bootstrap.planning.slots import expand, gaps, is_partition, slots_text
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.deployment import Deployment, resolve_node
@@ -27,7 +29,7 @@ from valkey_bootstrap.reconcile.rules.topology import (
     not_joined,
     without,
 )
-from valkey_bootstrap.reconcile.rules.views import Views, answering_nodes
+from valkey_bootstrap.reconcile.rules.views import NodeView, Views, answering_nodes
 
 _REPAIRED_ON_THE_WAY: frozenset[DoubtKind] = frozenset(
     {"unknown", "stranger", "link", "flag", "state", "belief", "open", "replication", "hidden", "address"}
@@ -46,6 +48,7 @@ class Situation:
         replicas: how many replicas each primary should have.
         unfinished: the interrupted change in the cluster's record. Then `nodes` have the roles and slots of its goal.
         host_names: the nodes that the request refers to by other host names than the cluster does.
+        new_server: the program of the recruits.
     """
 
     request: Request
@@ -56,6 +59,7 @@ class Situation:
     replicas: int = 0
     unfinished: UnfinishedChange | None = None
     host_names: Mapping[str | int, str] = field(default_factory=dict)
+    new_server: ServerInfo | None = None
 
     @property
     def all_nodes(self) -> dict[str, PlannedNode]:
@@ -130,6 +134,25 @@ def decide_change(situation: Situation, views: Views) -> Decision:
         leaving=frozenset(leaving),
         given_up=silent_leaving if situation.loses_data else frozenset(),
     )
+
+
+def refuse_older_replicas(situation: Situation, goal: Layout, nodes: Mapping[str, NodeView]) -> None:
+    """Raise `Conflict` if a replica would get a primary whose full copy it cannot read. `nodes` have their formats."""
+    for shard in goal.shards:
+        leader = nodes.get(shard.primary)
+        primary: Release | None = leader or situation.new_server
+        for name in shard.replicas:
+            replica = nodes.get(name)
+            if replica is None or primary is None or can_follow(replica, primary):
+                continue
+            # Within its shard, it goes on with a partial copy.
+            if leader and (leader.myself.primary or leader.id) == (replica.myself.primary or replica.id):
+                continue
+            hint = f"run {name} with {primary.flavor} {primary.version[0]}.{primary.version[1]} first"
+            if situation.cluster.runtime is not None:
+                hint = f"first give all nodes the same server: `valkey-bootstrap restart {situation.cluster.name}`"
+            message = f"{name} runs {replica.server}, which cannot read the keys of its new primary {shard.primary}"
+            raise Conflict(message, code="older-server", hint=hint)
 
 
 def _not_yet_members(situation: Situation, leaving: Collection[str], views: Views) -> dict[str, PlannedNode]:

@@ -21,6 +21,7 @@ from valkey_bootstrap.operations.reshape.requests import AddNodes, RemoveNodes, 
 from valkey_bootstrap.operations.reshape.servers import REMOVE_SECONDS, ChangeOptions
 from valkey_bootstrap.operations.security.protection import check_own_certificate
 from valkey_bootstrap.operations.servers.liveness import watching
+from valkey_bootstrap.operations.servers.programs import check_program
 from valkey_bootstrap.planning.addressing import ports_used
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.layout import Layout
@@ -28,7 +29,7 @@ from valkey_bootstrap.planning.members import check_members, new_node, with_epoc
 from valkey_bootstrap.planning.placement import Place, choose_zone
 from valkey_bootstrap.planning.plan import Plan, PlannedNode, UnfinishedChange
 from valkey_bootstrap.planning.ports import next_ports
-from valkey_bootstrap.planning.site import ServerInfo, Site, parse_version
+from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment, Managed
@@ -82,7 +83,8 @@ class ManagedServers:
         # An interrupted change records its new nodes before they join, so any recorded node may not have joined yet.
         may_be_outside = self._plan.nodes if record.underway else recruits
         newcomers = frozenset(node.name for node in may_be_outside)
-        self.situation = Situation(request, cluster, nodes, recruits, newcomers, spec.replicas_each, record.underway)
+        situation = Situation(request, cluster, nodes, recruits, newcomers, spec.replicas_each, record.underway)
+        self.situation = replace(situation, new_server=self._plan.server)
         self._before = replace(self._plan, spec=spec, nodes=with_epochs(nodes), underway=record.underway)
 
     async def look(self, clients: Clients) -> Views:
@@ -90,6 +92,8 @@ class ManagedServers:
         if self.situation.recruits and len(self.situation.nodes) == 1:
             # So far, only clients have seen the certificate.
             await check_own_certificate(await self._runtime.stored_secrets(self._plan.name), self._plan)
+        recruits = [node.name for node in self.situation.recruits]
+        await check_program(self._plan, recruits, self._cluster.record, self._runtime, clients, self._options.reporter)
         views = await clients.poll_patiently()
         if self._options.dry_run:
             return views
@@ -224,14 +228,10 @@ def _recorded_plan(cluster: Managed) -> Plan:
     """Return as much of the plan as the record has. That is enough for servers that run, but starts none."""
     record = cluster.record
     check_members(record.name, record.nodes)
-    flavor, _, version = record.server.partition(" ")
-    server = ServerInfo(
-        "valkey" if flavor == "valkey" else "redis", parse_version(version), record.server_path, record.server_modules
-    )
     settings = tuple(cluster.configured.items())
     return Plan(
         spec=cluster.spec,
-        server=server,
+        server=record.program,
         runtime=record.runtime,
         nodes=tuple(replace(node, settings=settings) for node in record.nodes),
         creations=(),

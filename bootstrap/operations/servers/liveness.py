@@ -113,6 +113,8 @@ def _death_hint(cause: str, plan: Plan, *, fresh: bool) -> str:
         "disk-full": free_space,
         "nodes-conf-unsaved": free_space,
         "acl-file": "correct the file of --acl-file: each line begins with `user NAME`, and comments are not allowed",
+        "foreign-files": f"name the server that wrote them: `valkey-bootstrap upgrade {plan.name} {server_flag} ...`; "
+        "it needs the same modules",
         "died": "the log above says why",
     }
     return hints.get(cause, "")

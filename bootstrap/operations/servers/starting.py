@@ -18,6 +18,7 @@ from valkey_bootstrap.operations.forming.formation import Formation, hide
 from valkey_bootstrap.operations.security.protection import load_secrets, server_files
 from valkey_bootstrap.operations.servers.keeping_keys import outrank, read_claims, refuse_deleted_files, without_data
 from valkey_bootstrap.operations.servers.liveness import check_alive, log_excerpt
+from valkey_bootstrap.operations.servers.programs import check_program, refuse_intact_files
 from valkey_bootstrap.planning.configuration import NODES_FILE, append_only_index, empty_data_files, saves_every_write
 from valkey_bootstrap.planning.plan import PlannedNode
 from valkey_bootstrap.planning.ports import lasting_holders
@@ -97,10 +98,13 @@ async def start_nodes(
         await _outrank_returning(formation, runtime, [node.name for node in starting_first], record.running)
     servers = plural(len(idle), "container" if plan.network else "server")
     with formation.reporter.phase("start", f"Starting {servers}", f"Started {servers}", total=len(idle)) as phase:
+        await check_program(plan, [node.name for node in idle], record, runtime, formation.clients, formation.reporter)
         if keep_keys and not saves_every_write(plan.spec.settings):
             starting_first = await _with_latest_writes(formation, runtime, record, starting_first)
         start = _Start(formation, starting_first, runtime, phase, files)
         damaged = await _start_readable(start)
+        if damaged:
+            await refuse_intact_files(plan, damaged, record, runtime)
         lost = [node for node in idle if node not in starting_first or node.name in damaged]
         if lost:
             await _start_without_data(replace(start, nodes=lost), record, damaged)

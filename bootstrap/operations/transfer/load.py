@@ -27,6 +27,7 @@ from valkey_bootstrap.planning.plan import FORMAT_VERSION
 from valkey_bootstrap.planning.site import ServerInfo
 from valkey_bootstrap.planning.slots import SlotRange
 from valkey_bootstrap.planning.text import plural
+from valkey_bootstrap.reconcile.abilities import with_formats
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.rules.views import NodeView
@@ -67,7 +68,7 @@ async def load(
     async with changing(deployment, intent, reporter) as change:
         cluster = change.cluster
         async with cluster.clients() as clients:
-            owners = await slot_owners(cluster, clients)
+            owners = await with_formats(await slot_owners(cluster, clients), clients)
             limits = [await _read_limits(name, view, clients) for name, view in owners.items()]
         data = await sources.read(reporter, timeout)
         for limit in limits:
@@ -90,7 +91,8 @@ async def _read_limits(name: str, view: NodeView, clients: Clients) -> _Limits:
     # Valkey 9.1 lists its own Lua as a module.
     has_modules = re.search("^module:name=(?!lua,)", str(modules), re.MULTILINE) is not None
     settings = await read_settings(name, clients, LIMITS) or {}
-    return _Limits(ServerInfo(view.flavor, view.version, ""), settings, has_modules)
+    server = ServerInfo(view.flavor, view.version, "", snapshot_format=view.snapshot_format)
+    return _Limits(server, settings, has_modules)
 
 
 async def fill(

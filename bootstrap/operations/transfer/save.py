@@ -15,7 +15,8 @@ from typing import IO, Any
 import anyio
 
 from valkey_bootstrap.concurrency import in_thread, run_per_node, to_the_end, together
-from valkey_bootstrap.data.snapshot import Snapshot
+from valkey_bootstrap.data.rdb_format import FULLY_KNOWN_FORMATS
+from valkey_bootstrap.data.snapshot import Snapshot, UnknownData
 from valkey_bootstrap.errors import Conflict, NodeFailed, NotConverged, UsageError
 from valkey_bootstrap.events import PhaseReporter, Reporter
 from valkey_bootstrap.operations.observe.status import not_healthy
@@ -171,9 +172,11 @@ async def save(deployment: Deployment, folder: Path, reporter: Reporter, *, same
             keys = sum(sum(view.keys.values()) for view in owners.values())
             saved = Saved(cluster.name, str(folder), sizes, keys, paused)
             try:
-                await in_thread(_finish, saved, {paths[name]: file for name, file in files.items()})
+                unreadable = await in_thread(_finish, saved, {paths[name]: file for name, file in files.items()})
             except OSError as error:
                 raise _unwritable(f"`{folder}`", error) from error
+    for reason in unreadable:
+        reporter.warn(f"`load` will not take this backup: {reason}; a server of the same version can start on the file")
     return saved
 
 
@@ -193,10 +196,14 @@ def _open_parts(folder: Path, paths: Mapping[str, Path], stack: ExitStack) -> di
     return files
 
 
-def _finish(saved: Saved, files: Mapping[Path, IO[bytes]]) -> None:
+def _finish(saved: Saved, files: Mapping[Path, IO[bytes]]) -> list[str]:
+    """Check the snapshots, and give them their names. Return why `load` cannot read some, although they are whole."""
+    unreadable = []
     for path, file in files.items():
         try:
-            next(Snapshot(path.name, file).read_keys(), None)
+            _read_back(Snapshot(path.name, file))
+        except UnknownData as error:
+            unreadable.append(error.message)
         except UsageError as error:
             raise NodeFailed(f"the snapshot {error.message}", hint="run the same command again") from error
         os.fsync(file.fileno())
@@ -205,6 +212,15 @@ def _finish(saved: Saved, files: Mapping[Path, IO[bytes]]) -> None:
     Path(saved.folder, DESCRIPTION).write_text(json.dumps(description, indent=2) + "\n")
     for path in files:
         path.with_suffix(UNFINISHED).rename(path)
+    return unreadable
+
+
+def _read_back(snapshot: Snapshot) -> None:
+    """Read as much of a snapshot as may hold something unknown. All keys take about a second for each million."""
+    if snapshot.format in FULLY_KNOWN_FORMATS:
+        next(snapshot.read_keys(), None)
+    else:
+        snapshot.survey(with_slots=False)
 
 
 def _unwritable(what: str, error: OSError) -> UsageError:

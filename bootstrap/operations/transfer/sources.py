@@ -16,7 +16,7 @@ from tempfile import TemporaryFile
 
 from valkey_bootstrap.concurrency import in_thread
 from valkey_bootstrap.data.files import PIECE
-from valkey_bootstrap.data.rdb_format import HEADER_BYTES, MAGIC
+from valkey_bootstrap.data.rdb_format import HEADER_BYTES, format_of
 from valkey_bootstrap.data.script import Script
 from valkey_bootstrap.data.snapshot import DUMP_OVERHEAD, Contents, Snapshot
 from valkey_bootstrap.errors import UsageError
@@ -24,6 +24,7 @@ from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.lookup.cluster_query import is_address
 from valkey_bootstrap.operations.transfer.save import DESCRIPTION, UNFINISHED, refuse_moved, slot_owners, take_snapshots
 from valkey_bootstrap.planning.addressing import Address
+from valkey_bootstrap.planning.server_facts import readers_of, reads_format
 from valkey_bootstrap.planning.settings import plain_value
 from valkey_bootstrap.planning.site import ServerInfo
 from valkey_bootstrap.planning.slots import slots_text
@@ -31,7 +32,6 @@ from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.reconcile.clients import open_clients
 from valkey_bootstrap.reconcile.deployment import Access
 from valkey_bootstrap.reconcile.nodes import Unreachable
-from valkey_bootstrap.reconcile.rules.migrations import reads_format
 from valkey_bootstrap.reconcile.rules.views import NodeView, Silent
 
 SUFFIXES = (".rdb", ".txt", ".valkey", ".redis")
@@ -40,7 +40,6 @@ SUFFIXES = (".rdb", ".txt", ".valkey", ".redis")
 LIMITS = {"cluster-databases": "1", "proto-max-bulk-len": "512mb"}
 """The settings that decide whether data fits a cluster, with their defaults."""
 
-_FIRST_FORMAT_OF_VALKEY_9 = 80
 _MEBIBYTE = 1 << 20
 _LARGEST_COPIED_FILE = 4 * PIECE
 
@@ -58,10 +57,8 @@ class Data:
         largest = _read_limit(settings, "proto-max-bulk-len")
         for snapshot, contents in self.snapshots.items():
             if not reads_format(server, snapshot.format):
-                needed = "the Redis that wrote it, or a newer one"
-                if snapshot.format >= _FIRST_FORMAT_OF_VALKEY_9:
-                    needed = "Valkey 9"
-                raise snapshot.unusable(f"has format {snapshot.format}, which {server} cannot read", f"use {needed}")
+                reason = f"has format {snapshot.format}, which {server} cannot read"
+                raise snapshot.unusable(reason, f"use {readers_of(snapshot.format)}")
             last = max(contents.keys, default=0)
             if last >= databases:
                 hint = f"give it the setting cluster-databases={last + 1}, which needs Valkey 9"
@@ -191,7 +188,7 @@ def _unusable_folder(folder: Path, reason: str, hint: str = "") -> UsageError:
 def _open_file(path: Path) -> Snapshot | Script:
     with path.open("rb") as file, ExitStack() as stack:
         begin = file.peek(HEADER_BYTES)[:HEADER_BYTES]
-        kind = Snapshot if MAGIC.match(begin) else Script
+        kind = Snapshot if format_of(begin) else Script
         is_utf16 = begin.startswith((BOM_UTF16_LE, BOM_UTF16_BE))
         if not is_utf16 and os.fstat(file.fileno()).st_size > _LARGEST_COPIED_FILE:
             return kind(str(path), file)

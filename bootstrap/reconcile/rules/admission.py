@@ -8,7 +8,7 @@ from typing import Literal
 
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.plan import Plan, PlannedNode
-from valkey_bootstrap.planning.site import OLDEST
+from valkey_bootstrap.planning.server_facts import OLDEST, can_share_a_bus
 from valkey_bootstrap.planning.slots import expand, format_ranges, is_partition, merge
 from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.rules.agreement import FORBIDDEN_STATE, Agreement, agree, same_numbers
@@ -18,7 +18,7 @@ from valkey_bootstrap.reconcile.rules.views import HIDDEN, NodeView, Peer, Silen
 
 FaultKind = Literal[
     "unreachable", "login", "protected", "mode", "version", "copy", "twice", "loopback", "port", "keys", "functions",
-    "slots", "peers", "shard",
+    "slots", "peers", "shard", "clash",
 ]  # fmt: skip
 """The first three are `SilentCode`s. The other ones of those count as one of these three."""
 
@@ -52,6 +52,7 @@ def admit(plan: Plan, views: Views, *, managed: bool, by_shards: bool = False) -
     if not faults and _has_planned_numbers(agreement, plan):
         return ()
     faults += at_loopback(plan.nodes, plan.nodes)
+    faults += _clashing(answering_nodes(views), views)
     if not managed and not agreement.of("identity"):
         faults += behind_other_ports(plan.nodes, views)
     usable = answering_nodes(views)
@@ -151,7 +152,7 @@ def unfit(
     new_views = {name: view for name, view in views.items() if name in names}
     new_nodes = answering_nodes(new_views)
     new_ids = {view.id for view in new_nodes.values()}
-    faults = [*_unusable(new_views), *_twice(views)]
+    faults = [*_unusable(new_views), *_twice(views), *_clashing(new_nodes, views)]
     for name, view in new_nodes.items():
         if view.id in members:
             # This server is a member that was given by another address: `_twice` reports it.
@@ -180,8 +181,17 @@ def _unusable(views: Views) -> Iterator[Fault]:
         if not view.cluster_mode:
             yield Fault(name, "mode", "is not in cluster mode")
         if view.version < OLDEST:
-            version = ".".join(map(str, view.version))
-            yield Fault(name, "version", f"runs {view.flavor} {version}, but needs {OLDEST[0]}.{OLDEST[1]} or newer")
+            yield Fault(name, "version", f"runs {view.server}, but needs {OLDEST[0]}.{OLDEST[1]} or newer")
+
+
+def _clashing(names: Collection[str], views: Views) -> Iterator[Fault]:
+    """Find those of the named servers that must not meet one of the other servers."""
+    nodes = answering_nodes(views)
+    kinds = {view.server: view for view in nodes.values()}
+    for name in names:
+        foes = [server for server, other in kinds.items() if not can_share_a_bus(nodes[name], other)]
+        if foes:
+            yield Fault(name, "clash", f"runs {nodes[name].server}, which cannot be in one cluster with {foes[0]}")
 
 
 def _twice(views: Views) -> Iterator[Fault]:

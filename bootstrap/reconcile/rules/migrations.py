@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from valkey_bootstrap.errors import Conflict, NodeFailed
-from valkey_bootstrap.planning.site import ServerInfo, Version
+from valkey_bootstrap.planning.server_facts import reads_keys_of
 from valkey_bootstrap.planning.slots import SlotRange, union
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.rules.views import NodeView, parse_range
@@ -65,49 +65,10 @@ def _migration(fields: Any) -> Migration:
         raise ValueError(f"not a slot migration: {error!r}") from error
 
 
-def moves_ranges(flavor: str, version: Version) -> bool:
-    """Return whether a server moves whole slot ranges by itself (``CLUSTER MIGRATESLOTS``, Valkey 9.0)."""
-    return flavor == "valkey" and version >= (9, 0, 0)
-
-
 def modules_allow_jobs(info: str) -> bool:
     """Return whether all modules allow `CLUSTER MIGRATESLOTS`. If one does not, the server refuses the command."""
     modules = [line for line in info.splitlines() if line.startswith("module:")]
     return all("handle-atomic-slot-migration" in line for line in modules)
-
-
-def holds_setslot(flavor: str, version: Version) -> bool:
-    """Return whether a primary answers SETSLOT only when its replicas have it (Valkey 8.0, `clusterCommandSetSlot`)."""
-    return flavor == "valkey" and version >= (8, 0, 0)
-
-
-_REDIS_FORMATS = {(7, 0): 10, (7, 2): 11, (7, 4): 12, (8, 6): 13, (8, 8): 14}
-"""The first version of Redis with each format."""
-
-_OLD_REDIS_FORMAT = 9
-
-_LAST_SHARED_FORMAT = 11
-"""The format of Valkey before 9.0 and of Redis 7.2. Later formats belong to only one of the two."""
-
-_VALKEY_9_FORMAT = 80
-
-
-def key_format(server: NodeView | ServerInfo) -> int:
-    """Return the version of the format in which a server saves and sends keys (`RDB_VERSION` in rdb.h)."""
-    if server.flavor == "valkey":
-        return _VALKEY_9_FORMAT if server.version >= (9, 0, 0) else _LAST_SHARED_FORMAT
-    return max((found for since, found in _REDIS_FORMATS.items() if server.version >= since), default=_OLD_REDIS_FORMAT)
-
-
-def reads_format(server: NodeView | ServerInfo, written: int) -> bool:
-    """Return whether a server understands a format. Valkey knows none that only Redis has (`rdbIsForeignVersion`)."""
-    if server.flavor == "valkey" and _LAST_SHARED_FORMAT < written < _VALKEY_9_FORMAT:
-        return False
-    return written <= key_format(server)
-
-
-def reads_keys_of(source: NodeView | ServerInfo, target: NodeView | ServerInfo) -> bool:
-    return reads_format(target, key_format(source))
 
 
 def lost_keys(source: str, target: str, nodes: Mapping[str, NodeView]) -> Conflict | None:

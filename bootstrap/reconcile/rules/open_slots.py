@@ -23,9 +23,9 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Literal
 
+from valkey_bootstrap.planning.server_facts import reads_keys_of
 from valkey_bootstrap.planning.slots import SLOTS, expand
 from valkey_bootstrap.planning.text import listing
-from valkey_bootstrap.reconcile.rules.migrations import reads_keys_of
 from valkey_bootstrap.reconcile.rules.topology import unowned_slots
 from valkey_bootstrap.reconcile.rules.views import NodeView, Silent, Views, answering_nodes
 

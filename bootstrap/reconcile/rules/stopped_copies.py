@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from valkey_bootstrap.data.snapshot_head import SnapshotHead
+from valkey_bootstrap.data.snapshot_head import UNKNOWN_MOMENT, SnapshotHead
 from valkey_bootstrap.planning.slots import common
 from valkey_bootstrap.reconcile.rules.returning import Claim
 from valkey_bootstrap.reconcile.rules.views import NodeView
@@ -104,7 +104,8 @@ def _is_later(head: SnapshotHead, other: SnapshotHead | None) -> bool:
     if head.history and head.history == other.history:
         return head.offset > other.offset
     # Case 3: a primary has started or changed in between. This is no proof, so the other snapshot is kept.
-    return head.has_data and head.offset > other.offset and head.saved_at > other.saved_at
+    is_known = other != UNKNOWN_MOMENT
+    return is_known and head.has_data and head.offset > other.offset and head.saved_at > other.saved_at
 
 
 def _contains(head: SnapshotHead | None, other: SnapshotHead) -> bool:

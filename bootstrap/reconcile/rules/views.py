@@ -13,7 +13,8 @@ from functools import lru_cache
 from typing import Literal
 
 from valkey_bootstrap.planning.addressing import Address
-from valkey_bootstrap.planning.site import Version, parse_version
+from valkey_bootstrap.planning.server_facts import Version
+from valkey_bootstrap.planning.site import parse_version
 from valkey_bootstrap.planning.slots import SLOTS, SlotRange
 
 NO_NAME = "?"
@@ -77,6 +78,12 @@ class NodeView:
     functions: tuple[str, ...] = ()  # names of the function libraries
     zone: str = ""  # ``availability_zone``
     run: str = ""  # ``run_id``; servers with copied files have the same node id, but not this
+    snapshot_format: int = 0  # a poll does not ask for it; see `reconcile.abilities`
+
+    @property
+    def server(self) -> str:
+        """The software, such as ``valkey 9.1.0``."""
+        return f"{self.flavor} {'.'.join(map(str, self.version))}"
 
     @property
     def myself(self) -> Peer:

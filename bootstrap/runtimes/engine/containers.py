@@ -16,6 +16,7 @@ from docker.types import LogConfig, Mount
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.configuration import ACL_FILE, CONFIG_FILE, DATA_FOLDER, NODES_FILE, VOLUME_FOLDER
 from valkey_bootstrap.planning.plan import Container, PlannedNode
+from valkey_bootstrap.planning.site import ServerInfo
 from valkey_bootstrap.runtimes.base import Action
 from valkey_bootstrap.runtimes.claims import deleted_meanwhile
 from valkey_bootstrap.runtimes.engine import labels
@@ -23,6 +24,7 @@ from valkey_bootstrap.runtimes.engine.archives import SERVER_UID, pack, unpack_b
 from valkey_bootstrap.runtimes.engine.failures import control_error, engine_errors, not_running, start_error
 from valkey_bootstrap.runtimes.engine.inventory import UP, find_container, find_network
 from valkey_bootstrap.runtimes.nodes_file import with_equal_shards
+from valkey_bootstrap.runtimes.records import program_text
 
 LOG_BYTES = "10m"
 
@@ -39,9 +41,14 @@ def remove_stopped(api: APIClient, name: str, node: str) -> dict[str, bytes]:
 
 
 def start_node(
-    api: APIClient, name: str, node: PlannedNode, files: Mapping[str, bytes], first: Mapping[str, bytes]
+    api: APIClient,
+    name: str,
+    node: PlannedNode,
+    files: Mapping[str, bytes],
+    first: Mapping[str, bytes],
+    server: ServerInfo | None = None,
 ) -> None:
-    """Start a node's container, and create it first if it does not exist."""
+    """Start a node's container, and create it first if it does not exist. `server` is what the survey has found."""
     network = find_network(api, name)
     if network is None or node.container is None:
         raise deleted_meanwhile(name)
@@ -52,7 +59,7 @@ def start_node(
         if found is None:
             if first and not _has_volume(api, node.container.volume):
                 files = {**first, **files}
-            container = _create(api, network, node, node.container)
+            container = _create(api, network, node, node.container, server)
         else:
             container = found["Id"]
             if not _is_attached(found, network):
@@ -151,7 +158,9 @@ def _repaired(api: APIClient, container: str) -> dict[str, bytes]:
     return {NODES_FILE: repaired}
 
 
-def _create(api: APIClient, network: Mapping[str, Any], node: PlannedNode, wanted: Container) -> str:
+def _create(
+    api: APIClient, network: Mapping[str, Any], node: PlannedNode, wanted: Container, server: ServerInfo | None
+) -> str:
     own_labels = labels.node_labels(network["Labels"], node)
     mounts = []
     if wanted.volume:
@@ -180,8 +189,12 @@ def _create(api: APIClient, network: Mapping[str, Any], node: PlannedNode, wante
         log_config=LogConfig(type=LogConfig.types.JSON, config={"max-size": LOG_BYTES, "max-file": "2"}),
     )
     endpoint_config = api.create_endpoint_config(ipv4_address=wanted.address)
+    image = wanted.image
+    if server is not None and server.build and server.path == image:
+        own_labels = {**own_labels, labels.PROGRAM: program_text(server)}
+        image = _name_or_id(api, server)
     made = api.create_container(
-        image=wanted.image,
+        image=image,
         name=node.name,
         hostname=node.name,
         user=f"{SERVER_UID}:{SERVER_UID}",
@@ -195,6 +208,14 @@ def _create(api: APIClient, network: Mapping[str, Any], node: PlannedNode, wante
         labels=own_labels,
     )
     return str(made["Id"])
+
+
+def _name_or_id(api: APIClient, server: ServerInfo) -> str:
+    """Return the name of a server's image, which `docker ps` shows. If that stands for another now, return its id."""
+    with suppress(NotFound):
+        if api.inspect_image(server.path)["Id"] == server.build:  # type: ignore[no-untyped-call]
+            return server.path
+    return server.build
 
 
 def _has_volume(api: APIClient, volume: str) -> bool:

@@ -6,24 +6,19 @@ import queue
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from dataclasses import replace
 from functools import partial
 from typing import Any, Literal
 
 import anyio.from_thread
 from docker import APIClient
-from docker.errors import APIError, ImageNotFound
+from docker.errors import APIError, ImageNotFound, NotFound
 
 from valkey_bootstrap.errors import BootstrapError, RuntimeUnavailable
 from valkey_bootstrap.events import PhaseReporter
-from valkey_bootstrap.planning.site import (
-    ASSUMED_SERVER,
-    OLDEST,
-    ServerInfo,
-    modules_assumed,
-    parse_version,
-    server_of_tag,
-)
+from valkey_bootstrap.planning.server_facts import OLDEST, ask_for_settings
+from valkey_bootstrap.planning.site import ASSUMED_SERVER, ServerInfo, modules_assumed, parse_version, server_of_tag
 from valkey_bootstrap.planning.spec import DEFAULT_IMAGE, Pull
 from valkey_bootstrap.runtimes.addresses import in_hosts_file
 from valkey_bootstrap.runtimes.binaries import MODULES, MODULES_LOADER, read_version
@@ -39,6 +34,7 @@ from valkey_bootstrap.runtimes.engine.failures import (
     pull_error,
     silent_pull,
 )
+from valkey_bootstrap.runtimes.trial_runs import ACCEPTED, LISTENS_NOWHERE, WRITES_AT_START, WRITTEN_FILE, await_format
 
 SILENT_SECONDS = 60.0
 """Seconds without news after which a pull has failed. A working pull has some several times a second."""
@@ -97,17 +93,20 @@ class Images:
                 phase.total = len(layers)
                 anyio.from_thread.run_sync(phase.progress, done, f"{megabytes:.0f} MB")
 
-    def server(self, image: str) -> tuple[ServerInfo, tuple[str, ...]]:
+    def server(self, image: str, build: str = "") -> tuple[ServerInfo, tuple[str, ...]]:
         """Return the server that an image contains, and what was assumed about it.
 
-        The server of an image that is not here yet is assumed from the image's tag.
+        The image with the id `build` counts, if it is here. The server of one that is not here yet is assumed from its
+        tag.
         """
-        found = self._inspect(image)
+        found = self._inspect(build) if build else None
+        found = found or self._inspect(image)
         if found is None:
             assumed = server_of_tag(image) or ServerInfo("valkey", ASSUMED_SERVER, image)
             assumption = f"the server of {image} is {assumed} (the image is not downloaded yet)"
             return assumed, (assumption, *modules_assumed(image))
-        return self._server_of(image, found), ()
+        server = self._server_of(image, found)
+        return replace(server, optional_settings=ask_for_settings(server, partial(self._starts_with, server))), ()
 
     def _server_of(self, image: str, inspected: Mapping[str, Any]) -> ServerInfo:
         environment = dict(text.split("=", 1) for text in inspected["Config"].get("Env") or () if "=" in text)
@@ -119,7 +118,7 @@ class Images:
             if any(version):
                 server = ServerInfo(flavor, version, image)
                 break
-        server = server or self._ask(image)
+        server = replace(server or self._ask(image, inspected["Id"]), build=inspected["Id"])
         if server.version < OLDEST:
             raise RuntimeUnavailable(
                 f"the server of {image} is {server}, but {OLDEST[0]}.{OLDEST[1]} or newer is needed",
@@ -128,12 +127,12 @@ class Images:
             )
         return server
 
-    def _ask(self, image: str) -> ServerInfo:
+    def _ask(self, image: str, build: str) -> ServerInfo:
         said = ""
         for flavor in _FLAVORS:
             with (
                 engine_errors(f"start the server of {image} to learn its version"),
-                self._temporary_container(image, entrypoint=[f"{flavor}-server"], command=["--version"]) as container,
+                self._temporary_container(build, entrypoint=[f"{flavor}-server"], command=["--version"]) as container,
             ):
                 try:
                     self._api.start(container)
@@ -146,6 +145,37 @@ class Images:
                 if found is not None:
                     return ServerInfo(*found, image)
         raise no_server(image, said)
+
+    def _starts_with(self, server: ServerInfo, settings: Mapping[str, str]) -> bool:
+        with self._trial(server, {**LISTENS_NOWHERE, **settings}) as container:
+            return ACCEPTED in self._output(container)
+
+    def written_format(self, server: ServerInfo) -> int:
+        """Return the format of the snapshots of an image's server, 0 if the image is missing or it writes none."""
+        if not server.build:
+            return 0
+        with self._trial(server, {**WRITES_AT_START, "dir": "/"}) as container:
+
+            def read_beginning() -> bytes:
+                with suppress(NotFound):
+                    chunks, _ = self._api.get_archive(container, f"/{WRITTEN_FILE}")
+                    return unpack_one(chunks)
+                return b""
+
+            return await_format(read_beginning, lambda: not self._api.inspect_container(container)["State"]["Running"])
+
+    @contextmanager
+    def _trial(self, server: ServerInfo, settings: Mapping[str, str]) -> Iterator[str]:
+        """Run a server with some settings during the block, in a container without a network."""
+        words = [word for key, value in settings.items() for word in (f"--{key}", value)]
+        with (
+            engine_errors(f"start the server of {server.path} to learn what it can do"),
+            self._temporary_container(
+                server.build, entrypoint=[server.program], command=words, network_disabled=True
+            ) as container,
+        ):
+            self._api.start(container)
+            yield container
 
     def modules(self, server: ServerInfo) -> tuple[str, ...]:
         """Return the paths of the modules that an image's entry point loads. There are none if the image is missing.

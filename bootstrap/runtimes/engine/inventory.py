@@ -18,7 +18,7 @@ from docker.errors import APIError, NotFound
 
 from valkey_bootstrap.errors import Conflict, RuntimeUnavailable
 from valkey_bootstrap.planning.addressing import Address
-from valkey_bootstrap.planning.site import Engine, EnginePlace, Host, Site
+from valkey_bootstrap.planning.site import Engine, EnginePlace, Host, ServerInfo, Site
 from valkey_bootstrap.runtimes import addresses, listening
 from valkey_bootstrap.runtimes.base import LOG_LINES, Record
 from valkey_bootstrap.runtimes.engine import labels
@@ -34,7 +34,7 @@ from valkey_bootstrap.runtimes.engine.facts import (
 )
 from valkey_bootstrap.runtimes.engine.failures import engine_errors, gone
 from valkey_bootstrap.runtimes.engine.images import Images
-from valkey_bootstrap.runtimes.records import reserved_ports
+from valkey_bootstrap.runtimes.records import load_program, reserved_ports
 from valkey_bootstrap.runtimes.servers import Server
 
 KIND = "docker"
@@ -66,13 +66,14 @@ def locate(api: APIClient) -> EnginePlace:
 
 
 def survey_engine(
-    api: APIClient, images: Images, image: str, names: Collection[str], modules: tuple[str, ...] | None = None
+    api: APIClient, images: Images, image: str, names: Collection[str], recorded: ServerInfo | None = None
 ) -> Site:
     """Return the facts that a plan for containers of this image is made for.
 
     Args:
         names: host names to resolve on this machine.
-        modules: the modules that the image loads by itself. None looks for them.
+        recorded: the server of an existing cluster. Its containers keep their image, and new ones get it, too, even if
+            its name stands for another one by now.
     """
     with engine_errors("list containers and networks"):
         info = api.info()
@@ -88,9 +89,8 @@ def survey_engine(
             hint="run it on the machine itself, or use --runtime process",
         )
     machine = machine_of(endpoint())
-    server, assumptions = images.server(image)
-    if modules is None:
-        modules = images.modules(server)
+    server, assumptions = images.server(image, recorded.build if recorded else "")
+    modules = recorded.modules if recorded else images.modules(server)
     return Site(
         runtime=KIND,
         hosts=(Host(info.get("Name") or machine),),
@@ -148,8 +148,16 @@ def list_records(api: APIClient, name: str | None = None) -> tuple[Record, ...]:
         running = {
             each["Labels"].get(labels.NODE, "") for each in of_containers.get(cluster, []) if each["State"] in UP
         }
-        records.append(replace(record, running=frozenset(known & running), empty=frozenset(known - members.keys())))
+        programs = {each["Labels"][labels.NODE]: _program(each, record) for each in of_containers.get(cluster, [])}
+        empty = frozenset(known - members.keys())
+        records.append(replace(record, running=frozenset(known & running), empty=empty, programs=programs))
     return tuple(records)
+
+
+def _program(container: Mapping[str, Any], record: Record) -> ServerInfo:
+    """Return the server of a container. Those of earlier versions have no label for it, and run the recorded one."""
+    noted = load_program(container["Labels"].get(labels.PROGRAM, ""))
+    return replace(noted or record.program, build=container.get("ImageID", ""))
 
 
 def _unreadable(cluster: str, error: ValueError) -> Conflict:

@@ -25,7 +25,7 @@ from valkey_bootstrap.concurrency import THREADS, in_cancellable_thread, in_thre
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.plan import Facts, Plan, PlannedNode
-from valkey_bootstrap.planning.site import EnginePlace, Site
+from valkey_bootstrap.planning.site import EnginePlace, ServerInfo, Site
 from valkey_bootstrap.planning.spec import DEFAULT_IMAGE, Pull
 from valkey_bootstrap.runtimes.base import NOTHING, STOP_SECONDS, Action, Record, Secrets, Vantage
 from valkey_bootstrap.runtimes.claims import claimed, default_root
@@ -97,6 +97,7 @@ class EngineRuntime:
         self._pull = pull
         self._owner = owner
         self._replaces_server = False
+        self._server: ServerInfo | None = None
         self._made: APIClient | None = None
         self._made_by = 0
         self._making = threading.Lock()
@@ -154,13 +155,16 @@ class EngineRuntime:
 
     async def survey(self, record: Record | None = None, *, names: Collection[str] = ()) -> Site:
         image = self._image(record)
-        # The containers of an existing cluster keep their image, even if its name stands for a newer one by now.
-        modules = None
-        if record and record.server_path == image:
-            modules = record.server_modules
-        site = await self._call(survey_engine, self._images, image, names, modules)
+        recorded = None
+        if record and not self._replaces_server:
+            recorded = record.program
+        site = await self._call(survey_engine, self._images, image, names, recorded)
+        self._server = site.server
         self._place = site.engine.place if site.engine else None
         return site
+
+    async def ask_format(self, server: ServerInfo) -> int:
+        return await in_thread(self._images.written_format, server)
 
     async def inventory(self, name: str | None = None) -> Sequence[Record]:
         return await self._call(list_records, name)
@@ -197,7 +201,7 @@ class EngineRuntime:
     ) -> None:
         if self._replaces_server:
             files = {**await self._call(remove_stopped, name, node.name), **files}
-        await self._call(start_node, name, node, files, first)
+        await self._call(start_node, name, node, files, first, self._server)
 
     async def put(self, name: str, node: str, files: Mapping[str, bytes]) -> None:
         await self._call(put_files, name, node, files)

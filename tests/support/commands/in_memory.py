@@ -20,7 +20,18 @@ from valkey_bootstrap.testing import FakeClient, FakeRuntime, FakeServers
 from valkey_bootstrap.testing.simulation import slot_of
 
 READS = {"INFO", "PING", "GET", "WAIT", "SETRANGE"}
-READING = {"INFO", "NODES", "SLOTS", "MYID", "LIST", "GET", "COUNTKEYSINSLOT", "GETKEYSINSLOT", "GETSLOTMIGRATIONS"}
+READING = {
+    "INFO",
+    "NODES",
+    "SLOTS",
+    "MYID",
+    "LIST",
+    "GET",
+    "COUNTKEYSINSLOT",
+    "GETKEYSINSLOT",
+    "GETSLOTMIGRATIONS",
+    "DUMP",
+}
 """The subcommands that change nothing. `READS` has the commands."""
 
 

@@ -128,6 +128,7 @@ class VersionedRuntime(MortalRuntime):
             self.downgrades.append(node.name)
         await super().start(name, node, files, first=first or {})
         self.servers[node.name].version = self._surveyed.version
+        self._programs[node.name] = self._surveyed
 
     async def control(self, *args, **kwargs):
         self._world.spend_effect()

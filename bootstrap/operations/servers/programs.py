@@ -1,0 +1,191 @@
+"""Compares the program that is about to start nodes with the one that wrote their files, and with those that run.
+
+A package manager may have replaced or removed the recorded program, and the name of an image may stand for another one.
+"""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, replace
+from pathlib import PurePosixPath
+from typing import Self
+
+from valkey_bootstrap.data.rdb_format import HEADER_BYTES, format_of
+from valkey_bootstrap.errors import Conflict
+from valkey_bootstrap.events import Reporter
+from valkey_bootstrap.planning.configuration import append_only_index, saves_every_write, snapshot_file
+from valkey_bootstrap.planning.plan import Plan
+from valkey_bootstrap.planning.server_facts import (
+    Release,
+    can_share_a_bus,
+    is_untested,
+    key_format,
+    listed_format,
+    readers_of,
+    reads_format,
+    reads_keys_of,
+)
+from valkey_bootstrap.planning.site import ServerInfo
+from valkey_bootstrap.planning.text import listing
+from valkey_bootstrap.reconcile.abilities import with_formats
+from valkey_bootstrap.reconcile.clients import Clients
+from valkey_bootstrap.reconcile.rules.views import NodeView, answering_nodes
+from valkey_bootstrap.runtimes.base import Record, Runtime
+from valkey_bootstrap.runtimes.records import spec_of
+
+_BASE_FILE = re.compile(rb"^file (?P<name>\S+) seq \d+ type b", re.MULTILINE)
+"""The line of the list of append-only files that names the snapshot with which they begin."""
+
+
+@dataclass(frozen=True, slots=True)
+class Succession:
+    """A program that is to start some nodes of a cluster, and what it finds there.
+
+    Args:
+        new: that program, with the format that it writes.
+        replaced: node name -> the other program that it ran last.
+        running: what the running nodes report, with their formats.
+        stored: the name of a stopped node -> the format of its files.
+    """
+
+    record: Record
+    new: ServerInfo
+    replaced: Mapping[str, ServerInfo]
+    running: Mapping[str, NodeView]
+    stored: Mapping[str, int]
+
+    @classmethod
+    async def ask(
+        cls, new: ServerInfo, names: Collection[str], record: Record, runtime: Runtime, clients: Clients
+    ) -> Self:
+        """Ask the program, the running servers and the files of the stopped ones for their formats."""
+        replaced = {name: record.program_of(name) for name in names}
+        running = clients.only(record.running)
+        nodes = await with_formats(answering_nodes(await running.poll_patiently()), running)
+        stopped = [name for name in names if name not in nodes and name not in record.empty]
+        stored = {name: await stored_format(name, record, runtime) for name in stopped}
+        return cls(record, await with_format(new, runtime), replaced, nodes, stored)
+
+    def unreadable(self) -> dict[str, str]:
+        """Return the nodes whose keys the new program cannot read, each with the servers that can."""
+        found = {name: readers_of(each) for name, each in self.stored.items() if not reads_format(self.new, each)}
+        for name, view in self.running.items():
+            program = self.record.program_of(name)
+            if not reads_keys_of(view, self.new):
+                found[name] = readers_of(key_format(view))
+            elif is_untested(program) and not is_untested(self.new) and not reads_keys_of(program, self.new):
+                # Its answer is about keys. With an untested release, the table may know more of its files.
+                found[name] = readers_of(listed_format(program))
+        return found
+
+    def refuse_shared_bus(self) -> None:
+        """Raise `Conflict` if the new program would meet a server with which it must not."""
+        if len(self.record.nodes) == 1 and self.replaced.keys() == {self.record.nodes[0].name}:
+            return
+        for name, other in self._present().items():
+            if not can_share_a_bus(self.new, other):
+                raise Conflict(
+                    f"{self.new} and {name} cannot be in one cluster, not even for a moment",
+                    code="incompatible-servers",
+                    hint=f"stay with {other.flavor}; or create another cluster, and `load` the keys into it",
+                )
+
+    def _present(self) -> dict[str, Release]:
+        """Return the programs that run or are replaced, by their names. Those that run have told their formats."""
+        replaced: dict[str, Release] = {str(program): program for program in self.replaced.values()}
+        return replaced | {view.server: view for view in self.running.values()}
+
+    def warn_if_irreversible(self, reporter: Reporter) -> None:
+        if not self.replaced:
+            return
+        earlier = self._present()
+        too_old = [name for name, old in earlier.items() if not reads_keys_of(self.new, old)]
+        other_lines = [name for name, old in earlier.items() if old.version[:2] != self.new.version[:2]]
+        if too_old:
+            reporter.warn(f"this cannot be undone: {listing(sorted(too_old))} cannot read what {self.new} writes")
+        elif other_lines and is_untested(self.new):
+            unknown = f"{self.new} is newer than the servers that this tool was tested with"
+            reporter.warn(f"it is not known whether this can be undone: {unknown}")
+
+
+async def with_format(program: ServerInfo, runtime: Runtime) -> ServerInfo:
+    return replace(program, snapshot_format=await runtime.ask_format(program))
+
+
+async def stored_format(name: str, record: Record, runtime: Runtime) -> int:
+    """Return the format of the snapshot that a stopped node would load, 0 if it has none or that is damaged."""
+    if record.network is not None and name not in record.programs:
+        # Without a container, its volume cannot be read.
+        return listed_format(record.program_of(name))
+    settings = spec_of(record).settings
+    file = snapshot_file(settings)
+    if saves_every_write(settings):
+        index = append_only_index(settings)
+        base = _BASE_FILE.search(await runtime.read(record.name, name, index))
+        if base is None:
+            return 0
+        file = str(PurePosixPath(index).with_name(base["name"].decode(errors="surrogateescape")))
+    return format_of(await runtime.read_beginning(record.name, name, file, HEADER_BYTES))
+
+
+async def check_program(
+    plan: Plan, names: Collection[str], record: Record, runtime: Runtime, clients: Clients, reporter: Reporter
+) -> None:
+    """Refuse to start nodes with another program that does not fit, and warn of one that does.
+
+    `upgrade` does its own check, since the user has asked for another program there.
+    """
+    if record.underway is not None and record.underway.upgrades:
+        return
+    # A container keeps its image.
+    keeping = record.programs if record.network is not None else ()
+    changing = [name for name in names if name not in keeping and not plan.server.is_same(record.program_of(name))]
+    if not changing:
+        return
+    succession = await Succession.ask(plan.server, changing, record, runtime, clients)
+    unreadable = succession.unreadable()
+    if unreadable:
+        raise unreadable_error(plan.server, unreadable, record)
+    succession.refuse_shared_bus()
+    for old in dict.fromkeys(succession.replaced.values()):
+        reporter.warn(f"{_described(plan.server, old)} takes the place of {_described(old, plan.server)}")
+    succession.warn_if_irreversible(reporter)
+
+
+async def refuse_intact_files(plan: Plan, names: Collection[str], record: Record, runtime: Runtime) -> None:
+    """Raise `Conflict` if servers have failed to read files that are not damaged, but have another format."""
+    program = await with_format(plan.server, runtime)
+    formats = {name: await stored_format(name, record, runtime) for name in names}
+    unreadable = {name: readers_of(written) for name, written in formats.items() if not reads_format(program, written)}
+    if unreadable:
+        raise unreadable_error(program, unreadable, record)
+
+
+def unreadable_error(program: ServerInfo, unreadable: Mapping[str, str], record: Record) -> Conflict:
+    """Return the error for a program that cannot read the keys of some nodes. `unreadable` names those that can."""
+    name, readers = next(iter(unreadable.items()))
+    writer = record.program_of(name)
+    flag, placeholder = ("--server", "PATH") if record.network is None else ("--image", "IMAGE")
+    upgrade = f"valkey-bootstrap upgrade {record.name} {flag}"
+    hint = f"name a server that can: `{upgrade} {placeholder}`"
+    if writer.path != record.server_path:
+        hint = f"go on with the server that wrote it: `{upgrade} {shlex.quote(writer.path)}`"
+    elif not writer.is_same(program):
+        hint = f"put {writer} back as {writer.path}; or {hint}"
+    return Conflict(
+        f"{program.path} is {program}, which cannot read the data of {listing(list(unreadable), 3)}: "
+        f"that needs {readers}",
+        code="older-server",
+        hint=hint,
+    )
+
+
+def _described(program: ServerInfo, other: ServerInfo) -> str:
+    """Return as much of a program as tells it from another one."""
+    if program.path != other.path:
+        return f"{program} ({program.path})"
+    if str(program) == str(other):
+        return f"{program} (build {program.build.removeprefix('sha256:')[:12]})"
+    return str(program)

@@ -1,0 +1,179 @@
+"""A server's program is replaced, removed, or newer than any that is known."""
+
+import json
+import re
+from pathlib import Path
+
+import pytest
+
+from tests.support.asking import ask
+from tests.support.commands.rigs import opened
+from tests.support.engine.containers import image_of
+from tests.support.external_servers import Servers
+from tests.support.needs import find_server
+
+pytestmark = pytest.mark.servers
+
+
+class Program:
+    """A path at which a package manager installs servers."""
+
+    def __init__(self, folder):
+        self.path = Path(folder, "valkey-server")
+
+    def install(self, version):
+        self.path.unlink(missing_ok=True)
+        self.path.symlink_to(find_server(version))
+        return self.path
+
+    def play(self, name, version, before_start=""):
+        """Install a script that calls itself `name`, and runs a real server after some lines of shell."""
+        self.path.unlink(missing_ok=True)
+        lines = ("#!/bin/sh", f'[ "$1" != --version ] || exec echo "{name} sha=0:0 build=1"', before_start)
+        self.path.write_text("\n".join([*lines, f'exec {find_server(version)} "$@"', ""]))
+        self.path.chmod(0o755)
+        return self.path
+
+
+@pytest.fixture
+def program(tmp_path):
+    return Program(tmp_path)
+
+
+def running_servers(rig):
+    return sorted(node["server"][: len("valkey 9.1")] for node in rig.nodes())
+
+
+@pytest.mark.sampled("yes")
+@pytest.mark.parametrize("appendonly", ["yes", "no"])
+def test_an_older_program_is_refused_and_another_one_can_be_named(processes, program, appendonly):
+    rig = processes
+    rig.ok("--nodes", 2, "--replicas", 1, "--server", program.install("valkey-9.1"), f"--set=appendonly={appendonly}")
+    rig.fill()
+    servers = rig.running()
+    program.install("valkey-8.1")
+    for words in (("restart",), ("set", "tcp-backlog=100"), ("add-node",)):
+        assert "put valkey 9.1" in rig.error(4, "older-server", *words)
+    assert rig.running() == servers
+
+    rig.ok("stop")
+    told = rig.error(4, "older-server", "start")
+    assert ("damaged" in told, rig.running()) == (False, {})
+    rig.ok("upgrade", "--server", find_server("valkey-9.1"))
+    assert rig.kept()
+
+
+def test_files_are_not_called_damaged_if_their_writer_was_not_noted(processes, program):
+    rig = processes
+    rig.ok("--nodes", 1, "--server", program.install("valkey-9.1"))
+    rig.fill()
+    rig.ok("stop")
+    # Earlier versions let another program start nodes, and went on naming the recorded one.
+    (rig.folder / "valkey0" / "program.json").unlink()
+    record = rig.folder / "cluster.json"
+    old = rig.command.ok(
+        "--dry-run", "--survey", "--name", "x", "--server", program.install("redis-7.0"), "--output", "json"
+    )
+    version = json.loads(old)["server"]["version"]
+    record.write_text(re.sub(r'"valkey 9\.1\.\d+"', f'"redis {version}"', record.read_text()))
+    assert "--lose-data" not in rig.error(4, "older-server", "start")
+
+
+def test_a_newer_program_is_announced_and_nodes_of_both_can_be_reshaped(processes, program):
+    rig = processes
+    rig.ok("--nodes", 2, "--server", program.install("valkey-8.1"))
+    rig.fill()
+    program.install("valkey-9.1")
+    told = rig.stderr("restart", "--node", 0)
+    assert (told.count("takes the place of valkey 8.1"), told.count("cannot be undone")) == (1, 1)
+    assert running_servers(rig) == ["valkey 8.1", "valkey 9.1"]
+    assert re.fullmatch(r"valkey 9\.1\.\d+, valkey 8\.1\.\d+", rig.listed()["server"])
+    assert re.search(r"^valkey 8\.1\.\d+: valkey1$", rig.ok("status"), re.MULTILINE)
+
+    # The new node gets slots by a job from one source, and key by key from the other.
+    rig.ok("scale", "--nodes", 3)
+    rig.error(4, "older-server", "reshard", "--from", 0, "--to", 1, "--count", 10)
+    before = rig.running()
+    rig.ok("upgrade", "--server", program.path)
+    assert [name for name, pid in rig.running().items() if pid != before[name]] == ["valkey1"]
+    assert (running_servers(rig), rig.kept()) == (["valkey 9.1"] * 3, True)
+    assert "takes the place" not in rig.stderr("restart", "--node", 1)
+
+
+@pytest.mark.sampled("1-no")
+@pytest.mark.parametrize("appendonly", ["yes", "no"])
+@pytest.mark.parametrize("replicas", [0, 1])
+def test_a_first_node_that_fails_after_its_start_is_put_back(processes, program, replicas, appendonly):
+    rig = processes
+    nodes = ("--nodes", 2, "--replicas", replicas)
+    rig.ok(*nodes, "--server", find_server("valkey-8.1"), "--set", f"appendonly={appendonly}")
+    rig.fill()
+    # It runs and saves, but sends the other node to a wrong port.
+    deaf = """! grep -q '^cluster-enabled' "$1" || set -- "$1" --cluster-announce-bus-port 1"""
+    program.play("Valkey server v=9.1.0", "valkey-9.1", deaf)
+    told = rig.fails(6, "upgrade", "--server", program.path, "--timeout", 6)
+    assert ("runs as before" in told, "damaged" in told) == (True, False)
+    rig.assert_well()
+    assert (running_servers(rig), rig.kept()) == (["valkey 8.1"] * 2, True)
+
+
+def test_a_redis_that_demands_the_setting_for_its_bus_gets_it(processes, program):
+    setting = "cluster-bus-port-protected-mode"
+    demands = f"""! grep -q '^cluster-enabled' "$1" || grep -q '^{setting} "no"' "$1" || exit 1
+    sed -i '/^{setting}/d' "$1\""""
+    processes.ok("--nodes", 2, "--server", program.play("Redis server v=8.12.0", "redis-7.0", demands))
+    assert processes.json("set")["by_hand"] == {}
+
+
+def test_a_server_that_is_newer_than_the_tables_is_asked(processes, program, tmp_path):
+    rig = processes
+    rig.ok("--nodes", 1, "--server", find_server("valkey-8.1"), "--zones", "a")
+    rig.fill()
+    # It lacks two settings that the table expects, and writes the old format.
+    future = program.play("Valkey server v=12.0.0", "valkey-8.1")
+    told = rig.stderr("upgrade", "--server", future)
+    assert "it is not known whether this can be undone" in told
+    rig.ok("save", tmp_path / "backup")
+    ask(rig.ports()[0], "FLUSHALL")
+    rig.ok("load", tmp_path / "backup")
+    assert rig.kept()
+
+
+@pytest.mark.docker
+def test_new_containers_get_the_image_of_the_others_until_an_upgrade(containers):
+    rig = containers
+    images = rig.engine.images
+    tag = f"{rig.name}:latest"
+    images.get(image_of("valkey-8.1")).tag(tag)
+    try:
+        rig.ok("--nodes", 1, "--image", tag)
+        rig.fill()
+        images.get(image_of("valkey-9.1")).tag(tag)
+        rig.ok("add-node")
+        assert running_servers(rig) == ["valkey 8.1"] * 2
+        assert "cannot be undone" in rig.stderr("upgrade", "--image", tag)
+        assert (running_servers(rig), rig.kept()) == (["valkey 9.1"] * 2, True)
+        assert rig.listed()["server"].startswith("valkey 9.1")
+    finally:
+        images.remove(tag, force=True)
+
+
+@pytest.mark.thorough
+def test_valkey_8_and_redis_8_never_meet(command, tmp_path):
+    servers = Servers(tmp_path / "servers")
+    try:
+        valkey, redis = (servers.start(binary=find_server(each)).address for each in ("valkey-8.1", "redis-8.8"))
+        assert "(incompatible-servers)" in command.fails(4, "form", valkey, redis)
+        command.ok("form", valkey)
+        assert "(incompatible-servers)" in command.fails(4, "add-node", redis, "-c", valkey)
+    finally:
+        servers.close()
+
+
+@pytest.mark.thorough
+def test_a_replica_gets_no_primary_whose_copy_it_cannot_read(tmp_path, program):
+    with opened("process", tmp_path / "state") as rig:
+        rig.ok("--nodes", 3, "--replicas", 2, "--server", program.install("valkey-8.1"))
+        program.install("valkey-9.0")
+        assert "its new primary" in rig.error(4, "older-server", "scale", "--nodes", 4, "--replicas", 1)
+        assert rig.json("status")["unfinished"] is None

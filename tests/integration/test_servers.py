@@ -1,0 +1,143 @@
+"""Each server does what the tables say, takes the usual commands, and is upgraded or refused as the manual says.
+
+`VALKEY_BOOTSTRAP_TESTS_IMAGE` adds an image to the servers, such as the newest official one.
+"""
+
+import os
+import re
+from dataclasses import replace
+from functools import partial
+from itertools import permutations
+
+import pytest
+
+from tests.support.asking import ask
+from tests.support.commands.rigs import opened
+from tests.support.needs import ALL_VERSIONS, find_server
+from tests.support.paths import PROJECT
+from valkey_bootstrap.planning import server_facts
+from valkey_bootstrap.runtimes.binaries import find_server as read_server
+from valkey_bootstrap.runtimes.trial_runs import starts_with, written_format
+
+pytestmark = pytest.mark.servers
+
+IMAGE = os.environ.get("VALKEY_BOOTSTRAP_TESTS_IMAGE")
+
+VALUES = [
+    "SET string value",
+    "RPUSH list a b",
+    "SADD set a b",
+    "SADD numbers 1 2",
+    "ZADD sorted 1.5 a",
+    "HSET hash a b",
+    "XADD stream 1-1 a b",
+    "XADD stream 2-1 a b",
+    "XGROUP CREATE stream group 0",
+    "XREADGROUP GROUP group reader STREAMS stream >",
+]
+NEWER_VALUES = [
+    "HSETEX expiring EX 100000 FIELDS 1 a b",
+    "XNACK stream group FAIL IDS 1 1-1",
+    "XCFGSET stream IDMP-DURATION 86400",
+    "XADD stream IDMP producer first * a b",
+    "ARSET array 5 short 12 1.5 a-text-that-is-not-short",
+    "ARSET array 100000000000 far",
+    "ARINSERT inserted a b",
+    "VADD vectors VALUES 2 1 2 element",
+]
+"""Commands that only some servers know."""
+
+
+@pytest.mark.sampled("valkey-9.1")
+@pytest.mark.parametrize("version", ALL_VERSIONS)
+def test_the_tables_say_what_the_server_answers(version):
+    server = read_server(find_server(version))
+    assert not server_facts.is_untested(server)
+    assert written_format(server.path, os.environ) == server_facts.listed_format(server)
+    # A server that seems to be the newest of its kind is asked for every setting.
+    newest = replace(server, version=(99, 0, 0))
+    asked = server_facts.ask_for_settings(newest, partial(starts_with, server.path, os.environ))
+    assert asked == server_facts.listed_settings(server)
+
+
+def write_all_types(port):
+    """Write a key of each type that the server has. Return what `describe_keys` does."""
+    for line in VALUES + NEWER_VALUES:
+        words = line.split()
+        if line in VALUES or words[0].lower() in ask(port, "ACL", "CAT", "write"):
+            ask(port, *words)
+    return describe_keys(port)
+
+
+def describe_keys(port):
+    found = {key: ask(port, "TYPE", key) for key in ask(port, "KEYS", "*")}
+    found["pending"] = ask(port, "XPENDING", "stream", "group")
+    if "array" in found:
+        found["elements"] = ask(port, "ARMGET", "array", 5, 6, 7, 8, 100000000000)
+    return found
+
+
+@pytest.mark.slow
+@pytest.mark.thorough
+@pytest.mark.parametrize("server", [*ALL_VERSIONS, *(["image"] if IMAGE else [])])
+def test_a_life_of_a_cluster(tmp_path, server):
+    runtime, version = ("docker", "valkey-9.1") if server == "image" else ("process", server)
+    with opened(runtime, tmp_path / "state", version) as rig:
+        rig.ok("--nodes", 1, *(("--image", IMAGE) if server == "image" else ()))
+        (port,) = rig.ports()
+        keys = write_all_types(port)
+        assert "warning" not in rig.stderr("save", tmp_path / "backup")
+        ask(port, "FLUSHALL")
+        rig.ok("load", tmp_path / "backup")
+        assert describe_keys(port) == keys
+
+        rig.fill()
+        rig.ok("scale", "--nodes", 6, "--replicas", 1)
+        assert rig.json("set", "tcp-backlog=400", "maxmemory=1gb")["by_hand"] == {}
+        rig.ok("kill", 0)
+        rig.ok("heal")
+        rig.ok("stop")
+        rig.ok("start")
+        assert rig.json("doctor")["findings"] == []
+        rig.ok("scale", "--nodes", 1, "--replicas", 0)
+        assert rig.kept()
+        assert describe_keys(port).items() >= keys.items()
+
+
+@pytest.mark.thorough
+def test_a_new_cluster_gets_the_vector_sets_of_a_backup(tmp_path):
+    with opened("process", tmp_path / "state", "redis-8.8") as rig:
+        rig.ok("--nodes", 1)
+        keys = write_all_types(rig.ports()[0])
+        rig.ok("save", tmp_path / "backup")
+        rig.ok("delete")
+        rig.ok("--nodes", 1, "--from", tmp_path / "backup")
+        assert describe_keys(rig.ports()[0]) == keys
+
+
+def documented_upgrade(old, new):
+    """Return the cell of the manual's table."""
+    rows = re.findall(r"^\| (?:from|Redis|Valkey) .*\|$", (PROJECT / "docs" / "servers.md").read_text(), re.MULTILINE)
+    cells = [[cell.strip().lower().replace(" ", "-") for cell in row.strip("|").split("|")] for row in rows]
+    header = next(row for row in cells if row[0].startswith("from"))
+    return next(row for row in cells if row[0] == old)[header.index(new)]
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(("old", "new"), list(permutations(ALL_VERSIONS, 2)))
+def test_an_upgrade_works_or_is_refused_before_anything_stops(tmp_path, old, new):
+    with opened("process", tmp_path / "state", old) as rig:
+        rig.ok("--nodes", 4, "--replicas", 1)
+        rig.fill()
+        servers = rig.running()
+        done = rig("upgrade", "--server", find_server(new))
+        if done.returncode == 0:
+            result = "one-way" if "cannot be undone" in done.stderr else "yes"
+            assert {node["server"].rpartition(".")[0] for node in rig.nodes()} == {new.replace("-", " ")}
+        else:
+            result = "refused"
+            assert (done.returncode, rig.running()) == (4, servers), done.stderr
+        assert result == documented_upgrade(old, new)
+        rig.ok("stop")
+        rig.ok("start")
+        assert rig.kept()
