@@ -183,6 +183,8 @@ EXPECTED_REFUSALS = (
     "Unknown node",
     # The first request for a failover may have succeeded after all.
     "send CLUSTER FAILOVER to a replica",
+    # A replica may have begun to load its copy.
+    "LOADING ",
 )
 """Errors of servers whose state has changed between the poll and the command. The next poll shows the new state."""
 

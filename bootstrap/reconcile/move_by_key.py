@@ -48,6 +48,11 @@ SIDE_BY_SIDE = 2
 LOOKAHEAD_KEYS = 4000
 """About how many keys are listed in one round trip."""
 
+GOSSIP_SECONDS = 10.0
+"""How long a source or a target may refuse keys because it does not know the owner of every slot."""
+
+_GOSSIP_POLL_SECONDS = 0.1
+
 MIGRATE_SECONDS = 3.0
 """Seconds that a source waits for a target that does not answer. The source serves no clients while it waits."""
 
@@ -295,6 +300,14 @@ class KeyMove:
         """Repeat a MIGRATE that failed, if that can help. Otherwise raise `NodeFailed`."""
         sender = self.ends.sender
         target = self.ends.target
+        # A node may hear that another source has become a replica before it hears who has its last slots.
+        deadline = anyio.current_time() + GOSSIP_SECONDS
+        while "CLUSTERDOWN" in error.text and anyio.current_time() < deadline:
+            await anyio.sleep(_GOSSIP_POLL_SECONDS)
+            (reply,) = await sender.ask(timed(command, MIGRATE_SECONDS))
+            if not isinstance(reply, ServerError):
+                return
+            error = reply
         if error.text.startswith("IOERR") or "BUSYKEY" in error.text:
             # IOERR: the target is gone, or needs long for a large value. BUSYKEY: the target already has the key, but
             # its reply to an earlier MIGRATE did not reach the source. As long as the source has a key, clients change

@@ -34,3 +34,10 @@ def test_keys_at_a_target_that_no_longer_imports_their_slot_stay_reachable(comma
     command.ok("rebalance")
     (owner,) = [node for node in (source, target) if node.slots >> SLOT & 1]
     assert owner.data["db0"] == {"{b}left": "1", "{b}moved": "2"}
+
+
+def test_keys_are_sent_again_if_the_source_has_missed_an_owner_for_a_moment(command):
+    command.fill()
+    command.servers["valkey0"].refuse(("MIGRATE",), "CLUSTERDOWN The cluster is down", times=2)
+    command.ok("reshard", "--from", 0, "--to", 1, "--count", 500)
+    assert (command.kept(), command.servers["valkey0"].refusal(("MIGRATE",))) == (True, None)
