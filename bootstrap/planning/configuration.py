@@ -124,6 +124,11 @@ def saves_nothing(settings: Mapping[str, str]) -> bool:
     return "nosave" in at_stop or (values.get("save") == "" and "save" not in at_stop)
 
 
+def relies_on_snapshots(settings: Mapping[str, str]) -> bool:
+    """Return whether servers keep their keys in snapshots, which they write from time to time and when they stop."""
+    return not (saves_every_write(settings) or saves_nothing(settings))
+
+
 def server_modules(spec: ClusterSpec, server: ServerInfo) -> tuple[tuple[str, ...], ...]:
     """Return the modules of the image and of the specification. If both have a path, the latter gives arguments."""
     of_image: dict[str, tuple[str, ...]] = {path: (path,) for path in server.modules}

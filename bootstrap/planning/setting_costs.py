@@ -6,6 +6,7 @@ delete all keys of a server, or lock this tool out. Everything else is the user'
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from enum import Enum
@@ -19,6 +20,11 @@ from valkey_bootstrap.planning.usage import Usage
 
 _SMALLEST_SERVER_BYTES = MEGABYTE
 """No supported server needs less memory than this when it is empty."""
+
+_USUAL_SERVER_BYTES = 3 * MEGABYTE
+"""What Valkey needs when it is empty."""
+
+_SMALL_BACKLOG = {"repl-backlog-size": "1mb"}
 
 _OWN_CONNECTIONS = 2
 """How many connections this tool opens to a node when it proves a cluster."""
@@ -137,36 +143,53 @@ def _memory_limit(case: Case) -> Cost | None:
     if not _evictable_keys(case, usage):
         return Cost(f"{too_small}: it will refuse writes")
     if case.stopped:
-        return Cost(f"{too_small}: it will evict keys at its next start")
+        return Cost(f"{too_small}: it will evict keys when it starts")
     # The command says afterwards how many keys were evicted.
     return None
 
 
 def _no_room_for_keys(case: Case, limit: int, needed: int) -> Cost:
     """Return the cost of a limit that even a server without keys exceeds."""
-    meant = {"maxmemory": _meant_memory(case, limit, needed)}
-    too_small = f"maxmemory of {megabytes(limit)} is less than an empty server needs"
+    meant = _meant_for_memory(case, limit, needed)
     usage = case.usage
     if usage is None:
+        text = f"maxmemory of {megabytes(limit)} is less than an empty server needs: it can hold no key"
         # The proof of a new cluster writes a key.
-        return Cost(f"{too_small}: it can hold no key", fatal=case.new, meant=meant)
+        return Cost(text, fatal=case.new, meant=meant)
     too_small = f"maxmemory of {megabytes(limit)} is less than the {megabytes(needed)} that {case.node} needs"
     too_small += " without keys"
     if usage.backlog_bytes > MEGABYTE:
-        too_small += ", with its repl-backlog-size"
-    if _evictable_keys(case, usage) == usage.keys > 0:
+        too_small += ", with its backlog for replicas"
+    evictable = _evictable_keys(case, usage)
+    if evictable == usage.keys > 0:
         return Cost(f"{too_small}: it would evict every key", fatal=True, meant=meant)
+    if evictable:
+        return Cost(f"{too_small}: it will evict every key with an expiry time, and refuse writes", meant=meant)
     return Cost(f"{too_small}: it will refuse writes", meant=meant)
 
 
-def _meant_memory(case: Case, limit: int, needed: int) -> str:
-    """Return the same number in megabytes if it had a smaller unit or none. Otherwise return a limit that is enough."""
-    for unit in (1024, 1):
-        number, rest = divmod(limit, unit)
-        if limit < _SMALLEST_SERVER_BYTES and not rest and number * MEGABYTE > needed:
-            return f"{number}mb"
+def _meant_for_memory(case: Case, limit: int, needed: int) -> dict[str, str]:
+    """Return the values that the user probably meant with a limit that leaves no room for keys."""
+    # Case 1: the unit is missing or too small.
+    typed = re.fullmatch(r"(?P<number>\d+)(b|k|kb)?", case.settings.get("maxmemory", "").lower())
+    if typed and limit < _SMALLEST_SERVER_BYTES // 2 and int(typed["number"]) * MEGABYTE > needed:
+        return {"maxmemory": f"{typed['number']}mb"}
+    # Case 2: the backlog takes the room.
+    if case.usage and limit > case.usage.bytes_without_keys(most_backlog=MEGABYTE):
+        return _SMALL_BACKLOG
     used = case.usage.used_bytes if case.usage else needed
-    return f"{2 * used // MEGABYTE + 1}mb"
+    return {"maxmemory": f"{2 * used // MEGABYTE + 1}mb"}
+
+
+def _growing_backlog(case: Case) -> Cost | None:
+    """The backlog for replicas grows with the writes, and counts against the limit."""
+    limit = case.number("maxmemory")
+    backlog = case.number("repl-backlog-size")
+    needed_now = case.usage.bytes_without_keys(most_backlog=backlog) if case.usage else _SMALLEST_SERVER_BYTES
+    if not case.replicas or not needed_now <= limit < _USUAL_SERVER_BYTES + backlog:
+        return None
+    text = f"maxmemory of {megabytes(limit)} leaves no room for keys once the backlog has grown to {megabytes(backlog)}"
+    return Cost(text, meant=_SMALL_BACKLOG if backlog > MEGABYTE else {})
 
 
 def evicts(case: Case) -> bool:
@@ -309,6 +332,7 @@ KEYS, ACCESS, DISK = Stake
 # fmt: off
 COSTS = (
     Row(("maxmemory", "maxmemory-policy"), KEYS, _memory_limit),
+    Row(("maxmemory", "repl-backlog-size"), KEYS, _growing_backlog),
     Row(("cluster-databases",), KEYS, _fewer_databases),
     Row(("replica-ignore-maxmemory",), KEYS, _evicting_replicas),
     Row(("repl-diskless-load",), KEYS,
@@ -326,6 +350,8 @@ COSTS = (
     Row(("appendonly", "save", "shutdown-on-sigterm"), DISK, _unsaved_writes),
     Row(("shutdown-on-sigterm",), DISK,
         _if_word("shutdown-on-sigterm", "force", "lets a server stop although it cannot save its keys")),
+    Row(("shutdown-on-sigterm",), DISK,
+        _if_word("shutdown-on-sigterm", "safe", "keeps `stop` from stopping primaries")),
     Row(("aof-load-truncated",), DISK,
         _if_word("aof-load-truncated", "no", "keeps a server from starting if it crashed in the middle of a write")),
 )

@@ -20,12 +20,14 @@ from valkey_bootstrap.planning.moves import SlotMove, split
 from valkey_bootstrap.planning.plan import PlannedNode
 from valkey_bootstrap.planning.slots import SlotRange, common, count, expand
 from valkey_bootstrap.reconcile.abilities import moving_ranges, with_formats
+from valkey_bootstrap.reconcile.census import take_census
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.move_by_job import JobMoves, wait_for_jobs
 from valkey_bootstrap.reconcile.nodes import Unreachable
 from valkey_bootstrap.reconcile.rules.batches import slots_in_job
 from valkey_bootstrap.reconcile.rules.migrations import Migration, lost_keys, modules_allow_jobs
+from valkey_bootstrap.reconcile.rules.room import may_evict
 from valkey_bootstrap.reconcile.rules.topology import without
 from valkey_bootstrap.reconcile.rules.views import NodeView, Silent, View, Views, answering_nodes, parse_info
 
@@ -73,12 +75,15 @@ async def move_slots(  # noqa: PLR0913 - the last four are optional
         ends = _answers(views, [name for move in moves for name in (move.source, move.target)])
         able = await _able(clients, ends)
 
+        evicting = await _evicting_targets(clients.only(able), moves)
         by_key: list[SlotMove] = []
 
         async def move_by_jobs(source: str) -> None:
             for move in (move for move in moves if move.source == source):
                 left = move.slots
-                if {source, move.target} <= able:
+                # Only jobs move the keys of other databases.
+                only_first_database = ends[source].keys.keys() <= {"db0"}
+                if {source, move.target} <= able and not (move.target in evicting and only_first_database):
                     left = await _move_by_jobs(clients, move, ends, progress, at_once)
                 if left:
                     by_key.append(replace(move, slots=left))
@@ -95,6 +100,20 @@ async def move_slots(  # noqa: PLR0913 - the last four are optional
         # A server refuses jobs while it has open slots, and the other way round. So the two kinds take turns.
         await together(partial(move_by_jobs, source) for source in dict.fromkeys(move.source for move in moves))
         await together(partial(move_by_key, source) for source in dict.fromkeys(move.source for move in by_key))
+
+
+async def _evicting_targets(clients: Clients, moves: Sequence[SlotMove]) -> set[str]:
+    """Return the targets that may have to evict keys. They get theirs one by one.
+
+    A server cannot evict what a job is importing. It would evict all of its own keys instead, and then give up the job.
+    """
+    census = await take_census(clients)
+    found = set()
+    for target in {move.target for move in moves} & census.keys():
+        sources = {move.source for move in moves if move.target == target} & census.keys()
+        if may_evict(census[target], [census[name] for name in sources]):
+            found.add(target)
+    return found
 
 
 async def _move_by_jobs(

@@ -1,5 +1,6 @@
 """Settings that servers accept, although they cost keys, the way in, or what is on disk."""
 
+import random
 import re
 
 import pytest
@@ -10,7 +11,8 @@ from tests.support.commands.rigs import opened
 pytestmark = pytest.mark.servers
 
 CACHE = ("--set", "maxmemory-policy=allkeys-lru")
-VALUE = "x" * 4000
+VALUE = random.Random(0).randbytes(4000)
+"""Servers cannot compress it when they send it."""
 
 
 def fill_megabytes(rig, keys):
@@ -71,6 +73,23 @@ def test_a_move_that_runs_out_of_memory_can_be_finished(tmp_path, version):
         assert "scale --nodes 1" in rig.json("status")["unfinished"]
         rig.ok("scale", "--nodes", 1)
         assert key_count(rig) == 2400
+
+
+def test_a_full_cache_that_gets_more_slots_keeps_a_part_of_all_keys(processes):
+    rig = processes
+    rig.ok("--nodes", 4, "--replicas", 1, "--set", "maxmemory=12mb", "--set", "repl-backlog-size=1mb", *CACHE)
+    fill_megabytes(rig, 5000)
+    before = key_count(rig)
+    told = rig.stderr("scale", "--nodes", 2, "--allow-eviction")
+    assert key_count(rig) == pytest.approx(before / 2, rel=0.3)
+    assert evicted(told) == pytest.approx(before - key_count(rig), abs=100)
+
+
+def test_the_backlog_counts_for_the_keys_that_will_arrive(processes):
+    rig = processes
+    rig.ok("--nodes", 4, "--replicas", 1, "--set", "maxmemory=20mb", *CACHE)
+    fill_megabytes(rig, 2800)
+    rig.error(4, "no-room", "scale", "--nodes", 2)
 
 
 def test_the_fewest_clients_that_are_allowed_let_this_tool_in(processes):
@@ -148,6 +167,8 @@ def test_values_mean_what_they_mean_to_the_server(processes):
     ask(port, "CONFIG", "SET", "hz", 30)
     assert rig.json("set")["by_hand"] == {rig.node(0): {"hz": "30"}}
     assert setting(port, "hz") == "30"
+    ask(port, "SET", "key", "old")
+    ask(port, "SAVE")
     assert "save nothing" in rig.stderr("stop")
-    rig.ok("start")
+    assert "starts with the keys of its snapshot" in rig.stderr("start")
     assert setting(port, "client-output-buffer-limit") == limits

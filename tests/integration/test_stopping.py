@@ -37,12 +37,13 @@ def test_a_full_disk_is_named_at_once(small_disk, version):
         servers = rig.running()
         fill_up(small_disk)
         assert "SHUTDOWN NOSAVE" in rig.error(5, "does-not-end", "stop")
-        assert "its disk is full" in rig.error(5, "cannot-save", "restart")
+        assert "the disk is full" in rig.error(5, "cannot-save", "restart")
         assert "free some space" in rig.error(3, "state-root", "set", "appendonly=no")
         assert (rig.running(), setting(rig.ports()[0], "appendonly")) == (servers, "yes")
         (small_disk / "ballast").unlink()
         rig.ok("restart")
         assert rig.kept()
+        rig.ok("call", "--node", 0, "SHUTDOWN", "NOSAVE")
 
 
 def test_a_server_that_saves_slowly_is_waited_for(processes):

@@ -1,5 +1,7 @@
 """Every change proves that the keys are still there, and leaves all nodes as they were if a setting fails."""
 
+import re
+
 import pytest
 
 from valkey_bootstrap.operations.maintain.restart import RollingRestart
@@ -29,7 +31,7 @@ def test_a_shard_that_has_become_empty_is_an_error(command, monkeypatch):
     command.fill()
     during_the_restart(monkeypatch, lambda: command.servers.simulation.flush("valkey1"))
     told = command.fails(5, "restart")
-    assert "keys of valkey1 are gone, although no client has deleted them (keys-lost)" in told
+    assert re.search(r"valkey1 had \d+ keys and is empty now, although no client has deleted any \(keys-lost\)", told)
     # The command has stopped at once.
     assert sum(server.restarts for server in command.servers) == 0
 
@@ -142,3 +144,30 @@ def test_a_command_says_first_that_clients_cannot_write(command, words, when):
 def test_a_fault_says_first_that_no_replica_will_take_over(command):
     command.ok(*SIX, "--set", "cluster-replica-no-failover=yes")
     assert "valkey4 will not take over" in command("kill", 0, "--no-wait").stderr
+
+
+def test_a_command_that_fails_still_says_what_was_evicted(command):
+    command.ok("--nodes", 2, *CACHE)
+    command.fill()
+    limit = str(USED_MEMORY + 1000)
+    command.servers["valkey1"].refuse(("CONFIG", "SET", "maxmemory", limit), "not this value")
+    assert re.search(r"warning: valkey0 evicted \d+ keys", command.fails(5, "set", f"maxmemory={limit}"))
+
+
+def test_a_client_that_was_busy_may_delete_the_last_key_just_before_a_restart(command, monkeypatch):
+    command.ok("--nodes", 1)
+    command.fill(1)
+    check, control = RollingRestart.check, command.runtime.control
+
+    async def write_and_check(*args):
+        command.servers.answer(command.servers["valkey0"], ("DEL", "other"))
+        await check(*args)
+
+    async def delete_and_stop(*args, **more):
+        command.servers.answer(command.servers["valkey0"], ("DEL", "key0"))
+        await control(*args, **more)
+
+    monkeypatch.setattr(RollingRestart, "check", write_and_check)
+    monkeypatch.setattr(command.runtime, "control", delete_and_stop)
+    command.ok("restart")
+    assert command.kept(0)

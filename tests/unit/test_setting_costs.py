@@ -27,7 +27,9 @@ EXAMPLES = [
     ({**LRU, "maxmemory": "100"}, usage(), "refused"),
     ({**LRU, "maxmemory": "100"}, usage(keys=0), "warning"),
     ({**LRU, "maxmemory": "100"}, usage(leads=False), None),
-    ({**LRU, "maxmemory": "8mb"}, usage(), None),
+    ({**LRU, "maxmemory": "20mb"}, usage(), None),
+    ({**LRU, "maxmemory": "8mb"}, usage(), "warning"),
+    ({**LRU, "maxmemory": "20mb", "repl-backlog-size": "100mb"}, usage(), "warning"),
     ({**LRU, "maxmemory": "8mb"}, usage(backlog=10 * MEGABYTE), "refused"),
     ({**LRU, "maxmemory": "8mb", "repl-backlog-size": "1mb"}, usage(backlog=10 * MEGABYTE), None),
     ({**LRU, "maxmemory": "0"}, usage(), None),
@@ -55,6 +57,7 @@ EXAMPLES = [
     ({"appendonly": "no"}, usage(), "warning"),
     ({"save": ""}, usage(), None),
     ({"shutdown-on-sigterm": "now force"}, usage(), "warning"),
+    ({"shutdown-on-sigterm": "safe"}, usage(), "warning"),
     ({"aof-load-truncated": "no"}, usage(), "warning"),
 ]
 
@@ -69,7 +72,7 @@ def test_each_row_has_an_example():
     assert [row.settings for row in COSTS if not any(map(row.judge, costly))] == []
 
 
-@pytest.mark.parametrize(("given", "meant"), [("100", "100mb"), ("64kb", "64mb"), ("2mb", "101mb"), ("1", "101mb")])
+@pytest.mark.parametrize(("given", "meant"), [("100", "100mb"), ("64k", "64mb"), ("1m", "101mb"), ("1", "101mb")])
 def test_the_limit_that_was_probably_meant(given, meant):
     ((_, cost),) = find_costs([Case({**LRU, "maxmemory": given}, 6, 1, "valkey0", usage())], ["maxmemory"])
     assert cost.meant == {"maxmemory": meant}

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any, Literal
 
 from valkey_bootstrap.concurrency import run_per_node
-from valkey_bootstrap.errors import UsageError
+from valkey_bootstrap.errors import BootstrapError, UsageError
 from valkey_bootstrap.operations.lookup.host_names import by_host_names
 from valkey_bootstrap.operations.observe.status import NodeStatus, describe_nodes
 from valkey_bootstrap.planning.plan import Node, Role
@@ -69,11 +69,18 @@ async def call(
         replies, errors = await run_per_node(chosen, lambda name: clients.read(name, command, within=limits[name]))
     answers = []
     for name in chosen:
-        if name in errors:
+        if name in errors and _has_shut_down(command, errors[name]):
+            answers.append(Answer(name, roles[name], "OK"))
+        elif name in errors:
             answers.append(Answer(name, roles[name], None, error_text(name, errors[name])))
         else:
             answers.append(_answer_from_reply(name, roles[name], replies[name][0]))
     return answers
+
+
+def _has_shut_down(command: Command, error: BootstrapError) -> bool:
+    """Return whether a server has obeyed `SHUTDOWN`. It sends no reply then."""
+    return command[0].upper() == "SHUTDOWN" and "connection closed by server" in error.message
 
 
 async def _owner_of_first_key(

@@ -29,7 +29,11 @@ from valkey_bootstrap.operations.state.cluster_state import ClusterState, is_rec
 from valkey_bootstrap.operations.state.fault_kinds import MEMORY_SETTINGS
 from valkey_bootstrap.operations.state.frame import Change, changing
 from valkey_bootstrap.operations.state.table import Intent
-from valkey_bootstrap.planning.configuration import DEFAULT_SETTINGS, saves_every_write, saves_nothing
+from valkey_bootstrap.planning.configuration import (
+    DEFAULT_SETTINGS,
+    relies_on_snapshots,
+    saves_every_write,
+)
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
 from valkey_bootstrap.planning.settings import (
     FILE_SETTINGS,
@@ -261,7 +265,8 @@ async def _undo(old: OldSettings, earlier: Sequence[UnfinishedSet], request: _Re
         finish = set_command(restart.cluster.name, request.given, request.unset)
         restart.reporter.warn(f"not all nodes got their old settings back: {second.message}; to go on: `{finish}`")
     else:
-        if not isinstance(error, UsageError):
+        # A refusal has changed nothing.
+        if not isinstance(error, UsageError | Conflict):
             error.hint = "; ".join(filter(None, ("all nodes have their old settings", error.hint)))
 
 
@@ -275,10 +280,8 @@ async def _old_settings(before: RollingRestart, request: _Request, survey: _Surv
 
 
 async def _write_snapshots(before: RollingRestart, after: RollingRestart, survey: _Survey) -> None:
-    """Write the snapshots with which servers start once they do not read their append-only files any more."""
-    old = before.plan.spec.settings
-    new = after.plan.spec.settings
-    if saves_every_write(old) and not saves_every_write(new) and not saves_nothing(new):
+    """Write snapshots if servers will start from these, and have not done so. Those that they have may be very old."""
+    if relies_on_snapshots(after.plan.spec.settings) and not relies_on_snapshots(before.plan.spec.settings):
         await write_anew(SNAPSHOT, after.cluster, survey.running, after.reporter)
 
 

@@ -15,7 +15,7 @@ from valkey_bootstrap.operations.forming.newcomers import copy_functions
 from valkey_bootstrap.operations.observe.status import not_in_time
 from valkey_bootstrap.operations.reshape.servers import ChangeOptions
 from valkey_bootstrap.operations.servers.saving import SNAPSHOT, write_anew
-from valkey_bootstrap.planning.configuration import saves_every_write
+from valkey_bootstrap.planning.configuration import relies_on_snapshots
 from valkey_bootstrap.planning.moves import SlotMove
 from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.reconcile.clients import Clients
@@ -109,7 +109,7 @@ async def _move(
 
 async def _save_moved_keys(cluster: Deployment, targets: Clients, reporter: Reporter) -> None:
     """Write snapshots of the new owners, if servers start from these. The keys were only in those of the old ones."""
-    if not isinstance(cluster, Managed) or cluster.saves_nothing or saves_every_write(cluster.spec.settings):
+    if not isinstance(cluster, Managed) or not relies_on_snapshots(cluster.spec.settings):
         return
     try:
         await write_anew(SNAPSHOT, cluster, targets, reporter)

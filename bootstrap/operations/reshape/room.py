@@ -91,20 +91,22 @@ async def _count_keys(names: Collection[str], census: Census, clients: Clients) 
 
 def _refusal(found: Sequence[Overflow], settings: dict[str, str], cluster: Deployment) -> Conflict:
     first = found[0]
+    enough = int(max(each.needed for each in found) * _HEADROOM) // MEGABYTE + 1
+    raise_limit = f"first raise the limit: `{raise_limit_command(cluster, f'{enough}mb')}`"
     if first.limit != int(settings.get("maxmemory", 0)):
         effect = "its container would be killed"
         hint = "keep more primaries, or delete keys"
+    elif settings.get("maxmemory-policy", "noeviction") == "noeviction":
+        effect = "the move would stop halfway"
+        hint = raise_limit
     else:
         effect = "it would evict keys"
-        enough = int(max(each.needed for each in found) * _HEADROOM) // MEGABYTE + 1
-        hint = f"first raise the limit: `{raise_limit_command(cluster, f'{enough}mb')}`"
-        if settings.get("maxmemory-policy", "noeviction") == "noeviction":
-            effect = "the move would stop halfway"
+        hint = f"{raise_limit}; or go ahead with --allow-eviction"
     return Conflict(
         f"the keys will not fit into the memory of {first.node}: {effect}",
         code="no-room",
         nodes={each.node: _numbers(each) for each in found},
-        hint=f"{hint}; or go ahead with --allow-eviction",
+        hint=hint,
     )
 
 

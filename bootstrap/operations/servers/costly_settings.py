@@ -7,6 +7,8 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 
+import anyio
+
 from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.errors import BootstrapError, Conflict, UsageError
 from valkey_bootstrap.events import Reporter
@@ -16,7 +18,7 @@ from valkey_bootstrap.operations.servers.long_waits import finish_anyway
 from valkey_bootstrap.operations.servers.saving import APPEND_ONLY, SNAPSHOT, write_anew
 from valkey_bootstrap.operations.servers.starting import start_existing
 from valkey_bootstrap.operations.servers.stopping import stop_servers
-from valkey_bootstrap.planning.configuration import saves_every_write
+from valkey_bootstrap.planning.configuration import relies_on_snapshots, saves_every_write
 from valkey_bootstrap.planning.setting_costs import Case, Cost, Stake, Wording, find_costs, judged_settings, tightened
 from valkey_bootstrap.planning.settings import with_changes
 from valkey_bootstrap.planning.slots import gaps
@@ -24,10 +26,14 @@ from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.census import take_census
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Managed
+from valkey_bootstrap.reconcile.loop import poll_seconds
 from valkey_bootstrap.reconcile.rules.census import Census, leaders
+from valkey_bootstrap.reconcile.rules.views import answering_nodes
 from valkey_bootstrap.reconcile.tuning import read_settings
 
 _DATABASES = "cluster-databases"
+
+_FOLLOW_SECONDS = 4.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,9 +122,21 @@ async def _running_for_a_moment(
             async with cluster.clients() as clients:
                 formation = Formation.of(cluster, plan, clients, reporter.warnings_only(), Deadline.after(timeout))
                 await start_existing(formation, cluster.runtime, only=names)
+                if relies_on_snapshots(settings):
+                    await _await_replicas(clients.only({*names, *cluster.record.running}))
         yield
     finally:
         await finish_anyway(stop_again, reporter, until=f"{listing(names, 3)} stopped again")
+
+
+async def _await_replicas(clients: Clients) -> None:
+    """Give replicas a moment to follow their primaries. Otherwise their snapshots could not be compared any more."""
+    with anyio.move_on_after(_FOLLOW_SECONDS):
+        while True:
+            nodes = answering_nodes(await clients.poll())
+            if not any(view.link == "down" for view in nodes.values()):
+                return
+            await anyio.sleep(poll_seconds(len(nodes)))
 
 
 def _refuse_or_warn(cases: list[Case], new: NewSettings, reporter: Reporter) -> None:

@@ -23,7 +23,7 @@ def noting_if_slow(reporter: Reporter, message: str) -> AbstractAsyncContextMana
 
 
 async def finish_anyway(call: Callable[[], Coroutine[Any, Any, object]], reporter: Reporter, until: str) -> None:
-    """Run a call to its end. If the command is interrupted meanwhile, say at once `until` what it goes on."""
+    """Run a call to its end. If the command is interrupted meanwhile, a note says that it waits `until` then."""
     finished = False
 
     async def note_interruption() -> None:

@@ -119,14 +119,14 @@ async def cannot_save(cluster: Managed, name: str, reply: str = "") -> NodeFaile
     if cluster.record.folder:
         free_space = f"free some space on the disk of {cluster.record.folder}"
     if shows_full_disk(reply + log):
-        reason = "its disk is full"
+        reason = "the disk is full"
         hint = free_space
     else:
         # On a full disk, the log may lack the reason, too.
-        reason = "its disk may be full or read-only"
+        reason = "the disk may be full or read-only"
         hint = f"see why: `valkey-bootstrap logs {name}`; {free_space}"
     return NodeFailed(
-        f"{name} cannot save its keys: {reason}",
+        f"{name} cannot save: {reason}",
         code="cannot-save",
         nodes={name: reason},
         hint=f"{hint}; then run the same command again",

@@ -53,7 +53,7 @@ async def stop_servers(cluster: Managed, running: Sequence[str], reporter: Repor
     async with cluster.clients() as clients, beside(note_wait):
         _, errors = await run_per_node(running, stop)
     if errors:
-        raise _not_stopped(errors)
+        raise _not_stopped(cluster.name, errors)
     return tuple(running)
 
 
@@ -89,21 +89,21 @@ async def _refusal(name: str, cluster: Managed, words: Sequence[str]) -> NodeFai
     if _SAFE in words:
         unset = f"`valkey-bootstrap set {cluster.name} {_AT_SIGNAL}=default`"
         return NodeFailed(f"{name} has slots, and {_AT_SIGNAL} is {_SAFE}", hint=f"allow it: {unset}")
-    error = await cannot_save(cluster, name)
-    at_once = f"`valkey-bootstrap call -c {cluster.name} --node {name} SHUTDOWN NOSAVE`"
-    error.hint += f"; or stop it without the writes that are not on its disk: {at_once}"
-    return error
+    return await cannot_save(cluster, name)
 
 
-def _not_stopped(errors: Mapping[str, BootstrapError]) -> NodeFailed:
+def _not_stopped(cluster: str, errors: Mapping[str, BootstrapError]) -> NodeFailed:
     name, first = next(iter(errors.items()))
-    message = f"{listing(list(errors))} did not stop"
-    hint = f"see what keeps it busy: `valkey-bootstrap logs {name}`"
+    hint = first.hint or f"see what keeps it busy: `valkey-bootstrap logs {name}`"
+    if first.code == "cannot-save":
+        flags = " ".join(f"--node {each}" for each, error in errors.items() if error.code == first.code)
+        at_once = f"`valkey-bootstrap call -c {cluster} {flags} SHUTDOWN NOSAVE`"
+        hint += f"; or give up the writes that are not on disk: {at_once}"
     return NodeFailed(
-        message,
+        f"{listing(list(errors))} did not stop",
         code="does-not-end",
-        nodes={name: error.message.removeprefix(f"{name} ") for name, error in errors.items()},
-        hint=first.hint or hint,
+        nodes={each: error.message.removeprefix(f"{each} ") for each, error in errors.items()},
+        hint=hint,
     )
 
 

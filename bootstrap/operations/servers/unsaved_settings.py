@@ -9,7 +9,12 @@ from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.operations.servers.saving import cannot_save, shows_full_disk, switch_on_appending
 from valkey_bootstrap.operations.state.cluster_state import ClusterState
 from valkey_bootstrap.operations.state.frame import Change
-from valkey_bootstrap.planning.configuration import CONFIG_FILE, DEFAULT_SETTINGS, saves_every_write, saves_nothing
+from valkey_bootstrap.planning.configuration import (
+    CONFIG_FILE,
+    DEFAULT_SETTINGS,
+    relies_on_snapshots,
+    saves_nothing,
+)
 from valkey_bootstrap.planning.settings import deviations, read_rewritten, set_command, unquoted_value, usual_name
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.clients import Clients
@@ -20,8 +25,8 @@ from valkey_bootstrap.reconcile.rules.pace import left_by_command
 from valkey_bootstrap.reconcile.rules.views import HIDDEN, answering_nodes
 from valkey_bootstrap.reconcile.tuning import read_settings
 
-_ACTS_AT_ONCE = ("appendonly", "maxmemory")
-"""Settings that a server must not have even for a moment: it would begin to write files, or to evict keys."""
+_ACTS_AT_ONCE = ("appendonly", "maxmemory", "repl-backlog-size")
+"""Settings that a server must not have even for a moment: it would begin to write files, or to free memory."""
 
 
 async def present_settings(
@@ -148,6 +153,6 @@ async def _save_as_recorded(
     if not_appending:
         # These servers would start with the keys that they had when it was switched off.
         await switch_on_appending(change.cluster, clients.only(not_appending), change.reporter)
-    if not (saves_every_write(recorded) or saves_nothing(recorded)):
+    if relies_on_snapshots(recorded):
         unsaved = [name for name, values in by_hand.items() if saves_nothing({**values, "appendonly": "no"})]
         await clients.run_checked({name: [config_set({"shutdown-on-sigterm": "save"})] for name in unsaved})

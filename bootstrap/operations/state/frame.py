@@ -19,7 +19,7 @@ from typing import Generic, TypeVar
 
 import anyio
 
-from valkey_bootstrap.errors import Conflict
+from valkey_bootstrap.errors import BootstrapError, Conflict
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.state.cluster_state import ClusterState, describe_state, read_state
 from valkey_bootstrap.operations.state.fault_kinds import KINDS
@@ -88,8 +88,19 @@ class Change(Generic[D]):
     async def prove_keys(self) -> None:
         """Do step 5 of the frame."""
         if self.key_proof is not None:
-            await self.key_proof.check(self.cluster)
-            self.key_proof.warn_of_evictions(self.reporter)
+            try:
+                await self.key_proof.check(self.cluster)
+            finally:
+                self.key_proof.warn_of_evictions(self.reporter)
+
+    async def warn_of_keys(self, failure: BootstrapError) -> None:
+        """Do step 5 after a command has failed. Its next run could not tell any more what was lost."""
+        try:
+            await self.prove_keys()
+        except BootstrapError as error:
+            # If the nodes cannot be asked, the command's own error says why.
+            if error.code == "keys-lost" and failure.code != error.code:
+                self.reporter.warn(error.message)
 
     async def final_state(self) -> ClusterState:
         """Return the state at the end of the command. A step such as a restart may have ended what lasted."""
@@ -114,7 +125,11 @@ async def changing(
         if deployment.runtime is not None and not dry_run:
             await stack.enter_async_context(claim_in_turn(deployment.runtime, deployment.name, until=wait_until))
         change = await admit(await deployment.refreshed(), intent, reporter, dry_run=dry_run)
-        yield change
+        try:
+            yield change
+        except BootstrapError as error:
+            await change.warn_of_keys(error)
+            raise
         await change.prove_keys()
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Collection
 from dataclasses import dataclass, field
 from typing import Self
@@ -15,7 +15,14 @@ from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.census import take_census
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment, Managed
-from valkey_bootstrap.reconcile.rules.census import Census, emptied_shards, evictions, leaders, may_have_deleted
+from valkey_bootstrap.reconcile.rules.census import (
+    Census,
+    activity,
+    emptied_shards,
+    evictions,
+    leaders,
+    may_have_deleted,
+)
 
 EVICT_SECONDS = 5.0
 """How long evictions are counted after a change. Clients may keep a server above its limit for ever."""
@@ -29,12 +36,15 @@ class KeyProof:
 
     Args:
         silent: the nodes that run, but did not answer. They are not asked again, since that takes seconds.
+        ran: node name -> the commands that it has run since the change began, and `EXPIRY` if keys expired. This lasts
+            beyond a restart, just before which a busy client may delete the last key.
         allow_eviction: whether the user accepts that a shard loses all keys by eviction.
     """
 
     census: Census
     silent: set[str]
     evicted: Counter[str] = field(default_factory=Counter)
+    ran: defaultdict[str, set[str]] = field(default_factory=lambda: defaultdict(set))
     allow_eviction: bool = False
 
     @classmethod
@@ -60,6 +70,8 @@ class KeyProof:
             self.census = after
             self.silent |= asked.difference(after)
             self.evicted.update(evictions(before, after))
+            for name, commands in activity(before, after).items():
+                self.ran[name] |= commands
             for holder, owners in emptied_shards(before, after).items():
                 await self._explain_empty_shard(holder, owners, before, clients)
 
@@ -69,7 +81,7 @@ class KeyProof:
         keys = before[holder].usage.keys
         if evictions(before, after).keys().isdisjoint(owners):
             writing = await _writing_commands(owners[0], clients, after)
-            if not may_have_deleted({holder, *owners}, before, after, writing):
+            if not any(may_have_deleted(self.ran[name], writing) for name in (holder, *owners)):
                 raise _lost(holder, keys, owners)
         elif not self.allow_eviction:
             raise _all_evicted(holder, keys, owners)
@@ -108,7 +120,7 @@ async def _writing_commands(name: str, clients: Clients, census: Census) -> Coll
 
 def _all_evicted(holder: str, keys: int, owners: list[str]) -> NodeFailed:
     return NodeFailed(
-        f"all {plural(keys, 'key')} of {holder} were evicted",
+        f"the shard of {holder} had {plural(keys, 'key')}, and has evicted all",
         code="keys-lost",
         nodes=dict.fromkeys(owners, "has no key"),
         hint="raise maxmemory, and load the keys again",
@@ -117,7 +129,7 @@ def _all_evicted(holder: str, keys: int, owners: list[str]) -> NodeFailed:
 
 def _lost(holder: str, keys: int, owners: list[str]) -> NodeFailed:
     return NodeFailed(
-        f"the {plural(keys, 'key')} of {holder} are gone, although no client has deleted them",
+        f"the shard of {holder} had {plural(keys, 'key')} and is empty now, although no client has deleted any",
         code="keys-lost",
         nodes=dict.fromkeys(owners, "has no key"),
         hint=see_log(owners[0]),

@@ -18,6 +18,8 @@ CENSUS_COMMANDS: tuple[Command, ...] = (
 _FULL_CACHE = 1.02
 """The factor by which a full cache may exceed its limit: it evicts keys before a command, not during it."""
 
+EXPIRY = "expiry of keys"
+
 _DELETE_NO_KEY = ("setrange", "function|", "restore", "migrate")
 """The beginnings of the writing commands with which this tool tests and fills servers."""
 
@@ -32,6 +34,7 @@ class Stock:
         lasting_keys: how many of its keys cannot expire, neither as a whole nor field by field.
         limit: `maxmemory` in bytes, 0 for none.
         policy: `maxmemory-policy`.
+        most_backlog: `repl-backlog-size` in bytes.
         calls: command -> how often it has run.
     """
 
@@ -41,6 +44,7 @@ class Stock:
     lasting_keys: int
     limit: int
     policy: str
+    most_backlog: int
     evicted: int
     expired: int
     calls: Mapping[str, int]
@@ -98,6 +102,7 @@ def read_stock(info_text: str, nodes_text: str) -> Stock | None:
         lasting_keys=max(0, usage.keys - may_expire),
         limit=number("maxmemory"),
         policy=info.get("maxmemory_policy", ""),
+        most_backlog=number("repl_backlog_size"),
         evicted=number("evicted_keys"),
         expired=number("expired_keys"),
         calls=calls,
@@ -166,16 +171,18 @@ def emptied_shards(before: Census, after: Census) -> dict[str, list[str]]:
     return found
 
 
-def may_have_deleted(names: Collection[str], before: Census, after: Census, writing: Collection[str]) -> bool:
-    """Return whether keys expired on one of these nodes, or clients ran one of the `writing` commands there."""
+def activity(before: Census, after: Census) -> dict[str, set[str]]:
+    """Return primary -> the commands that it has run between two moments, and `EXPIRY` if keys have expired."""
+    found = {}
     for name, stock in _leading_at_some_time(before, after).items():
-        if name not in names:
-            continue
         earlier = _same_run(before, name, stock)
         earlier_calls = earlier.calls if earlier else {}
-        ran = [command for command, calls in stock.calls.items() if calls != earlier_calls.get(command, 0)]
-        if any(command in writing and not command.startswith(_DELETE_NO_KEY) for command in ran):
-            return True
+        found[name] = {command for command, calls in stock.calls.items() if calls != earlier_calls.get(command, 0)}
         if stock.expired != (earlier.expired if earlier else 0):
-            return True
-    return False
+            found[name].add(EXPIRY)
+    return found
+
+
+def may_have_deleted(ran: Collection[str], writing: Collection[str]) -> bool:
+    """Return whether the `activity` of a primary explains that keys are gone. `writing` are all commands that write."""
+    return EXPIRY in ran or any(command in writing and not command.startswith(_DELETE_NO_KEY) for command in ran)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 from valkey_bootstrap.planning.layout import Layout
@@ -43,15 +43,24 @@ def overflows(goal: Layout, limits: Mapping[str, int], census: Census, key_count
             keys += share * stock.usage.keys
             key_bytes += share * stock.usage.key_bytes
         present = sources.get(shard.primary)
-        if present is not None and key_bytes <= present.usage.key_bytes:
-            # It gets no more than it gives away.
+        arriving = key_bytes - (present.usage.key_bytes if present else 0)
+        if arriving <= 0:
             continue
         # A new primary is like the others, but has no backlog yet.
-        like = next(iter(sources.values()))
-        empty = present.usage.bytes_without_keys() if present else like.usage.bytes_without_keys(most_backlog=0)
-        needed = round(empty + key_bytes)
-        if key_bytes and needed > limits[shard.primary] * _CLEARLY:
+        like = present or next(iter(sources.values()))
+        backlog = float(present.usage.backlog_bytes if present else 0)
+        if shard.replicas or backlog:
+            # The keys pass through it on their way to the replicas.
+            backlog = min(like.most_backlog, backlog + arriving)
+        needed = round(like.usage.bytes_without_keys(most_backlog=0) + backlog + key_bytes)
+        if needed > limits[shard.primary] * _CLEARLY:
             yield Overflow(shard.primary, round(keys), needed, limits[shard.primary])
+
+
+def may_evict(target: Stock, sources: Iterable[Stock]) -> bool:
+    """Return whether a primary might evict keys if it got all keys of these sources, and held them in its backlog."""
+    most_needed = target.usage.used_bytes + 2 * sum(source.usage.key_bytes for source in sources)
+    return target.policy != "noeviction" and 0 < target.limit < most_needed
 
 
 def _share_of_keys(stock: Stock, slots: tuple[SlotRange, ...], key_counts: KeyCounts) -> float:

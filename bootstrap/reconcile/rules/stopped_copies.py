@@ -47,7 +47,7 @@ def choose_copies(copies: Mapping[str, Copy], starting: Collection[str], nodes: 
     """Compare the copies of shards in which servers start. `nodes` are the running primaries and synced replicas."""
     outdated: set[str] = set()
     rivals = list(_ahead_of_running(copies, starting, nodes))
-    for primary in _returning_primaries(copies, starting, nodes):
+    for primary in returning_primaries(copies, starting, nodes):
         shard = {name: copy for name, copy in copies.items() if common(copy.claim.slots, copies[primary].claim.slots)}
         leader = _latest(primary, shard)
         if leader != primary:
@@ -76,7 +76,7 @@ def _ahead_of_running(
                 yield Rival(name, head, furthest)
 
 
-def _returning_primaries(
+def returning_primaries(
     copies: Mapping[str, Copy], starting: Collection[str], nodes: Mapping[str, NodeView]
 ) -> Iterator[str]:
     """Yield the starting nodes that will have their slots again: no node of their shard runs, or has replaced them."""
