@@ -166,12 +166,17 @@ class Reporter:
         """Report a warning."""
         self.emit("warning.raised", message=message)
 
+    def warn_once(self, message: str) -> None:
+        """Report a warning, unless this reporter has done that before."""
+        if message not in self.timeline.warnings:
+            self.warn(message)
+
     def warnings_only(self) -> Reporter:
         """Return a reporter for an inner step, whose phases are no news. Its new warnings reach this one."""
 
         def pass_on(event: Event) -> None:
-            if event.name == "warning.raised" and event.fields["message"] not in self.timeline.warnings:
-                self.warn(event.fields["message"])
+            if event.name == "warning.raised":
+                self.warn_once(event.fields["message"])
 
         return Reporter(self.cluster, pass_on)
 

@@ -142,7 +142,7 @@ async def _slots_in_job(clients: Clients, move: SlotMove, source: NodeView) -> i
     return slots_in_job(move.count, count(source.myself.slots), used_bytes)
 
 
-async def refuse_moves(clients: Clients, views: Views, moves: Sequence[SlotMove]) -> None:
+async def refuse_moves(clients: Clients, views: Views, moves: Sequence[SlotMove], cluster: Deployment) -> None:
     """Raise `Conflict` if keys could not follow their slots. New servers may be missing in `views`."""
     if not moves:
         return
@@ -151,10 +151,21 @@ async def refuse_moves(clients: Clients, views: Views, moves: Sequence[SlotMove]
         if move.source not in nodes:
             continue
         error = lost_keys(move.source, move.target, nodes)
-        if error:
-            ends = {name: nodes[name] for name in (move.source, move.target) if name in nodes}
-            if error.code == "older-server" or not ends.keys() <= await _able(clients, ends):
-                raise error
+        if error is None:
+            continue
+        if error.code == "older-server":
+            error.hint = same_server_hint(cluster) or error.hint
+            raise error
+        ends = {name: nodes[name] for name in (move.source, move.target) if name in nodes}
+        if not ends.keys() <= await _able(clients, ends):
+            raise error
+
+
+def same_server_hint(cluster: Deployment) -> str:
+    """Return how all nodes of a cluster get the same server, "" if this tool does not start them."""
+    if cluster.runtime is None:
+        return ""
+    return f"first give all nodes the same server: `valkey-bootstrap restart {cluster.name}`"
 
 
 async def _able(clients: Clients, nodes: Mapping[str, NodeView]) -> set[str]:

@@ -22,7 +22,7 @@ from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.clients import Clients, error_text, several_failed
 from valkey_bootstrap.reconcile.journal import Entry, Journal, Values, left_by, read_entries
-from valkey_bootstrap.reconcile.nodes import ServerError, Unreachable
+from valkey_bootstrap.reconcile.nodes import Reply, ServerError, Unreachable
 from valkey_bootstrap.reconcile.rules.agreement import Agreement
 from valkey_bootstrap.reconcile.rules.pace import (
     BRISK,
@@ -53,6 +53,9 @@ SPEAK_SECONDS = 0.15
 
 NODE_TIMEOUT = "cluster-node-timeout"
 PING_INTERVAL = "cluster-ping-interval"
+
+_UNKNOWN_SETTING = "Unknown option"
+"""The answer of a node that runs an older server than the plan's, and lacks a setting. It keeps its usual pace."""
 
 DEFAULTS: Mapping[str, str] = {
     # The values of settings that a server's configuration does not mention. A ping interval of 0 means half the node
@@ -338,9 +341,13 @@ async def _open(window: Window, clients: Clients, reporter: Reporter) -> None:
         values = {key: window.temporary.get(key, original) for key, original in window.originals[name].items()}
         if values:
             commands[name] = _opening_commands(values)
-    replies = await clients.run_checked(commands, tolerate=("NOPERM",), patient=True)
-    refused = [name for name, answers in replies.items() if any(isinstance(answer, ServerError) for answer in answers)]
+    replies = await clients.run_checked(commands, tolerate=("NOPERM", _UNKNOWN_SETTING), patient=True)
+    refused = [name for name, answers in replies.items() if any(map(_is_forbidden, answers))]
     _warn_refused(refused, reporter)
+
+
+def _is_forbidden(answer: Reply) -> bool:
+    return isinstance(answer, ServerError) and _UNKNOWN_SETTING not in answer.text
 
 
 async def _restore(window: Window, clients: Clients, reporter: Reporter, *, patient: bool) -> dict[str, str]:

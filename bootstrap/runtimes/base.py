@@ -113,6 +113,11 @@ class Record:
         return Kept(self.base_port, self.announcement, self.network, self.nodes)
 
     @property
+    def with_files(self) -> frozenset[str]:
+        """The names of the nodes that are not `empty`."""
+        return frozenset(node.name for node in self.nodes) - self.empty
+
+    @property
     def blank(self) -> bool:
         """Whether no node runs or has data. Usually the creation was interrupted before the first server started."""
         return not self.running and self.empty.issuperset(node.name for node in self.nodes)
@@ -239,6 +244,9 @@ class Runtime(Protocol):
             first: further files for a node that was never started. They are left out if the node has files, a container
                 or a volume from before.
         """
+
+    async def note_program(self, name: str, node: str) -> None:
+        """Note which program a node runs, once `start` has started it and it has answered. See `Record.programs`."""
 
     async def put(self, name: str, node: str, files: Mapping[str, bytes]) -> None:
         """Replace files in the folder of a node's configuration. A running server does not notice that by itself."""

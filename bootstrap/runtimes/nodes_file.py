@@ -6,6 +6,7 @@ import re
 
 _NODE_ID_BYTES = 40
 _SHARD = rb"(?<=,shard-id=)[0-9a-f]{40}\b"
+_ZONE = rb",availability-zone=[^, ]*"
 
 
 def with_equal_shards(content: bytes) -> bytes:
@@ -27,3 +28,11 @@ def with_equal_shards(content: bytes) -> bytes:
         if primary in shards:
             lines[index] = re.sub(_SHARD, shards[primary], line, count=1)
     return b"".join(lines)
+
+
+def for_another_program(content: bytes) -> bytes:
+    """Return a `nodes.conf` without the zones that Valkey 9.1 notes there, on which older servers crash.
+
+    Servers that know zones learn them again from the pings of the other nodes.
+    """
+    return re.sub(_ZONE, b"", content)

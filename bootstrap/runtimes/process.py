@@ -45,7 +45,7 @@ from valkey_bootstrap.runtimes.base import (
 from valkey_bootstrap.runtimes.binaries import find_server, server_environment
 from valkey_bootstrap.runtimes.claims import claimed, default_root, deleted_meanwhile, state_error, state_errors
 from valkey_bootstrap.runtimes.ending import await_end
-from valkey_bootstrap.runtimes.nodes_file import with_equal_shards
+from valkey_bootstrap.runtimes.nodes_file import for_another_program, with_equal_shards
 from valkey_bootstrap.runtimes.records import (
     amended_record,
     dump_record,
@@ -55,6 +55,7 @@ from valkey_bootstrap.runtimes.records import (
     program_text,
     record_text,
     reserved_ports,
+    with_programs,
 )
 from valkey_bootstrap.runtimes.secret_files import FOLDER, store_files, stored_files
 from valkey_bootstrap.runtimes.servers import Server, ServerState
@@ -206,15 +207,19 @@ class ProcessRuntime:
         _refuse_taken([node], {})
         with state_errors(folder):
             folder.mkdir(mode=0o700, exist_ok=True)
-            nodes_file = folder / NODES_FILE
-            if nodes_file.exists():
-                files = {NODES_FILE: with_equal_shards(nodes_file.read_bytes()), **files}
+            if (folder / NODES_FILE).exists():
+                files = {NODES_FILE: _repaired_nodes_file(folder, self._server), **files}
                 if (folder / ACL_FILE).exists():
                     files = {file: content for file, content in files.items() if file != ACL_FILE}
             if not any(folder.iterdir()):
                 files = {**first, **files}
-            _put_files(folder, {**files, PROGRAM_FILE: program_text(self._server).encode()})
+            _put_files(folder, files)
             daemons.spawn(self._server.path, folder / CONFIG_FILE, folder)
+
+    @_in_a_thread
+    def note_program(self, name: str, node: str) -> None:
+        assert self._server is not None, "it has started the node"
+        _put_files(self._folder(name) / node, {PROGRAM_FILE: program_text(self._server).encode()})
 
     @_in_a_thread
     def put(self, name: str, node: str, files: Mapping[str, bytes]) -> None:
@@ -364,13 +369,14 @@ class ProcessRuntime:
                 f"the folder away: `mv {shlex.quote(str(folder))} {shlex.quote(f'{folder}.old')}`",
             ) from error
         folders = {folder / node.name: node.name for node in record.nodes}
-        return replace(
+        record = replace(
             record,
             running=frozenset(folders[each] for each in daemons.running(list(folders))),
             empty=frozenset(name for each, name in folders.items() if not (each / NODES_FILE).exists()),
             orphan=daemons.owner_gone(record.owner),
-            programs=_programs(folders),
         )
+        noted = {name: _noted_program(each) for each, name in folders.items()}
+        return with_programs(record, {name: program for name, program in noted.items() if program})
 
     def _make_folder(self, folder: Path, plan: Plan) -> None:
         for leftover in self.root.glob(f".new-{plan.name}.*"):
@@ -404,15 +410,19 @@ class ProcessRuntime:
         return daemons.control_process(pid, action)
 
 
-def _programs(folders: Mapping[Path, str]) -> dict[str, ServerInfo]:
-    """Return node name -> the program that was last started in its folder, as far as that is noted there."""
-    found = {}
-    for folder, name in folders.items():
-        with suppress(OSError):
-            program = load_program((folder / PROGRAM_FILE).read_bytes())
-            if program is not None:
-                found[name] = program
-    return found
+def _noted_program(folder: Path) -> ServerInfo | None:
+    """Return the program that last ran in a node's folder, None if that is not noted there."""
+    with suppress(OSError):
+        return load_program((folder / PROGRAM_FILE).read_bytes())
+    return None
+
+
+def _repaired_nodes_file(folder: Path, program: ServerInfo) -> bytes:
+    content = with_equal_shards((folder / NODES_FILE).read_bytes())
+    writer = _noted_program(folder)
+    if writer is not None and writer.is_same(program):
+        return content
+    return for_another_program(content)
 
 
 def _put_files(folder: Path, files: Mapping[str, bytes]) -> None:

@@ -153,14 +153,27 @@ def dump_record(plan: Plan, *, created_at: str, owner: dict[str, Any], state: St
 def amended_record(plan: Plan, existing: Record) -> str:
     """Return the record that `Runtime.amend` stores, as JSON text."""
     owner = {} if existing.orphan else dict(existing.owner)
-    with_files = {node.name for node in plan.nodes} & {node.name for node in existing.nodes} - existing.empty
+    with_files = {node.name for node in plan.nodes} & existing.with_files
     if not all(plan.server.is_same(existing.program_of(name)) for name in with_files):
         plan = replace(plan, server=existing.program)
     return dump_record(plan, created_at=existing.created_at, owner=owner, state=existing.state)
 
 
+def with_programs(record: Record, programs: Mapping[str, ServerInfo]) -> Record:
+    """Return a record with the programs of its nodes. One that all of them have run is the cluster's server.
+
+    An upgrade records its server itself, at its end.
+    """
+    record = replace(record, programs=programs)
+    upgrading = record.underway is not None and record.underway.upgrades
+    ran = [record.program_of(name) for name in sorted(record.with_files)]
+    if upgrading or not ran or not all(map(ran[0].is_same, ran)):
+        return record
+    return replace(record, server=str(ran[0]), server_path=ran[0].path)
+
+
 def program_text(program: ServerInfo) -> str:
-    """Return what a runtime notes with a node when it starts it, as JSON text."""
+    """Return what a runtime notes about the program of a node, as JSON text."""
     return json.dumps({"name": str(program), "path": program.path, "build": program.build})
 
 

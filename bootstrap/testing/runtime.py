@@ -203,6 +203,9 @@ class FakeRuntime:
             self.servers[node.name].password_digests = _read_passwords(files[CONFIG_FILE])
             log.write(f"* {node.name} is ready to accept connections at {where}\n")
 
+    async def note_program(self, name: str, node: str) -> None:
+        """A server in memory is noted when it starts."""
+
     async def put(self, name: str, node: str, files: Mapping[str, bytes]) -> None:
         """Servers in memory read no files, but a server with new data files has no keys."""
         await anyio.lowlevel.checkpoint()

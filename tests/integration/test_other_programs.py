@@ -44,6 +44,15 @@ def running_servers(rig):
     return sorted(node["server"][: len("valkey 9.1")] for node in rig.nodes())
 
 
+def forget_program(rig, recorded):
+    """Leave a cluster of one node as earlier versions did: another program ran it, and the record names the first."""
+    (rig.folder / "valkey0" / "program.json").unlink()
+    plan = json.loads(rig.command.ok("--dry-run", "--survey", "--name", "x", "--server", recorded, "--output", "json"))
+    record = rig.folder / "cluster.json"
+    name = f"{plan['server']['flavor']} {plan['server']['version']}"
+    record.write_text(re.sub(r'"valkey 9\.1\.\d+"', f'"{name}"', record.read_text()))
+
+
 @pytest.mark.sampled("yes")
 @pytest.mark.parametrize("appendonly", ["yes", "no"])
 def test_an_older_program_is_refused_and_another_one_can_be_named(processes, program, appendonly):
@@ -68,15 +77,10 @@ def test_files_are_not_called_damaged_if_their_writer_was_not_noted(processes, p
     rig.ok("--nodes", 1, "--server", program.install("valkey-9.1"))
     rig.fill()
     rig.ok("stop")
-    # Earlier versions let another program start nodes, and went on naming the recorded one.
-    (rig.folder / "valkey0" / "program.json").unlink()
-    record = rig.folder / "cluster.json"
-    old = rig.command.ok(
-        "--dry-run", "--survey", "--name", "x", "--server", program.install("redis-7.0"), "--output", "json"
-    )
-    version = json.loads(old)["server"]["version"]
-    record.write_text(re.sub(r'"valkey 9\.1\.\d+"', f'"redis {version}"', record.read_text()))
+    forget_program(rig, program.install("redis-7.0"))
     assert "--lose-data" not in rig.error(4, "older-server", "start")
+    rig.ok("upgrade", "--server", find_server("valkey-9.1"))
+    assert rig.kept()
 
 
 def test_a_newer_program_is_announced_and_nodes_of_both_can_be_reshaped(processes, program):
@@ -100,6 +104,54 @@ def test_a_newer_program_is_announced_and_nodes_of_both_can_be_reshaped(processe
     assert "takes the place" not in rig.stderr("restart", "--node", 1)
 
 
+def test_nodes_that_lack_a_setting_restart_and_grow_beside_newer_ones(processes, program):
+    rig = processes
+    rig.ok("--nodes", 2, "--server", program.install("redis-7.0"))
+    rig.fill()
+    program.install("valkey-8.1")
+    assert rig.stderr("add-node").count("new nodes run valkey 8.1") == 1
+    assert "CONFIG" not in rig.stderr("restart", "--node", 0)
+    rig.ok("restart")
+    assert rig.kept()
+    # Now it is the cluster's server: nothing is announced, and a failed node could be put back.
+    assert "warning: new nodes" not in rig.stderr("add-node")
+    assert "put back" not in rig.stderr("upgrade", "--server", find_server("valkey-9.1"))
+
+
+def test_a_program_that_does_not_start_is_not_noted_as_the_writer(processes, program):
+    rig = processes
+    rig.ok("--nodes", 1, "--server", program.install("valkey-8.1"))
+    rig.fill()
+    rig.ok("stop")
+    program.play("Valkey server v=9.1.0", "valkey-9.1", 'grep -q "^cluster-enabled" "$1" && exit 1')
+    assert rig("start").returncode != 0
+    program.install("valkey-8.1")
+    assert "warning" not in rig.stderr("start")
+    assert rig.kept()
+
+
+def test_running_servers_count_if_their_program_was_not_noted(processes, program):
+    rig = processes
+    rig.ok("--nodes", 1, "--server", program.install("valkey-9.1"))
+    rig.fill()
+    forget_program(rig, program.install("valkey-8.1"))
+    servers = rig.running()
+    for command in ("restart", "add-node"):
+        rig.error(4, "older-server", command)
+    assert rig.running() == servers
+
+
+@pytest.mark.thorough
+def test_zones_in_the_nodes_file_do_not_crash_an_older_server(rig):
+    def flags(version):
+        return ("--image", image_of(version)) if rig.runtime == "docker" else ("--server", find_server(version))
+
+    rig.ok("--nodes", 2, "--replicas", 1, "--zones", "a,b", *flags("valkey-9.1"))
+    rig.fill()
+    rig.ok("upgrade", *flags("valkey-9.0"))
+    assert (running_servers(rig), rig.kept()) == (["valkey 9.0"] * 2, True)
+
+
 @pytest.mark.sampled("1-no")
 @pytest.mark.parametrize("appendonly", ["yes", "no"])
 @pytest.mark.parametrize("replicas", [0, 1])
@@ -108,11 +160,11 @@ def test_a_first_node_that_fails_after_its_start_is_put_back(processes, program,
     nodes = ("--nodes", 2, "--replicas", replicas)
     rig.ok(*nodes, "--server", find_server("valkey-8.1"), "--set", f"appendonly={appendonly}")
     rig.fill()
-    # It runs and saves, but sends the other node to a wrong port.
-    deaf = """! grep -q '^cluster-enabled' "$1" || set -- "$1" --cluster-announce-bus-port 1"""
-    program.play("Valkey server v=9.1.0", "valkey-9.1", deaf)
+    # It runs and saves, but sends clients to host names that no node has.
+    lost = """! grep -q '^cluster-enabled' "$1" || set -- "$1" --cluster-preferred-endpoint-type hostname"""
+    program.play("Valkey server v=9.1.0", "valkey-9.1", lost)
     told = rig.fails(6, "upgrade", "--server", program.path, "--timeout", 6)
-    assert ("runs as before" in told, "damaged" in told) == (True, False)
+    assert ("runs as before" in told, "damaged" in told) == (True, False), told
     rig.assert_well()
     assert (running_servers(rig), rig.kept()) == (["valkey 8.1"] * 2, True)
 

@@ -230,9 +230,6 @@ class _Creation:
                 started = await self._start_servers(change, formation, secrets, decided.old_secrets)
                 async with watching(plan, self.runtime):
                     views, formed = await form_and_prove(formation)
-            if not plan.server.is_same(change.cluster.record.program):
-                # Once all nodes run another program, it is the cluster's.
-                await self.runtime.amend(plan)
             await self._load_data(change, decided)
             changed = started or formed or decided.data is not None
             # The observer may raise here, too. Then the rollback removes the cluster.

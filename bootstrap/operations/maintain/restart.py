@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
 
@@ -29,7 +29,6 @@ from valkey_bootstrap.operations.state.frame import Change, changing
 from valkey_bootstrap.operations.state.table import Intent
 from valkey_bootstrap.planning.configuration import NODES_FILE, saves_nothing
 from valkey_bootstrap.planning.plan import Plan
-from valkey_bootstrap.planning.site import ServerInfo
 from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment, Managed, managed
@@ -137,8 +136,7 @@ def lone_primaries(plan: Plan, names: Collection[str], views: Views) -> list[str
 class RollingRestart:
     """Restarts servers so that they run as `plan` says. `timeout` counts for each of them.
 
-    The runtime of `cluster` starts the servers. `others` are the versions that nodes may run before their turn.
-    `upgrades` says that the user has asked for another program.
+    The runtime of `cluster` starts the servers. `upgrades` says that the user has asked for another program.
     """
 
     change: Change[Managed]
@@ -146,7 +144,6 @@ class RollingRestart:
     plan: Plan
     clients: Clients
     timeout: float
-    others: Collection[ServerInfo] = ()
     upgrades: bool = False
 
     @property
@@ -280,11 +277,9 @@ class RollingRestart:
             tell(summarize(agreement, len(self.plan.nodes)))
 
         loop = Loop(self.clients, self.reporter, tell_agreement, self.plan.announced, may_remain=may_remain)
-        plainest = min((self.plan.server, *self.others), key=lambda server: server.has("cluster-ping-interval"))
         with anyio.move_on_after(self.timeout):
             # The settings are changed again after each restart: the restarted server has its configured ones.
-            window = own_window(replace(self.plan, server=plainest), in_use)
-            async with fast_window(window, self.clients, self.reporter):
+            async with fast_window(own_window(self.plan, in_use), self.clients, self.reporter):
                 return await loop.run(goal)
         text = f"the nodes did not agree after {self.timeout:g} s"
         raise not_in_time(self.cluster.command("doctor"), text, loop, goal)

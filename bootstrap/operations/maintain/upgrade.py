@@ -23,6 +23,7 @@ from valkey_bootstrap.operations.state.table import Condition, Intent
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.configuration import ANNOUNCE_HOSTNAME, ENDPOINT_TYPE
 from valkey_bootstrap.planning.plan import FORMAT_VERSION, Plan, PlannedNode, UnfinishedChange
+from valkey_bootstrap.planning.server_facts import reads_format, reads_keys_of
 from valkey_bootstrap.planning.site import ServerInfo
 from valkey_bootstrap.planning.spec import Pull
 from valkey_bootstrap.planning.text import listing
@@ -99,15 +100,16 @@ async def upgrade(
             await upgraded.runtime.fetch(cluster.record, reporter)
         survey = await _survey_servers(upgraded, target, clients)
         old = await _with_old_server(cluster)
-        _refuse_unsafe(change, survey, old_is_gone=old is None)
+        _refuse_unsafe(change, survey, lacks_server=old is None or _needs_other_server(cluster.record, survey))
         steps = _describe_steps(survey)
-        survey.succession.warn_if_irreversible(reporter)
+        if survey.outdated:
+            survey.succession.warn_if_irreversible(reporter)
         server = str(survey.plan.server)
         if dry_run:
             return Upgrade(cluster.name, server, steps)
 
         plan = await prepared(survey.plan, upgraded.runtime)
-        after = RollingRestart(change, upgraded, plan, clients, timeout, tuple(survey.running.values()), upgrades=True)
+        after = RollingRestart(change, upgraded, plan, clients, timeout, upgrades=True)
         await _check_restarts(after, survey)
         old_plan = await prepared(await _plan_as_recorded(old or upgraded, cluster.record), cluster.runtime)
         mixed = replace(after, plan=_beside_older(after.plan, old_plan))
@@ -170,19 +172,32 @@ async def _survey_servers(upgraded: Managed, target: UpgradeTarget, clients: Cli
     return _Survey(plan, views, outdated, await Succession.ask(new, outdated, record, upgraded.runtime, clients))
 
 
-def _refuse_unsafe(change: Change[Managed], survey: _Survey, *, old_is_gone: bool) -> None:
-    """Raise `Conflict` if the cluster is not healthy, or if the new server cannot take its place."""
+def _needs_other_server(record: Record, survey: _Survey) -> bool:
+    """Return whether some nodes were last run by another server than the recorded one."""
+    recorded = record.program
+    if not all(map(recorded.is_same, record.programs.values())):
+        return True
+    return not all(reads_format(recorded, written) for written in survey.succession.stored.values())
+
+
+def _refuse_unsafe(change: Change[Managed], survey: _Survey, *, lacks_server: bool) -> None:
+    """Raise `Conflict` if the cluster is not healthy, or if the new server cannot take its place.
+
+    `lacks_server` says that stopped nodes cannot be started in any other way.
+    """
     cluster = change.cluster
-    # Without their old server, stopped nodes can only be started this way.
-    record = cluster.record
-    lacks_server = old_is_gone or not all(map(record.program.is_same, record.programs.values()))
     may_be_silent = survey.outdated if lacks_server or change.state.has(Condition.UPGRADING) else ()
     refuse_unhealthy(cluster, survey.views, may_be_silent, patient=True)
     new = survey.plan.server
-    for name, readers in survey.succession.unreadable().items():
+    unreadable = survey.succession.unreadable()
+    if unreadable:
+        name, readers = next(iter(unreadable.items()))
         old = survey.running.get(name) or cluster.record.program_of(name)
         hint = f"choose {readers}" if old.flavor == new.flavor else f"stay with {old.flavor}"
-        raise Conflict(f"{new} cannot read the data of {old}", code="older-server", hint=hint)
+        message = f"{new} cannot read the data of {name}"
+        if not reads_keys_of(old, new):
+            message = f"{new} cannot read the data of {old}"
+        raise Conflict(message, code="older-server", hint=hint)
     survey.succession.refuse_shared_bus()
     missing = _file_names(cluster.record.server_modules) - _file_names(new.modules)
     if missing:
@@ -268,7 +283,8 @@ async def _try_on_one_node(before: RollingRestart | None, mixed: RollingRestart,
         return survey.outdated
     if before is None:
         recorded = mixed.cluster.record.program
-        mixed.reporter.warn(f"{recorded.path} is no longer {recorded} as the nodes run it: none can be put back")
+        gone = f"the {recorded} that the nodes run is no longer at {recorded.path}"
+        mixed.reporter.warn(f"a node that fails with the new server cannot be put back: {gone}")
         return survey.outdated
     tried = await mixed.try_first(survey.outdated, before)
     return [name for name in survey.outdated if name not in tried]

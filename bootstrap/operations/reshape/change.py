@@ -156,7 +156,7 @@ async def _change(change: frame.Change[D], servers: ClusterServers, options: Cha
             with reporter.phase("settle", "Looking at every node", "Looked at every node") as phase:
                 views, finished_moves = await _settle(servers, clients, views, phase, options)
         decision = decide_change(situation, views)
-        await refuse_moves(clients, views, decision.moves)
+        await refuse_moves(clients, views, decision.moves, situation.cluster)
         await _check_goal(change, situation, decision, views, clients, options)
         if options.dry_run:
             return ShapeChange(

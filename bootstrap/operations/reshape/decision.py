@@ -18,6 +18,7 @@ from valkey_bootstrap.planning.site import ServerInfo
 from valkey_bootstrap.planning.slots import expand, gaps, is_partition, slots_text
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.deployment import Deployment, resolve_node
+from valkey_bootstrap.reconcile.move_slots import same_server_hint
 from valkey_bootstrap.reconcile.rules.agreement import Agreement, Doubt, DoubtKind, agree
 from valkey_bootstrap.reconcile.rules.next_steps import Goal
 from valkey_bootstrap.reconcile.rules.topology import (
@@ -148,11 +149,9 @@ def refuse_older_replicas(situation: Situation, goal: Layout, nodes: Mapping[str
             # Within its shard, it goes on with a partial copy.
             if leader and (leader.myself.primary or leader.id) == (replica.myself.primary or replica.id):
                 continue
-            hint = f"run {name} with {primary.flavor} {primary.version[0]}.{primary.version[1]} first"
-            if situation.cluster.runtime is not None:
-                hint = f"first give all nodes the same server: `valkey-bootstrap restart {situation.cluster.name}`"
+            by_hand = f"run {name} with {primary.flavor} {primary.version[0]}.{primary.version[1]} first"
             message = f"{name} runs {replica.server}, which cannot read the keys of its new primary {shard.primary}"
-            raise Conflict(message, code="older-server", hint=hint)
+            raise Conflict(message, code="older-server", hint=same_server_hint(situation.cluster) or by_hand)
 
 
 def _not_yet_members(situation: Situation, leaving: Collection[str], views: Views) -> dict[str, PlannedNode]:

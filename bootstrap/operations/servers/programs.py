@@ -45,7 +45,7 @@ class Succession:
 
     Args:
         new: that program, with the format that it writes.
-        replaced: node name -> the other program that it ran last.
+        replaced: node name -> the other program that it ran last. New nodes are left out.
         running: what the running nodes report, with their formats.
         stored: the name of a stopped node -> the format of its files.
     """
@@ -61,22 +61,28 @@ class Succession:
         cls, new: ServerInfo, names: Collection[str], record: Record, runtime: Runtime, clients: Clients
     ) -> Self:
         """Ask the program, the running servers and the files of the stopped ones for their formats."""
-        replaced = {name: record.program_of(name) for name in names}
         running = clients.only(record.running)
         nodes = await with_formats(answering_nodes(await running.poll_patiently()), running)
-        stopped = [name for name in names if name not in nodes and name not in record.empty]
+        with_files = record.with_files
+        replaced = {name: _last_program(name, record, nodes) for name in names if name in with_files}
+        stopped = [name for name in names if name not in nodes and name in with_files]
         stored = {name: await stored_format(name, record, runtime) for name in stopped}
         return cls(record, await with_format(new, runtime), replaced, nodes, stored)
 
     def unreadable(self) -> dict[str, str]:
         """Return the nodes whose keys the new program cannot read, each with the servers that can."""
         found = {name: readers_of(each) for name, each in self.stored.items() if not reads_format(self.new, each)}
+        for name in self.stored.keys() - found.keys():
+            # The beginning of append-only files says nothing about the commands that were appended later.
+            writer = self.record.programs.get(name)
+            if writer is not None and not is_untested(self.new) and not reads_keys_of(writer, self.new):
+                found[name] = readers_of(listed_format(writer))
         for name, view in self.running.items():
             program = self.record.program_of(name)
             if not reads_keys_of(view, self.new):
                 found[name] = readers_of(key_format(view))
             elif is_untested(program) and not is_untested(self.new) and not reads_keys_of(program, self.new):
-                # Its answer is about keys. With an untested release, the table may know more of its files.
+                # A server tells the format of single keys. That of its files may be newer, as the table says of some.
                 found[name] = readers_of(listed_format(program))
         return found
 
@@ -98,16 +104,22 @@ class Succession:
         return replaced | {view.server: view for view in self.running.values()}
 
     def warn_if_irreversible(self, reporter: Reporter) -> None:
-        if not self.replaced:
-            return
         earlier = self._present()
         too_old = [name for name, old in earlier.items() if not reads_keys_of(self.new, old)]
         other_lines = [name for name, old in earlier.items() if old.version[:2] != self.new.version[:2]]
         if too_old:
-            reporter.warn(f"this cannot be undone: {listing(sorted(too_old))} cannot read what {self.new} writes")
+            reporter.warn_once(f"this cannot be undone: {listing(sorted(too_old))} cannot read what {self.new} writes")
         elif other_lines and is_untested(self.new):
             unknown = f"{self.new} is newer than the servers that this tool was tested with"
-            reporter.warn(f"it is not known whether this can be undone: {unknown}")
+            reporter.warn_once(f"it is not known whether this can be undone: {unknown}")
+
+
+def _last_program(name: str, record: Record, running: Mapping[str, NodeView]) -> ServerInfo:
+    """Return the program that a node runs or ran last. Earlier versions of this tool started others without a note."""
+    noted = record.program_of(name)
+    if name in running and running[name].server != str(noted):
+        return ServerInfo(running[name].flavor, running[name].version, noted.path)
+    return noted
 
 
 async def with_format(program: ServerInfo, runtime: Runtime) -> ServerInfo:
@@ -139,9 +151,7 @@ async def check_program(
     """
     if record.underway is not None and record.underway.upgrades:
         return
-    # A container keeps its image.
-    keeping = record.programs if record.network is not None else ()
-    changing = [name for name in names if name not in keeping and not plan.server.is_same(record.program_of(name))]
+    changing = await _changing_program(plan.server, names, record, clients)
     if not changing:
         return
     succession = await Succession.ask(plan.server, changing, record, runtime, clients)
@@ -150,8 +160,24 @@ async def check_program(
         raise unreadable_error(plan.server, unreadable, record)
     succession.refuse_shared_bus()
     for old in dict.fromkeys(succession.replaced.values()):
-        reporter.warn(f"{_described(plan.server, old)} takes the place of {_described(old, plan.server)}")
+        reporter.warn_once(f"{_described(plan.server, old)} takes the place of {_described(old, plan.server)}")
+    if not succession.replaced:
+        present = [_last_program(name, record, succession.running) for name in sorted(record.with_files)]
+        for old in dict.fromkeys(each for each in present if not each.is_same(plan.server)):
+            reporter.warn_once(f"new nodes run {_described(plan.server, old)}, unlike {_described(old, plan.server)}")
     succession.warn_if_irreversible(reporter)
+
+
+async def _changing_program(program: ServerInfo, names: Collection[str], record: Record, clients: Clients) -> list[str]:
+    """Return those of the nodes that ran another program. New nodes count if any node did."""
+    # A container keeps its image.
+    names = [name for name in names if record.network is None or name not in record.programs]
+    with_files = record.with_files
+    # New nodes are compared with all others.
+    asked = record.running.intersection(names) if with_files.issuperset(names) else record.running
+    running = answering_nodes(await clients.only(asked).poll_patiently())
+    differing = {name for name in with_files if not program.is_same(_last_program(name, record, running))}
+    return [name for name in names if name in differing or (differing and name not in with_files)]
 
 
 async def refuse_intact_files(plan: Plan, names: Collection[str], record: Record, runtime: Runtime) -> None:

@@ -314,6 +314,7 @@ async def _start_and_await(start: _Start) -> None:
         await await_answer(node)
         if formation.fresh:
             await _take_first_steps(formation, node)
+        await start.runtime.note_program(plan.name, node.name)
 
     async def watch_for_deaths() -> None:
         while waiting:

@@ -23,7 +23,7 @@ from valkey_bootstrap.runtimes.engine import labels
 from valkey_bootstrap.runtimes.engine.archives import SERVER_UID, pack, unpack_beginning, unpack_one
 from valkey_bootstrap.runtimes.engine.failures import control_error, engine_errors, not_running, start_error
 from valkey_bootstrap.runtimes.engine.inventory import UP, find_container, find_network
-from valkey_bootstrap.runtimes.nodes_file import with_equal_shards
+from valkey_bootstrap.runtimes.nodes_file import for_another_program, with_equal_shards
 from valkey_bootstrap.runtimes.records import program_text
 
 LOG_BYTES = "10m"
@@ -35,7 +35,7 @@ def remove_stopped(api: APIClient, name: str, node: str) -> dict[str, bytes]:
         found = find_container(api, name, node)
         if found is None or found["State"] in UP:
             return {}
-        repaired = _repaired(api, found["Id"])
+        repaired = _repaired(api, found["Id"], same_image=False)
         api.remove_container(found["Id"])
     return repaired
 
@@ -145,7 +145,7 @@ def _copy(api: APIClient, container: str, files: Mapping[str, bytes], *, volume:
     api.put_archive(container, str(root), pack(folder, files))
 
 
-def _repaired(api: APIClient, container: str) -> dict[str, bytes]:
+def _repaired(api: APIClient, container: str, *, same_image: bool = True) -> dict[str, bytes]:
     """Return the repaired `nodes.conf` of a stopped container, or nothing if there is nothing to repair.
 
     The file is not written without need, because the engine does not replace it in one step: if the disk is full, only
@@ -153,6 +153,8 @@ def _repaired(api: APIClient, container: str) -> dict[str, bytes]:
     """
     content = _read(api, container, NODES_FILE)
     repaired = with_equal_shards(content)
+    if not same_image:
+        repaired = for_another_program(repaired)
     if repaired == content:
         return {}
     return {NODES_FILE: repaired}

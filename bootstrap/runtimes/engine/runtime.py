@@ -203,6 +203,9 @@ class EngineRuntime:
             files = {**await self._call(remove_stopped, name, node.name), **files}
         await self._call(start_node, name, node, files, first, self._server)
 
+    async def note_program(self, name: str, node: str) -> None:
+        """Do nothing, since a container has its program in a label."""
+
     async def put(self, name: str, node: str, files: Mapping[str, bytes]) -> None:
         await self._call(put_files, name, node, files)
 
