@@ -266,7 +266,7 @@ def test_wait_gives_up(cluster: Command) -> None:
 def test_flags_go_before_environment_before_file(command: Command, tmp_path: Path) -> None:
     file = tmp_path / "cluster.toml"
     file.write_text(
-        'nodes = 3\nreplicas = 2\nname = "filed"\nzones = ["x", "y"]\n\n[settings]\nmaxmemory = 1000\nhz = 20\n'
+        'nodes = 3\nreplicas = 2\nname = "filed"\nzones = ["x", "y"]\n\n[settings]\nmaxclients = 1000\nhz = 20\n'
     )
     env = with_environment(command, VALKEY_BOOTSTRAP_NODES="6", VALKEY_BOOTSTRAP_NAME="from-env")
     plan = env.json("--config", file, "--dry-run", "--name", "flagged", "--set", "hz=30")

@@ -65,7 +65,8 @@ def test_both_snapshots_are_kept_if_their_order_is_not_known(processes):
 def test_servers_that_were_only_asked_for_their_keys_stay_in_one_history(processes):
     rig = processes
     rig.ok(*SHARD, "--set", "maxmemory-policy=allkeys-lru")
-    rig.fill()
+    # The replica will need a full copy, which a primary delays for five seconds.
+    ask(fill_and_stop_the_replica(rig), "SET", "last", "write")
     rig.ok("stop")
     assert "Asked 2 stopped servers" in rig.stderr("set", "maxmemory=100mb")
     assert "warning" not in rig.stderr("start")

@@ -29,7 +29,7 @@ from valkey_bootstrap.reconcile.deployment import Managed
 from valkey_bootstrap.reconcile.loop import poll_seconds
 from valkey_bootstrap.reconcile.rules.census import Census, leaders
 from valkey_bootstrap.reconcile.rules.views import answering_nodes
-from valkey_bootstrap.reconcile.tuning import read_settings
+from valkey_bootstrap.reconcile.tuning import fast_window, in_use, own_window, read_settings
 
 _DATABASES = "cluster-databases"
 
@@ -123,7 +123,9 @@ async def _running_for_a_moment(
                 formation = Formation.of(cluster, plan, clients, reporter.warnings_only(), Deadline.after(timeout))
                 await start_existing(formation, cluster.runtime, only=names)
                 if relies_on_snapshots(settings):
-                    await _await_replicas(clients.only({*names, *cluster.record.running}))
+                    running = clients.only({*names, *cluster.record.running})
+                    async with fast_window(own_window(plan, in_use), running, reporter):
+                        await _await_replicas(running)
         yield
     finally:
         await finish_anyway(stop_again, reporter, until=f"{listing(names, 3)} stopped again")
