@@ -62,9 +62,12 @@ def test_the_tables_say_what_the_server_answers(version):
 
 def write_all_types(port):
     """Write a key of each type that the server has. Return what `describe_keys` does."""
+    known = ask(port, "ACL", "CAT", "write")
     for line in VALUES + NEWER_VALUES:
         words = line.split()
-        if line in VALUES or words[0].lower() in ask(port, "ACL", "CAT", "write"):
+        # The option IDMP came with XCFGSET.
+        needed = "xcfgset" if "IDMP" in words else words[0].lower()
+        if line in VALUES or needed in known:
             ask(port, *words)
     return describe_keys(port)
 
@@ -117,7 +120,7 @@ def test_a_new_cluster_gets_the_vector_sets_of_a_backup(tmp_path):
 
 def documented_upgrade(old, new):
     """Return the cell of the manual's table."""
-    rows = re.findall(r"^\| (?:from|Redis|Valkey) .*\|$", (PROJECT / "docs" / "servers.md").read_text(), re.MULTILINE)
+    rows = re.findall(r"^\| (?:from,|Redis|Valkey) .*\|$", (PROJECT / "docs" / "servers.md").read_text(), re.MULTILINE)
     cells = [[cell.strip().lower().replace(" ", "-") for cell in row.strip("|").split("|")] for row in rows]
     header = next(row for row in cells if row[0].startswith("from"))
     return next(row for row in cells if row[0] == old)[header.index(new)]
