@@ -72,18 +72,17 @@ class Succession:
     def unreadable(self) -> dict[str, str]:
         """Return the nodes whose keys the new program cannot read, each with the servers that can."""
         found = {name: readers_of(each) for name, each in self.stored.items() if not reads_format(self.new, each)}
-        for name in self.stored.keys() - found.keys():
-            # The beginning of append-only files says nothing about the commands that were appended later.
-            writer = self.record.programs.get(name)
-            if writer is not None and not is_untested(self.new) and not reads_keys_of(writer, self.new):
-                found[name] = readers_of(listed_format(writer))
         for name, view in self.running.items():
-            program = self.record.program_of(name)
             if not reads_keys_of(view, self.new):
                 found[name] = readers_of(key_format(view))
-            elif is_untested(program) and not is_untested(self.new) and not reads_keys_of(program, self.new):
-                # A server tells the format of single keys. That of its files may be newer, as the table says of some.
-                found[name] = readers_of(listed_format(program))
+        if is_untested(self.new):
+            return found
+        # The table counts, too. A server only tells the format of single keys, which may be older than that of its
+        # files. And the beginning of append-only files says nothing about the commands that were appended later.
+        for name in (*self.stored, *self.running):
+            writer = _last_program(name, self.record, self.running)
+            if not reads_keys_of(writer, self.new):
+                found.setdefault(name, readers_of(listed_format(writer)))
         return found
 
     def refuse_shared_bus(self) -> None:
