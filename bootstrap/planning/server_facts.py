@@ -31,6 +31,12 @@ OLDEST: Version = (7, 0, 0)
 _NEWEST_TESTED: Mapping[Flavor, tuple[int, int]] = {"valkey": (9, 1), "redis": (8, 8)}
 
 
+def release_text(server: Release) -> str:
+    """Return a server without its patch number, such as ``valkey 9.1``."""
+    major, minor, _ = server.version
+    return f"{server.flavor} {major}.{minor}"
+
+
 def is_untested(server: Release) -> bool:
     """Return whether a server is newer than all with which the tests have run."""
     return server.version[:2] > _NEWEST_TESTED[server.flavor]

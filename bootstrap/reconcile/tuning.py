@@ -19,6 +19,7 @@ from valkey_bootstrap.concurrency import in_thread, run_per_node, to_the_end
 from valkey_bootstrap.errors import BootstrapError, Conflict, NodeFailed, RuntimeUnavailable
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.planning.plan import Plan
+from valkey_bootstrap.planning.server_facts import moves_ranges
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.clients import Clients, error_text, several_failed
 from valkey_bootstrap.reconcile.journal import Entry, Journal, Values, left_by, read_entries
@@ -239,8 +240,6 @@ class Tempo:
 
         If the block fails, the end of the window restores the node timeouts.
         """
-        from valkey_bootstrap.planning.server_facts import moves_ranges
-
         if all(moves_ranges(view.flavor, view.version) for view in answering_nodes(views).values()):
             yield
             return

@@ -113,6 +113,11 @@ class Record:
         return Kept(self.base_port, self.announcement, self.network, self.nodes)
 
     @property
+    def upgrading(self) -> bool:
+        """Whether an upgrade has begun, and is not finished."""
+        return self.underway is not None and self.underway.upgrades
+
+    @property
     def with_files(self) -> frozenset[str]:
         """The names of the nodes that are not `empty`."""
         return frozenset(node.name for node in self.nodes) - self.empty

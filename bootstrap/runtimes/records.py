@@ -165,9 +165,8 @@ def with_programs(record: Record, programs: Mapping[str, ServerInfo]) -> Record:
     An upgrade records its server itself, at its end.
     """
     record = replace(record, programs=programs)
-    upgrading = record.underway is not None and record.underway.upgrades
     ran = [record.program_of(name) for name in sorted(record.with_files)]
-    if upgrading or not ran or not all(map(ran[0].is_same, ran)):
+    if record.upgrading or not ran or not all(map(ran[0].is_same, ran)):
         return record
     return replace(record, server=str(ran[0]), server_path=ran[0].path)
 
@@ -212,8 +211,7 @@ def _fields_of(part: Announcement | Network | UnfinishedChange | None) -> dict[s
 
 
 def _format_of(record: Record) -> int:
-    upgrading = record.underway is not None and record.underway.upgrades
-    if upgrading or record.state.misleads_older_versions:
+    if record.upgrading or record.state.misleads_older_versions:
         return FORMAT_WITH_STATE
     return PLAIN_FORMAT
 

@@ -47,7 +47,8 @@ async def drop_newer_files(names: Sequence[str], old: ServerInfo, cluster: Manag
     others = answering_nodes(await clients.only(record.running).poll_patiently())
     claims = await read_claims(runtime, cluster.name, names)
     for name in names:
-        if kept_elsewhere(claims.get(name), others) and not reads_format(
-            old, await stored_format(name, record, runtime)
-        ):
+        if not kept_elsewhere(claims.get(name), others):
+            continue
+        written = await stored_format(name, record, runtime)
+        if not reads_format(old, written):
             await runtime.put(cluster.name, name, empty_data_files(cluster.spec.settings))

@@ -23,7 +23,7 @@ from valkey_bootstrap.operations.servers.keeping_keys import save_again
 from valkey_bootstrap.operations.servers.long_waits import finish_anyway
 from valkey_bootstrap.operations.servers.programs import check_program
 from valkey_bootstrap.operations.servers.starting import start_existing
-from valkey_bootstrap.operations.servers.stopping import stop_servers
+from valkey_bootstrap.operations.servers.stopping import stop_if_running
 from valkey_bootstrap.operations.servers.unsaved_settings import warn_of_lost_settings
 from valkey_bootstrap.operations.state.frame import Change, changing
 from valkey_bootstrap.operations.state.table import Intent
@@ -255,8 +255,7 @@ class RollingRestart:
         return await self.settle(tell)
 
     async def stop(self, names: Sequence[str]) -> None:
-        running = (await self.cluster.refreshed()).record.running
-        await stop_servers(self.cluster, [name for name in names if name in running], self.reporter)
+        await stop_if_running(self.cluster, names, self.reporter)
 
     async def _stop_and_start(self, names: Sequence[str]) -> None:
         await self.change.end_faults_of(names)

@@ -13,7 +13,7 @@ from valkey_bootstrap.planning.moves import SlotMove
 from valkey_bootstrap.planning.placement import Place
 from valkey_bootstrap.planning.plan import PlannedNode, UnfinishedChange
 from valkey_bootstrap.planning.scaling import Change, PlacedLayout, changes, moves_between
-from valkey_bootstrap.planning.server_facts import Release, can_follow
+from valkey_bootstrap.planning.server_facts import Release, can_follow, release_text
 from valkey_bootstrap.planning.site import ServerInfo
 from valkey_bootstrap.planning.slots import expand, gaps, is_partition, slots_text
 from valkey_bootstrap.planning.text import listing
@@ -149,7 +149,7 @@ def refuse_older_replicas(situation: Situation, goal: Layout, nodes: Mapping[str
             # Within its shard, it goes on with a partial copy.
             if leader and (leader.myself.primary or leader.id) == (replica.myself.primary or replica.id):
                 continue
-            by_hand = f"run {name} with {primary.flavor} {primary.version[0]}.{primary.version[1]} first"
+            by_hand = f"run {name} with {release_text(primary)} first"
             message = f"{name} runs {replica.server}, which cannot read the keys of its new primary {shard.primary}"
             raise Conflict(message, code="older-server", hint=same_server_hint(situation.cluster) or by_hand)
 

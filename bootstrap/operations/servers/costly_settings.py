@@ -17,7 +17,7 @@ from valkey_bootstrap.operations.forming.plans import plan_with, prepared
 from valkey_bootstrap.operations.servers.long_waits import finish_anyway
 from valkey_bootstrap.operations.servers.saving import APPEND_ONLY, SNAPSHOT, write_anew
 from valkey_bootstrap.operations.servers.starting import start_existing
-from valkey_bootstrap.operations.servers.stopping import stop_servers
+from valkey_bootstrap.operations.servers.stopping import stop_if_running
 from valkey_bootstrap.planning.configuration import relies_on_snapshots, saves_every_write
 from valkey_bootstrap.planning.setting_costs import Case, Cost, Stake, Wording, find_costs, judged_settings, tightened
 from valkey_bootstrap.planning.settings import with_changes
@@ -111,11 +111,7 @@ async def _running_for_a_moment(
     settings = with_changes(cluster.spec.settings, harmless, set(new.unset) - at_stake)
     _refuse(find_costs([Case(settings, len(cluster.nodes), cluster.spec.replicas_each)], harmless), new)
     plan = await prepared(await plan_with(cluster, settings=settings, modules=tuple(new.modules)), cluster.runtime)
-
-    async def stop_again() -> None:
-        running = (await cluster.refreshed()).record.running
-        await stop_servers(cluster, [name for name in names if name in running], reporter)
-
+    stop_again = partial(stop_if_running, cluster, names, reporter)
     servers = plural(len(names), "stopped server")
     try:
         with reporter.phase("look", f"Asking {servers} for their keys", f"Asked {servers}"):

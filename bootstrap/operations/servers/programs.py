@@ -148,7 +148,7 @@ async def check_program(
 
     `upgrade` does its own check, since the user has asked for another program there.
     """
-    if record.underway is not None and record.underway.upgrades:
+    if record.upgrading:
         return
     changing = await _changing_program(plan.server, names, record, clients)
     if not changing:

@@ -83,13 +83,12 @@ async def set_by_hand(
         if COVERAGE in present and await _hides_its_state(name, clients):
             explained.add(COVERAGE)
         ignored = set(map(usual_name, explained))
-        differing = set(map(usual_name, deviations(present, configured))) - ignored
+        deviating = deviations(present, configured)
+        differing = set(map(usual_name, deviating)) - ignored
         for key, value in configured.items():
             if usual_name(key) in differing and await _has_value(name, clients, key, value):
                 ignored.add(usual_name(key))
-        values = {
-            key: value for key, value in deviations(present, configured).items() if usual_name(key) not in ignored
-        }
+        values = {key: value for key, value in deviating.items() if usual_name(key) not in ignored}
         if values:
             found[name] = values
     return found

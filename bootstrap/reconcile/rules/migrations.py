@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from valkey_bootstrap.errors import Conflict, NodeFailed
-from valkey_bootstrap.planning.server_facts import reads_keys_of
+from valkey_bootstrap.planning.server_facts import reads_keys_of, release_text
 from valkey_bootstrap.planning.slots import SlotRange, union
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.rules.views import NodeView, parse_range
@@ -84,19 +84,14 @@ def lost_keys(source: str, target: str, nodes: Mapping[str, NodeView]) -> Confli
             hint=f"move the keys of {others} to db0, or delete them",
         )
     if nodes[source].keys and target in nodes and not reads_keys_of(nodes[source], nodes[target]):
-        own = _release_text(nodes[target])
-        needed = _release_text(nodes[source])
+        own = release_text(nodes[target])
+        needed = release_text(nodes[source])
         return Conflict(
             f"{target} runs {own}, which cannot read the keys of {source}: that runs {needed}",
             code="older-server",
             hint=f"run {target} with {needed} first",
         )
     return None
-
-
-def _release_text(view: NodeView) -> str:
-    major, minor, *_ = view.version
-    return f"{view.flavor} {major}.{minor}"
 
 
 def newest(jobs: Sequence[Migration], known: Collection[str], target: str) -> Migration | None:

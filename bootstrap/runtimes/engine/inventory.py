@@ -145,10 +145,9 @@ def list_records(api: APIClient, name: str | None = None) -> tuple[Record, ...]:
             records.append(Record(cluster, KIND, {}, 0, (), "", "", error=unreadable))
             continue
         known = {node.name for node in record.nodes}
-        running = {
-            each["Labels"].get(labels.NODE, "") for each in of_containers.get(cluster, []) if each["State"] in UP
-        }
-        programs = {each["Labels"][labels.NODE]: _program(each, record) for each in of_containers.get(cluster, [])}
+        by_node = {each["Labels"].get(labels.NODE, ""): each for each in of_containers.get(cluster, [])}
+        running = {node for node, container in by_node.items() if container["State"] in UP}
+        programs = {node: _program(container, record) for node, container in by_node.items()}
         empty = frozenset(known - members.keys())
         records.append(replace(record, running=frozenset(known & running), empty=empty, programs=programs))
     return tuple(records)
