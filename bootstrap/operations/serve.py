@@ -43,6 +43,7 @@ from valkey_bootstrap.reconcile.deployment import (
 )
 from valkey_bootstrap.reconcile.probe import refused_writes
 from valkey_bootstrap.reconcile.rules.serving import unserved
+from valkey_bootstrap.reconcile.rules.views import Views
 from valkey_bootstrap.runtimes import choose_runtime
 from valkey_bootstrap.runtimes.base import Record, Runtime
 from valkey_bootstrap.runtimes.daemons import reap_orphans
@@ -238,6 +239,7 @@ class Poll:
 async def watch(deployment: Deployment, report: Callable[[Poll], None]) -> NoReturn:
     """Poll a cluster every second, over connections that stay open, until none of its servers runs."""
     runtime = managed(deployment).runtime
+    views: Views = {}
     while True:
         async with deployment.clients() as clients:
             while True:
@@ -247,8 +249,8 @@ async def watch(deployment: Deployment, report: Callable[[Poll], None]) -> NoRet
                 latest = await with_stored_login(Managed.of(record, runtime, deployment.access))
                 if (latest.addresses, latest.access) != (deployment.addresses, deployment.access):
                     break
-                views = await clients.poll()
-                problem = unserved(views, await refused_writes(clients, views))
+                before, views = views, await clients.poll()
+                problem = unserved(views, await refused_writes(clients, views), before)
                 ended = tuple(node.name for node in record.nodes if node.name not in record.running)
                 report(Poll(latest.nodes, ended, problem))
                 await anyio.sleep(POLL_SECONDS)

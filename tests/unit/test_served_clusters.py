@@ -39,6 +39,19 @@ def test_every_slot_needs_a_primary_that_takes_writes() -> None:
     assert unserved(dict.fromkeys(views, Silent("x")), {}) == "no primary accepts writes for slots 0-16383"
 
 
+def test_a_slot_that_changes_hands_between_two_answers_is_no_outage() -> None:
+    """shop1 has answered before it got slot 0, and shop0 after it gave the slot away."""
+    before = healthy_views(plan())
+    giver = before["shop0"]
+    taker = giver.peers[before["shop1"].id]
+    lines = (replace(giver.myself, slots=((1, 5460),)), replace(taker, slots=((0, 0), *taker.slots)))
+    views = before | {"shop0": replace(giver, peers={**giver.peers, **{line.id: line for line in lines}})}
+    assert unserved(views, {}, before) == ""
+    assert unserved(views, {}, views) == "no primary accepts writes for slot 0", "it lasts"
+    dead = before | {"shop1": Silent("x")}
+    assert unserved(dead, {}, before) == "no primary accepts writes for slots 5461-10922", "at once"
+
+
 @pytest.mark.parametrize(
     ("bind", "listening"),
     [

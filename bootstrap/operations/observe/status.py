@@ -26,7 +26,7 @@ from valkey_bootstrap.reconcile.probe import refused_writes
 from valkey_bootstrap.reconcile.rules.agreement import Agreement, Doubt, agree, met_at_loopback, summarize
 from valkey_bootstrap.reconcile.rules.pace import left_by_command
 from valkey_bootstrap.reconcile.rules.placeholder import never_met
-from valkey_bootstrap.reconcile.rules.serving import unserved
+from valkey_bootstrap.reconcile.rules.serving import changing_hands, unserved
 from valkey_bootstrap.reconcile.rules.topology import is_at
 from valkey_bootstrap.reconcile.rules.verdict import SLOTS_MOVE, Gap, judge, lost_redundancy
 from valkey_bootstrap.reconcile.rules.views import STOPPED, NodeView, Peer, Silent, Views, answering_nodes
@@ -166,7 +166,8 @@ async def read_status(deployment: Deployment) -> Status:
         views = await clients.poll()
         before: Views = {}
         agreement = agree(views, deployment.announced)
-        if agreement.of(*SLOTS_MOVE) and agreement.only("hidden", *SLOTS_MOVE):
+        only_about_slots = agreement.of(*SLOTS_MOVE) and agreement.only("hidden", *SLOTS_MOVE)
+        if only_about_slots or changing_hands(answering_nodes(views)):
             await anyio.sleep(MOVE_SECONDS)
             before = views
             views = await clients.poll()
@@ -287,7 +288,7 @@ def make_status(
         credentials=replace(deployment.access.credentials, password=None),
         unfinished=_unfinished(deployment.name, state),
         gaps=lost_redundancy(views, agreement),
-        unserved=unserved(views, refusals or {}),
+        unserved=unserved(views, refusals or {}, before),
         successors=dict(_successors(deployment, nodes)),
         faults=tuple(map(describe_fault, state.stored.faults)),
     )

@@ -108,7 +108,7 @@ class _Watcher:
     async def poll_answering(self, report: Callable[[Sample], None]) -> NoReturn:
         rates = _CommandRates()
         refusals: dict[str, str] = {}
-        before: dict[str, View] = {}
+        before = dict(self.views)
         while True:
             began = time.time()
             answering = self.clients.only(answering_nodes(self.views))
