@@ -29,7 +29,7 @@ OUTRANK_SECONDS = 30.0
 
 async def read_claims(runtime: Runtime, cluster: str, names: Iterable[str]) -> dict[str, Claim]:
     """Return what stopped nodes remember of their slots. Nodes without a readable `nodes.conf` are left out."""
-    files = await _read_file(runtime, cluster, names, NODES_FILE)
+    files = await read_files(runtime, cluster, names, NODES_FILE)
     claims = {name: read_claim(content) for name, content in files.items()}
     return {name: claim for name, claim in claims.items() if claim is not None}
 
@@ -64,7 +64,7 @@ async def without_data(runtime: Runtime, record: Record, names: Iterable[str]) -
     settings = spec_of(record).settings
     if not saves_every_write(settings):
         return frozenset()
-    found = await _read_file(runtime, record.name, names, append_only_index(settings))
+    found = await read_files(runtime, record.name, names, append_only_index(settings))
     return frozenset(name for name, content in found.items() if not content)
 
 
@@ -103,7 +103,8 @@ async def save_again(cluster: Managed, clients: Clients, reporter: Reporter) -> 
         ) from error
 
 
-async def _read_file(runtime: Runtime, cluster: str, names: Iterable[str], file: str) -> Mapping[str, bytes]:
+async def read_files(runtime: Runtime, cluster: str, names: Iterable[str], file: str) -> Mapping[str, bytes]:
+    """Return the same file of several nodes, by node. One that does not exist is empty."""
     found, errors = await run_per_node(names, lambda node: runtime.read(cluster, node, file))
     if errors:
         raise next(iter(errors.values()))

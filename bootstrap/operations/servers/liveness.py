@@ -2,23 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import asynccontextmanager
 
 import anyio
 
 from valkey_bootstrap.concurrency import beside
+from valkey_bootstrap.doctor.rules.deaths import Cause, cause_in_log, last_words
 from valkey_bootstrap.errors import NodeFailed, PortTaken
 from valkey_bootstrap.planning.addressing import lost_address_hint
 from valkey_bootstrap.planning.plan import Plan, PlannedNode
 from valkey_bootstrap.planning.spec import DEFAULT_IMAGE
 from valkey_bootstrap.planning.text import plural
-from valkey_bootstrap.runtimes.base import Runtime
+from valkey_bootstrap.runtimes.base import LOG_LINES, Runtime
 
 WATCH_SECONDS = 1.0
 """The time between two checks whether all servers still run, while a cluster forms."""
 
-LOG_LINES = 12
+EXCERPT_LINES = 12
 """How many lines of a dead server's log an error shows."""
 
 
@@ -62,11 +63,10 @@ async def _death_error(
     plan: Plan, dead: Sequence[PlannedNode], runtime: Runtime, *, fresh: bool
 ) -> NodeFailed | PortTaken:
     """Return the error for servers that have ended. The log of the first one decides the cause."""
-    from valkey_bootstrap.doctor.rules.not_answering import cause_in_log
-
     first, *others = dead
     logs = {node.name: await log_excerpt(runtime, plan.name, node.name) for node in dead}
-    cause, explanation = cause_in_log(logs[first.name])
+    causes = await causes_of_death(runtime, plan.name, [first.name])
+    cause, explanation = causes[first.name]
     if cause == "port-taken":
         return PortTaken(
             f"another process has taken port {first.port} of {first.name}, or its bus port",
@@ -120,5 +120,9 @@ def _death_hint(cause: str, plan: Plan, *, fresh: bool) -> str:
     return hints.get(cause, "")
 
 
+async def causes_of_death(runtime: Runtime, cluster: str, names: Iterable[str]) -> dict[str, Cause]:
+    return {name: cause_in_log(await runtime.logs(cluster, name, tail=LOG_LINES)) for name in names}
+
+
 async def log_excerpt(runtime: Runtime, cluster: str, node: str) -> str:
-    return (await runtime.logs(cluster, node, tail=LOG_LINES)).rstrip()
+    return "\n".join(last_words(await runtime.logs(cluster, node, tail=LOG_LINES), EXCERPT_LINES))

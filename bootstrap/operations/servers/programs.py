@@ -35,7 +35,7 @@ from valkey_bootstrap.reconcile.rules.views import NodeView, answering_nodes
 from valkey_bootstrap.runtimes.base import Record, Runtime
 from valkey_bootstrap.runtimes.records import spec_of
 
-_BASE_FILE = re.compile(rb"^file (?P<name>\S+) seq \d+ type b", re.MULTILINE)
+_BASE_FILE = re.compile(rb"^file (?P<name>[^\s/]+) seq \d+ type b", re.MULTILINE)
 """The line of the list of append-only files that names the snapshot with which they begin."""
 
 
@@ -134,11 +134,18 @@ async def stored_format(name: str, record: Record, runtime: Runtime) -> int:
     file = snapshot_file(settings)
     if saves_every_write(settings):
         index = append_only_index(settings)
-        base = _BASE_FILE.search(await runtime.read(record.name, name, index))
-        if base is None:
-            return 0
-        file = str(PurePosixPath(index).with_name(base["name"].decode(errors="surrogateescape")))
+        file = base_file(index, await runtime.read(record.name, name, index))
+    if not file:
+        return 0
     return format_of(await runtime.read_beginning(record.name, name, file, HEADER_BYTES))
+
+
+def base_file(index: str, content: bytes) -> str:
+    """Return the path of the first file in the list of append-only files at the path `index`, "" if it names none."""
+    base = _BASE_FILE.search(content)
+    if base is None:
+        return ""
+    return str(PurePosixPath(index).with_name(base["name"].decode(errors="surrogateescape")))
 
 
 async def check_program(

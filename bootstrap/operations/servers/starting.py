@@ -12,12 +12,14 @@ from pathlib import PurePath
 import anyio
 
 from valkey_bootstrap.concurrency import run_per_node, together
+from valkey_bootstrap.doctor.rules.deaths import UNREADABLE_DATA
 from valkey_bootstrap.errors import Conflict, NodeFailed, NotConverged, PortTaken
 from valkey_bootstrap.events import PhaseReporter, Reporter
 from valkey_bootstrap.operations.forming.formation import Formation, hide
 from valkey_bootstrap.operations.security.protection import load_secrets, server_files
 from valkey_bootstrap.operations.servers.keeping_keys import outrank, read_claims, refuse_deleted_files, without_data
-from valkey_bootstrap.operations.servers.liveness import check_alive, log_excerpt
+from valkey_bootstrap.operations.servers.liveness import causes_of_death, check_alive, log_excerpt
+from valkey_bootstrap.operations.servers.lost_files import restore_identities, without_base
 from valkey_bootstrap.operations.servers.programs import check_program, refuse_intact_files
 from valkey_bootstrap.planning.configuration import NODES_FILE, append_only_index, empty_data_files, saves_every_write
 from valkey_bootstrap.planning.plan import PlannedNode
@@ -93,16 +95,24 @@ async def start_nodes(
 
     # Servers that have lost their data start last, when other nodes have taken over from them.
     starting_first = idle
+    damaged: dict[str, str] = {}
+    restored: frozenset[str] = frozenset()
     if keep_keys:
-        starting_first = await _with_data_files(runtime, record, idle)
+        restored = await restore_identities(runtime, record, [node.name for node in idle])
+        record = replace(record, empty=record.empty - restored)
+        with_files = await _with_data_files(runtime, record, idle)
+        damaged = await without_base(runtime, record, [node.name for node in with_files])
+        starting_first = [node for node in with_files if node.name not in damaged]
         await _outrank_returning(formation, runtime, [node.name for node in starting_first], record.running)
     servers = plural(len(idle), "container" if plan.network else "server")
     with formation.reporter.phase("start", f"Starting {servers}", f"Started {servers}", total=len(idle)) as phase:
+        for name in sorted(restored):
+            formation.reporter.warn(f"the {NODES_FILE} of {name} was damaged or gone: it is made anew from another one")
         await check_program(plan, [node.name for node in idle], record, runtime, formation.clients, formation.reporter)
         if keep_keys and not saves_every_write(plan.spec.settings):
             starting_first = await _with_latest_writes(formation, runtime, record, starting_first)
         start = _Start(formation, starting_first, runtime, phase, files)
-        damaged = await _start_readable(start)
+        damaged |= await _start_readable(start)
         if damaged:
             await refuse_intact_files(plan, damaged, record, runtime)
         lost = [node for node in idle if node not in starting_first or node.name in damaged]
@@ -176,18 +186,15 @@ async def _refusing_connections(clients: Clients, names: Collection[str]) -> lis
 
 async def _start_readable(start: _Start) -> dict[str, str]:
     """Start servers. Return those that cannot read their data files, with the end of their logs."""
-    from valkey_bootstrap.doctor.rules.not_answering import cause_in_log
-
-    def shows_damage(log: str) -> bool:
-        cause, _ = cause_in_log(log)
-        return cause == "append-only"
-
     damaged: dict[str, str] = {}
     while True:
         try:
             await _start_and_await(replace(start, nodes=[node for node in start.nodes if node.name not in damaged]))
         except NodeFailed as error:
-            found = {name: log for name, log in error.nodes.items() if shows_damage(log)}
+            if not error.code.startswith("server-"):
+                raise
+            causes = await causes_of_death(start.runtime, start.formation.plan.name, error.nodes)
+            found = {name: log for name, log in error.nodes.items() if causes[name].name == UNREADABLE_DATA}
             if not found:
                 raise
             damaged |= found

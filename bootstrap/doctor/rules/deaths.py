@@ -1,0 +1,100 @@
+"""Reads from the log of a server why it has ended."""
+
+from __future__ import annotations
+
+import re
+from typing import NamedTuple
+
+from valkey_bootstrap.planning.configuration import ACL_FILE
+
+UNREADABLE_DATA = "append-only"
+"""The name of every cause that keeps a server from loading its own data files, also a snapshot."""
+
+
+class Cause(NamedTuple):
+    """Why a server has ended."""
+
+    name: str  # stable, for programs
+    text: str
+
+
+_LOG_CAUSES: tuple[tuple[str, str, str], ...] = (
+    # What a server logs before it ends, the stable name of the cause, and its text.
+    ("Address already in use", "port-taken", "its port is in use"),
+    ("assign requested address", "no-address", "this machine lacks the address at which it listens"),
+    ("can't update cluster config file", "nodes-conf-unsaved", "it could not save its nodes.conf"),
+    ("Failed finding TLS support", "no-tls", "it was built without TLS"),
+    (">>> 'tls-port", "no-tls", "it was built without TLS"),
+    ("No space left on device", "disk-full", "the disk is full"),
+    ("Read-only file system", "read-only", "its folder is on a read-only file system"),
+    ("open the append log file", UNREADABLE_DATA, "its append-only file cannot be opened"),
+    ("Permission denied", "permission", "it may not write to its folder"),
+    ("Out Of Memory", "memory", "it ran out of memory"),
+    ("Can't handle RDB format version", "foreign-files", "its data files are from a newer or another server"),
+    ("Unknown command '", "foreign-files", "its data files have commands of a newer server, or of a module"),
+    ("Can't open the append-only", UNREADABLE_DATA, "its append-only file cannot be opened"),
+    ("reading the append only file", UNREADABLE_DATA, "its append-only file is damaged"),
+    ("FATAL AOF MANIFEST", UNREADABLE_DATA, "the list of its append-only files is damaged"),
+    ("Short read or OOM loading DB", UNREADABLE_DATA, "its data file is damaged"),
+    ("Wrong signature trying to load DB", UNREADABLE_DATA, "its data file is damaged"),
+    ("Internal error in RDB reading", UNREADABLE_DATA, "its data file is damaged"),
+    ("Unrecoverable error: corrupted cluster config", "nodes-conf", "its nodes.conf is damaged"),
+    ("Unable to obtain the AOF file", UNREADABLE_DATA, "one of its append-only files is missing"),
+    ("FATAL CONFIG FILE ERROR", "bad-setting", "it refuses its configuration"),
+)
+
+_MODULE = re.compile(r"(failed to load: (?P<reason>.*)\n.*)?Can't load module from (?P<path>\S+): server aborting")
+"""What a server logs before it ends because it cannot load a module. What the module itself logs has another form."""
+
+_ACL = re.compile(r"because of ACL errors: (?P<lines>.*?)\.? WARNING: ACL errors")
+"""What a server logs before it ends because of its ACL file. It quotes no passwords (`ACLLoadFromFile`, acl.c)."""
+
+_STARTING = " is starting oO0OoO0OoO0Oo"
+"""What every server logs when it starts, once it has read its configuration."""
+
+
+_LOADING = "Server initialized"
+_LOADED = "Ready to accept connections"
+"""Between these two lines, a server loads its data files."""
+
+_COMPLAINT = re.compile(r"\d # (?!WARNING)")
+"""The beginning of a line about a problem, unless that is one of the warnings about the machine at every start."""
+
+_ASKED_TO_END = re.compile("shutdown", re.IGNORECASE)
+
+_CRASH_REPORT = re.compile(r"^-{6} STACK TRACE -{6}$.*?(?=^\S+ .* is starting oO0|\Z)", re.MULTILINE | re.DOTALL)
+"""More than a hundred lines for the server's developers, which follow the reason of a crash."""
+
+
+def cause_in_log(log: str) -> Cause:
+    """Return why the last run of a server ended. The name is ``died`` if no cause is known."""
+    log = _CRASH_REPORT.sub("", log.rpartition(_STARTING)[2])
+    module_error = _MODULE.search(log)
+    if module_error:
+        path = module_error["path"]
+        reason = module_error["reason"] or "see its log"
+        return Cause("module", f"it cannot load the module {path}: {reason.removeprefix(f'{path}: ')}")
+    acl_error = _ACL.search(log)
+    if acl_error:
+        lines = re.sub(rf"(/[^:]*/)?{re.escape(ACL_FILE)}:", "line ", acl_error["lines"])
+        return Cause("acl-file", f"it refuses its ACL file: {lines}")
+    for mark, name, text in _LOG_CAUSES:
+        if mark.lower() in log.lower():
+            return Cause(name, text)
+    if _gave_up_loading(log):
+        return Cause(UNREADABLE_DATA, "it cannot load its data files")
+    return Cause("died", "it stopped")
+
+
+def _gave_up_loading(log: str) -> bool:
+    """Return whether a server ended by itself while it loaded its data, in whichever words it says why."""
+    _, began, rest = log.partition(_LOADING)
+    if not began or _LOADED in rest or _ASKED_TO_END.search(rest):
+        return False
+    return _COMPLAINT.search(rest) is not None
+
+
+def last_words(log: str, number: int) -> list[str]:
+    """Return the last lines of a log that are not empty. Of a crash, these are the ones with its reason."""
+    lines = _CRASH_REPORT.sub("", log).splitlines()
+    return [line.rstrip() for line in lines if line.strip()][-number:]

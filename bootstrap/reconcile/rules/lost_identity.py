@@ -1,0 +1,62 @@
+"""Makes the `nodes.conf` of a server anew from that of another node, which knows its id, its role and its slots.
+
+Without this file a server would come back as a stranger, and lose its keys to the node that it was.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+
+_NODE_LINE = re.compile(
+    r"(?P<id>[0-9a-f]{40}) (?P<address>\S*:\d+@(?P<bus_port>\d+)\S*) (?P<flags>[a-z?,]+) (?P<primary>-|[0-9a-f]{40}) "
+    r"\d+ \d+ (?P<epoch>\d+) (?:dis)?connected(?P<slots>(?: \d+(?:-\d+)?)*)(?: \[\S+\])*"
+)
+_VARIABLES_LINE = re.compile(r"vars currentEpoch (?P<epoch>\d+)(?: \w+ \w+)*")
+
+_ROLES = ("master", "slave")
+
+
+def is_whole(nodes_file: bytes) -> bool:
+    """Return whether a `nodes.conf` has the server's own line, and nothing that a server would not write."""
+    lines = _lines(nodes_file)
+    nodes = _nodes(lines)
+    variables = [line for line in lines if line.startswith("vars ")]
+    return len(nodes) + len(variables) == len(lines) and any("myself" in node["flags"] for node in nodes)
+
+
+def rebuilt(bus_port: int, others: Iterable[bytes]) -> bytes:
+    """Return the file of the node with this bus port, from the latest of the `others` that knows it, if any."""
+    for witness in sorted(filter(is_whole, others), key=_current_epoch, reverse=True):
+        nodes = _nodes(_lines(witness))
+        at_port = [node for node in nodes if int(node["bus_port"]) == bus_port and "myself" not in node["flags"]]
+        if len(at_port) != 1:
+            continue
+        lines = [_line(node, own=node is at_port[0]) for node in nodes]
+        # Its last vote is not known. With this one it never votes twice in an epoch.
+        epoch = _current_epoch(witness)
+        lines.append(f"vars currentEpoch {epoch} lastVoteEpoch {epoch}\n")
+        return "".join(lines).encode()
+    return b""
+
+
+def _lines(nodes_file: bytes) -> list[str]:
+    return [line for line in nodes_file.decode(errors="replace").splitlines() if line]
+
+
+def _nodes(lines: Iterable[str]) -> list[re.Match[str]]:
+    return [match for match in map(_NODE_LINE.fullmatch, lines) if match]
+
+
+def _current_epoch(nodes_file: bytes) -> int:
+    matches = map(_VARIABLES_LINE.fullmatch, _lines(nodes_file))
+    return max((int(match["epoch"]) for match in matches if match), default=0)
+
+
+def _line(node: re.Match[str], *, own: bool) -> str:
+    """Return the line about a node without what only the other server has seen: failures, pings, half-moved slots."""
+    flags = [flag for flag in node["flags"].split(",") if flag in (*_ROLES, "noaddr")]
+    if own:
+        flags.insert(0, "myself")
+    fields = (node["id"], node["address"], ",".join(flags) or "noflags", node["primary"], "0", "0", node["epoch"])
+    return f"{' '.join(fields)} connected{node['slots']}\n"
