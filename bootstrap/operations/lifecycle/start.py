@@ -63,19 +63,20 @@ async def start_some(
         formation = Formation.of(cluster, plan, clients, reporter, Deadline.after(timeout))
         await change.end_faults_of(names)
         await start_existing(formation, cluster.runtime, only=names)
-        await _join(formation, names, names | cluster.record.running)
+        others = answering_nodes(await clients.only(cluster.record.running - names).poll_patiently())
+        await _join(formation, names, names | others.keys())
         views = await with_stopped(cluster, await clients.poll())
         return make_status(cluster, await change.final_state(), views)
 
 
-async def _join(formation: Formation, names: Collection[str], running: Collection[str]) -> None:
-    """Bring started nodes back into their cluster, of which other nodes may be stopped."""
+async def _join(formation: Formation, names: Collection[str], working: Collection[str]) -> None:
+    """Bring started nodes back into their cluster, of which other nodes may be stopped, or may not answer."""
     plan = formation.plan
     reporter = formation.reporter
     deadline = formation.deadline
-    members = [node for node in plan.nodes if node.name in running]
+    members = [node for node in plan.nodes if node.name in working]
     goal = Goal(members, absent=[node for node in plan.nodes if node not in members])
-    clients = formation.clients.only(running)
+    clients = formation.clients.only(working)
     joined = anyio.CancelScope()
 
     def stop_when_joined(agreement: Agreement, todo: Next, _steps: Sequence[Step]) -> None:
