@@ -15,6 +15,8 @@ SlotRange = tuple[int, int]
 _OPENING_BRACE = ord("{")
 """`in` finds a number in bytes much faster than `find` finds bytes."""
 
+_RANGES_IN_A_MESSAGE = 10
+
 
 def key_slot(key: bytes | str) -> int:
     """Return the slot (0..16383) that a key hashes to; text is taken as UTF-8.
@@ -101,6 +103,12 @@ def count(ranges: Iterable[SlotRange]) -> int:
     return sum(last - first + 1 for first, last in ranges)
 
 
+def divide(ranges: Iterable[SlotRange], parts: int) -> list[tuple[SlotRange, ...]]:
+    """Return these slots in this number of parts, in order. Their sizes differ by one at most."""
+    slots = sorted(expand(ranges))
+    return [merge(slots[len(slots) * part // parts : len(slots) * (part + 1) // parts]) for part in range(parts)]
+
+
 def format_ranges(ranges: Iterable[SlotRange]) -> str:
     """Return the ranges in the given order as CLUSTER NODES writes them, joined by commas: "0-5460,5500"."""
     return ",".join(str(first) if first == last else f"{first}-{last}" for first, last in ranges)
@@ -110,6 +118,9 @@ def slots_text(slots: Iterable[int]) -> str:
     """Return the slots as text for messages, such as ``slot 7`` or ``slots 0-5460,5500``."""
     ranges = merge(slots)
     noun = "slot" if count(ranges) == 1 else "slots"
+    if len(ranges) > _RANGES_IN_A_MESSAGE:
+        shown = ranges[:_RANGES_IN_A_MESSAGE]
+        return f"{noun} {format_ranges(shown)} and {count(ranges) - count(shown)} more"
     return f"{noun} {format_ranges(ranges)}"
 
 

@@ -32,6 +32,7 @@ from valkey_bootstrap.reconcile.rules.views import LATE, NodeView, Silent, Views
 from valkey_bootstrap.runtimes.dialling import LocalVantage, resolve
 
 _APPEAR_POLL_SECONDS = 0.25
+_HANDSHAKE_SECONDS = 2.0
 
 
 def plan_form(targets: Sequence[ServerAddress], replicas: int | None) -> Plan:
@@ -152,6 +153,7 @@ async def _survey(
     views = await clients.poll_patiently()
     with anyio.move_on_after(deadline.at - anyio.current_time()):
         views = await until_loaded(clients, views)
+    views = await _after_handshakes(clients, views)
     shard_of = _shard_of(targets)
     plan = plan_members(
         _members(targets, ips, views), replicas, _oldest_server(views), name="cluster", shard_of=shard_of
@@ -171,6 +173,15 @@ async def _survey(
             error.hint = await inquiry.containers_hint(views) or error.hint
         raise error
     return plan, not all(view.blank for view in answering_nodes(views).values())
+
+
+async def _after_handshakes(clients: Clients, views: Views) -> Views:
+    """Give servers a moment that are just meeting. Until then, one with keys would count as a stranger."""
+    with anyio.move_on_after(_HANDSHAKE_SECONDS):
+        while any(peer.handshake for view in answering_nodes(views).values() for peer in view.peers.values()):
+            await anyio.sleep(_APPEAR_POLL_SECONDS)
+            views = await clients.poll_patiently()
+    return views
 
 
 def _assumptions_about_machines(targets: Sequence[ServerAddress]) -> tuple[str, ...]:

@@ -7,22 +7,26 @@ from dataclasses import replace
 
 from valkey_bootstrap.planning.layout import Shard
 from valkey_bootstrap.planning.plan import Plan
-from valkey_bootstrap.planning.slots import SlotRange, expand, gaps, union
+from valkey_bootstrap.planning.slots import SlotRange, count, divide, expand, gaps, union
 from valkey_bootstrap.reconcile.rules.views import NodeView, Views, answering_nodes
 
 
 def with_present_slots(plan: Plan, views: Views) -> Plan:
     """Return the plan with the slots that its shards have now, since `form` moves none. New shards get none.
 
-    Slots without an owner go to the first shard that has none: most likely it has lost them with its data.
+    Slots without an owner go to the shards that have none: most likely these have lost them with their data. If all
+    have some, they go to the shard with the fewest.
     """
     nodes = answering_nodes(views)
     present = {shard.primary: _present_slots(shard, nodes) for shard in plan.layout.shards}
     if all(expand(present[shard.primary]) <= expand(shard.slots) for shard in plan.layout.shards):
         return plan
-    bare = next((name for name, slots in present.items() if not slots), None)
-    if bare:
-        present[bare] = gaps(union(pair for slots in present.values() for pair in slots))
+    free = gaps(pair for slots in present.values() for pair in slots)
+    takers = [name for name, slots in present.items() if not slots]
+    if not takers:
+        takers = [min(present, key=lambda name: count(present[name]))]
+    for name, slots in zip(takers, divide(free, len(takers)), strict=True):
+        present[name] = union((*present[name], *slots))
     return replace(plan, nodes=tuple(replace(node, slots=present.get(node.name, ())) for node in plan.nodes))
 
 
