@@ -38,12 +38,13 @@ if TYPE_CHECKING:
     from valkey_bootstrap.exports.client_access import ClientAccess
     from valkey_bootstrap.exports.client_access import ClientAccess as Contact  # noqa: F401
     from valkey_bootstrap.exports.clients import snippet
+    from valkey_bootstrap.operations.advice.doctor import Diagnosis
+    from valkey_bootstrap.operations.advice.steps import RepairStep
     from valkey_bootstrap.operations.lookup.call import Answer
     from valkey_bootstrap.operations.maintain.configure import Settings
     from valkey_bootstrap.operations.maintain.faults import Fault
     from valkey_bootstrap.operations.maintain.upgrade import Upgrade
     from valkey_bootstrap.operations.maintain.user_listing import User
-    from valkey_bootstrap.operations.observe.doctor import Diagnosis
     from valkey_bootstrap.operations.observe.status import NodeStatus, Status
     from valkey_bootstrap.operations.reshape.change import ShapeChange
     from valkey_bootstrap.operations.reshape.change import ShapeChange as Scaled  # noqa: F401
@@ -79,7 +80,8 @@ _NAMES = {
     "valkey_bootstrap.operations.transfer.load": "Loaded",
     "valkey_bootstrap.operations.transfer.save": "Saved",
     "valkey_bootstrap.operations.maintain.faults": "Fault",
-    "valkey_bootstrap.operations.observe.doctor": "Diagnosis",
+    "valkey_bootstrap.operations.advice.doctor": "Diagnosis",
+    "valkey_bootstrap.operations.advice.steps": "RepairStep",
     "valkey_bootstrap.operations.security.protection": "Certificates Login",
     "valkey_bootstrap.operations.reshape.change": "ShapeChange",
     "valkey_bootstrap.operations.observe.status": "NodeStatus Status",
@@ -99,7 +101,7 @@ __all__ = [  # noqa: RUF022 - in the order of a first reading
     "Cluster", "ClusterSpec", "SpecFields", "Login", "Certificates", "Credentials",
     "Site", "Plan", "PlannedNode", "Node", "Address", "Record", "ClientAccess",
     "Status", "NodeStatus", "Answer", "Changing", "ShapeChange", "Change", "SlotMove", "Diagnosis", "Finding",
-    "Settings", "User", "Upgrade", "Saved", "Loaded", "Fault", "Event", "Observer", "Phase", "Timeline",
+    "RepairStep", "Settings", "User", "Upgrade", "Saved", "Loaded", "Fault", "Event", "Observer", "Phase", "Timeline",
     "BootstrapError", "UsageError", "SpecError", "Problem", "RuntimeUnavailable", "Conflict", "Taken",
     "PortTaken", "NodeFailed", "NotConverged", "blocking", "__version__",
 ]  # fmt: skip

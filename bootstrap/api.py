@@ -36,12 +36,12 @@ if TYPE_CHECKING:
     from redis.asyncio.cluster import RedisCluster
 
     from valkey_bootstrap.exports.clients import Client
+    from valkey_bootstrap.operations.advice.doctor import Diagnosis
     from valkey_bootstrap.operations.forming.created import Created
     from valkey_bootstrap.operations.lookup.call import Answer, Which
     from valkey_bootstrap.operations.maintain.configure import Settings
     from valkey_bootstrap.operations.maintain.faults import Fault
     from valkey_bootstrap.operations.maintain.upgrade import Upgrade
-    from valkey_bootstrap.operations.observe.doctor import Diagnosis
     from valkey_bootstrap.operations.observe.status import Status
     from valkey_bootstrap.operations.reshape.change import ShapeChange
     from valkey_bootstrap.operations.reshape.requests import Request, Weights
@@ -236,7 +236,7 @@ class Cluster(Handle):
         Raises:
             RuntimeUnavailable: the runtime of a managed cluster, such as its container engine, cannot be asked.
         """
-        from valkey_bootstrap.operations.observe.doctor import examine
+        from valkey_bootstrap.operations.advice.doctor import examine
 
         return await examine(await self._present(), Reporter(self.name, observer), quick=quick)
 

@@ -20,6 +20,9 @@ SETTINGS = (
     "cluster-announce-tls-port",
     "cluster-blacklist-ttl", "cluster-replica-no-failover", "cluster-require-full-coverage",
     "cluster-node-timeout", "cluster-ping-interval", "repl-diskless-load", "repl-diskless-sync-delay",
+    "client-output-buffer-limit", "repl-diskless-sync", "repl-ping-replica-period", "repl-timeout",
+    "replica-ignore-maxmemory", "replica-read-only",
+    "dir", "logfile", "maxmemory", "min-replicas-to-write",
 )  # fmt: skip
 
 _QUESTIONS: tuple[Command, ...] = (("INFO",), ("CONFIG", "GET", *SETTINGS), ("CLUSTER", "LINKS"))

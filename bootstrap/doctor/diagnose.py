@@ -10,12 +10,22 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import replace
 from typing import NamedTuple
 
-from valkey_bootstrap.doctor.evidence import Evidence, Finding, Turn
-from valkey_bootstrap.doctor.rules import membership, not_answering, refusals, replication_and_settings
+from valkey_bootstrap.doctor.advice import with_advice
+from valkey_bootstrap.doctor.evidence import Evidence, Finding
+from valkey_bootstrap.doctor.needs import Complete, Direct, Need
+from valkey_bootstrap.doctor.rules import (
+    copies,
+    full_copies,
+    membership,
+    not_answering,
+    refusals,
+    replication_and_settings,
+    shape,
+    slot_owners,
+)
 from valkey_bootstrap.doctor.rules.reachability import connections, lacking_more, met_themselves, one_way
 from valkey_bootstrap.doctor.rules.users import differing_users
 from valkey_bootstrap.errors import see_log
-from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.rules.agreement import Agreement, Doubt, DoubtKind
 from valkey_bootstrap.reconcile.rules.placeholder import never_met
 from valkey_bootstrap.reconcile.rules.verdict import judge
@@ -28,68 +38,63 @@ EVIDENCE_LINES = 3
 def diagnose(evidence: Evidence) -> tuple[Finding, ...]:
     """Find everything that is wrong with a cluster. The result is empty if nothing is wrong.
 
-    Errors come before warnings. Their repairs can be done in this order. What a repair settles is not reported.
+    Errors come before warnings. What a repair settles is not reported.
     """
+    advised = [with_advice(finding, evidence) for finding in _merge(_find(evidence))]
+    return tuple(sorted(advised, key=lambda finding: (finding.level == "warning", finding.turn)))
+
+
+def _find(evidence: Evidence) -> list[Finding]:
     agreement = judge(evidence.views, evidence.announced, evidence.refusals, evidence.before)
 
     # 1. What is wrong with single servers, and with the way to them. Three causes explain everything else.
     found = [*not_answering.ended(evidence), *not_answering.silence(evidence), *membership.identities(evidence)]
     not_formed = membership.not_formed(evidence)
     if not_formed:
-        return (*_merge(found), not_formed)
+        return [*found, not_formed]
     found += [*connections(evidence, agreement), *met_themselves(evidence)]
     found += replication_and_settings.encryption(evidence)
     if evidence.cluster and evidence.finishing and never_met(evidence.views):
         # All other faults of these servers follow from that.
         words = "the creation of this cluster was interrupted"
-        repair = f"finish it: `{evidence.finishing}`"
-        return (*_merge(found), Finding("", "unfinished", words, repair, turn=Turn.START))
+        return [*found, Finding("", "unfinished", words, needs=(Complete("finish it"),))]
     two_clusters = membership.other_cluster(evidence, agreement)
     if two_clusters:
         # What these nodes say of each other is right.
-        return (*_merge(found), two_clusters)
+        return [*found, two_clusters]
 
     # 2. What is wrong with the cluster that these servers form.
     found += membership.handshakes(evidence, {finding.node for finding in found})
+    found += slot_owners.without_identity(evidence)
     apart = {finding.node for finding in found if finding.level == "error"}
     explained = {finding.node for finding in found if finding.cause not in ("silent", "no-answer")}
+    failing = list(full_copies.failing_copies(evidence))
+    stuck = {finding.node for finding in failing}
+    found = [finding for finding in found if not (finding.cause == "loading" and finding.node in stuck)]
     found += [
+        *failing,
+        *copies.differing_copies(evidence),
         *refusals.refused_writes(evidence),
         *membership.strangers(evidence),
-        *membership.slots(evidence, agreement, explained),
+        *slot_owners.slots(evidence, agreement, explained),
         *membership.epochs(evidence),
-        *replication_and_settings.replication(evidence, agreement),
+        *replication_and_settings.replication(evidence, agreement, stuck),
+        *replication_and_settings.early_timeouts(evidence),
         *replication_and_settings.saving(evidence),
         *replication_and_settings.host_names(evidence),
         *replication_and_settings.settings(evidence),
         *replication_and_settings.no_failover(evidence),
         *replication_and_settings.versions(evidence),
-        *membership.topology(evidence, agreement),
-        *membership.redundancy(evidence, agreement),
+        *shape.topology(evidence, agreement),
+        *shape.redundancy(evidence, agreement, stuck),
     ]
     found += membership.unknown(evidence, agreement, apart)
     if not any(finding.setting == "ACL" for finding in found):
         # Otherwise the difference is known to do harm, and has its own repair.
         found += differing_users(evidence)
-    found.sort(key=lambda finding: finding.turn)
 
     # 3. What the nodes report, and no rule has explained.
-    found += _unexplained(evidence, agreement, found)
-    errors_first = sorted(_merge(found), key=lambda finding: finding.level == "warning")
-    return tuple(_after_saving(errors_first))
-
-
-def _after_saving(findings: Collection[Finding]) -> Iterator[Finding]:
-    """Say in each repair that some keys must be saved before it.
-
-    Any change in the cluster ends the servers whose folder was deleted (`not_answering.ended`).
-    """
-    unsaved = [each.node for each in findings if (each.cause, each.level) == ("folder-deleted", "error")]
-    for finding in findings:
-        if unsaved and finding.repair and finding.cause != "folder-deleted":
-            yield replace(finding, repair=f"when the keys of {listing(unsaved)} are saved, {finding.repair}")
-        else:
-            yield finding
+    return [*found, *_unexplained(evidence, agreement, found)]
 
 
 def _merge(found: Iterable[Finding]) -> Iterator[Finding]:
@@ -110,7 +115,7 @@ class _Wording(NamedTuple):
 
     cause: str
     text: str  # if another node reports it
-    repair: str
+    need: Need
 
 
 # Rules explain the other kinds of doubts.
@@ -118,27 +123,23 @@ _UNEXPLAINED: Mapping[DoubtKind, _Wording] = {
     "belief": _Wording(
         cause="views-differ",
         text="other nodes show it in a wrong role",
-        repair="wait a few seconds; if that does not help, look for `Ignore stale message` in the logs",
+        need=Complete("make them agree; if that does not help, look for `Ignore stale message` in the logs"),
     ),
     "link": _Wording(
         cause="no-link",
         text="it and other nodes do not reach each other",
-        repair="check whether it is overloaded, and whether its bus port and those of the other nodes can be reached",
+        need=Direct("check whether it is overloaded, and whether the bus ports of all nodes can be reached"),
     ),
-    "address": _Wording(cause="announced-other", text="is announced at another address than planned", repair=""),
-    "state": _Wording(
-        cause="not-ok",
-        text="",
-        # `clusterUpdateState`: CLUSTER_MAX_REJOIN_DELAY.
-        repair=(
-            "wait 5 seconds: a primary that had lost the majority reports ok a little later; "
-            "if it does not, see its log"
-        ),
+    "address": _Wording(
+        cause="announced-other",
+        text="is announced at another address than planned",
+        need=Direct("correct the address that it announces"),
     ),
+    "state": _Wording(cause="not-ok", text="", need=Complete("take the steps that are missing")),
 }
 
 
-_SLOT_CAUSES = ("slots-uncovered", "slots-twice", "slots-down", "open-slots")
+_SLOT_CAUSES = ("slots-uncovered", "slots-twice", "slots-down", "open-slots", "identity-lost")
 
 
 def _unexplained(evidence: Evidence, agreement: Agreement, found: Collection[Finding]) -> list[Finding]:
@@ -175,12 +176,13 @@ def _unexplained(evidence: Evidence, agreement: Agreement, found: Collection[Fin
 
 def _repeat_doubt(evidence: Evidence, doubt: Doubt) -> Finding:
     wording = _UNEXPLAINED[doubt.kind]
-    repair = wording.repair
+    if not doubt.about:
+        return Finding(doubt.node, wording.cause, doubt.text, needs=(wording.need,))
+    seen = (f"{doubt.node} {doubt.text}",)
+    finding = Finding(doubt.about, wording.cause, wording.text, evidence=seen, needs=(wording.need,))
     if doubt.kind == "address":
-        repair = evidence.restart(doubt.about, "restores the address that it announces")
-    if doubt.about:
-        return Finding(doubt.about, wording.cause, wording.text, repair, evidence=(f"{doubt.node} {doubt.text}",))
-    return Finding(doubt.node, wording.cause, doubt.text, repair)
+        return evidence.restart_if_managed(finding, "restores the address that it announces")
+    return finding
 
 
 def _disconnected(evidence: Evidence, agreement: Agreement, blamed: set[str], *kinds: DoubtKind) -> Iterator[Finding]:
@@ -192,4 +194,4 @@ def _disconnected(evidence: Evidence, agreement: Agreement, blamed: set[str], *k
     wording = _UNEXPLAINED["link"]
     for doubt, node in lacking_more(doubts):
         lines = (f"{doubt.node} {doubt.text}", *one_way(evidence, node))
-        yield Finding(node, wording.cause, wording.text, wording.repair, evidence=lines)
+        yield Finding(node, wording.cause, wording.text, evidence=lines, needs=(wording.need,))

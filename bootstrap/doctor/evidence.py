@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from enum import IntEnum
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
+from valkey_bootstrap.doctor.needs import Complete, Direct, Need, Restart, Turn
 from valkey_bootstrap.guard import guarded
 from valkey_bootstrap.old_arguments import takes_old
 from valkey_bootstrap.planning.addressing import Address, NodeAddresses
@@ -16,7 +16,7 @@ from valkey_bootstrap.planning.spec import DEFAULT_USER
 from valkey_bootstrap.reconcile.nodes import Credentials
 from valkey_bootstrap.reconcile.rules.topology import is_at
 from valkey_bootstrap.reconcile.rules.users import Users
-from valkey_bootstrap.reconcile.rules.views import NodeView, Peer, Views, answering_nodes
+from valkey_bootstrap.reconcile.rules.views import Peer, Views, answering_nodes
 from valkey_bootstrap.runtimes.servers import OUTCOME_WORDS, Contact, Outcome, Server
 
 Port = Literal["data", "bus"]
@@ -29,14 +29,8 @@ has turned that user off.
 """
 
 
-class Turn(IntEnum):
-    """When a repair can be made. Each turn needs more nodes that answer and agree than the one before it."""
-
-    FIRST = 0  # work by hand, and commands for single servers
-    STOP = 1  # stops or removes a node
-    START = 2  # starts nodes, finishes a change, or takes the steps that are missing
-    WAIT = 3
-    GROW = 4
+LostFiles = Literal["data", "all", "damaged"]
+"""What a stopped server has lost: its data files, all its files, or the content of a data file."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,6 +62,26 @@ class NodeDetails:
     links: Mapping[str, frozenset[str]] | None = None  # node id -> bus links (``to``, ``from``); None if refused
     refused: Mapping[str, str] = field(default_factory=dict)  # command -> the error reply
 
+    def number(self, name: str) -> int:
+        """Return a figure of INFO. It is 0 if the server does not report it, or reports -1 for "none"."""
+        text = self.info.get(name, "")
+        return int(text) if text.isdecimal() else 0
+
+
+class CopyLook(NamedTuple):
+    """What a replica without a link and its primary report at one moment."""
+
+    replica: NodeDetails
+    primary: NodeDetails
+
+
+class CopyWatch(NamedTuple):
+    """Two looks at a replica without a link, some seconds apart."""
+
+    primary: str
+    first: CopyLook
+    last: CopyLook
+
 
 @dataclass(frozen=True, slots=True)
 class Evidence:
@@ -94,17 +108,24 @@ class Evidence:
     watcher: str = ""  # see `Deployment`
     saves_nothing: bool = False
     users: Mapping[str, Users] = field(default_factory=dict, repr=False)  # of the nodes that tell them
+    copies: Mapping[str, CopyWatch] = field(default_factory=dict)  # by replica
+    stray_keys: Mapping[str, Mapping[int, int]] = field(default_factory=dict)  # primary -> another's slot -> number
+    logs: Mapping[str, str] = field(default_factory=dict, repr=False)  # of external servers that are no `servers`
+    lost_files: Mapping[str, LostFiles] = field(default_factory=dict)  # as far as that is seen before a start
+    recorded: Mapping[str, str] = field(default_factory=dict, repr=False)  # the settings in the cluster's record
 
     @property
     def user(self) -> str:
         return self.credentials.user or DEFAULT_USER
 
-    @property
-    def start_again(self) -> str:
-        """The advice to start a stopped server. For external servers it has no command, since none is known."""
+    def start_again(self, node: str) -> Need:
+        """Return the need to start a stopped server. Of external servers, only containers have a known command."""
         if self.cluster:
-            return f"start it again: {self.repair_command()}"
-        return "start it again"
+            return Complete("start it again")
+        server = self.servers.get(node)
+        if server is not None and server.container:
+            return Direct(f"start it again: `docker start {server.container}`")
+        return Direct("start it again")
 
     def if_managed(self, turn: Turn) -> Turn:
         """Return the turn of a repair that is a command for a cluster of this tool, and work by hand for others."""
@@ -114,6 +135,25 @@ class Evidence:
         """Return the value of one of `ask.SETTINGS`, "" if it is not known."""
         return self.details.get(node, NodeDetails()).settings.get(key, "")
 
+    def log(self, node: str) -> str:
+        """Return the last lines of a node's log, "" if they cannot be read."""
+        if node in self.servers:
+            return self.servers[node].log
+        return self.logs.get(node, "")
+
+    def alike(self, node: str, key: str) -> tuple[str, ...]:
+        """Return this node, and the others that have the same value of a setting. They get the same fault."""
+        value = self.setting(node, key)
+        others = (name for name in self.details if value and self.setting(name, key) == value)
+        return tuple(dict.fromkeys((node, *others)))
+
+    def shard_of(self, primary: str) -> tuple[str, ...]:
+        """Return a primary, and those of its replicas that answer."""
+        nodes = answering_nodes(self.views)
+        if primary not in nodes:
+            return (primary,)
+        return (primary, *(name for name, view in nodes.items() if view.myself.primary == nodes[primary].id))
+
     def repair_command(self, *flags: str) -> str:
         """Return the command line that repairs a cluster whose servers all run, in backticks.
 
@@ -122,12 +162,14 @@ class Evidence:
         if self.cluster or self.finishing:
             words = shlex.split(self.finishing or f"valkey-bootstrap start {self.cluster}")
             return f"`{shlex.join([*words, *flags])}`"
-        nodes = answering_nodes(self.views)
-        addresses = [self._address_to_meet(name, nodes.get(name)) for name in self.views]
-        return f"`{shlex.join(['valkey-bootstrap', 'form', *self.credentials.flags, *addresses, *flags])}`"
+        return self.form_command(*map(self.address_to_meet, self.views), *flags)
 
-    def _address_to_meet(self, node: str, view: NodeView | None) -> str:
+    def form_command(self, *words: str) -> str:
+        return f"`{shlex.join(['valkey-bootstrap', 'form', *self.credentials.flags, *words])}`"
+
+    def address_to_meet(self, node: str) -> str:
         """Return the address at which other nodes can meet an external server. Its name is the address given for it."""
+        view = answering_nodes(self.views).get(node)
         # Containers cannot meet at the ports that are published on this machine.
         hosts = self.addresses_now(node)
         if view is None or not hosts:
@@ -153,21 +195,30 @@ class Evidence:
         silent = self.nodes.keys() - answering_nodes(self.views).keys()
         return next((name for name in sorted(silent) if is_at(peer, self.nodes[name])), "")
 
-    def call(self, command: str, *arguments: str, node: str = "") -> str:
-        """Return the command line that sends a server command to one node or to all of them, in backticks.
+    def call(self, command: str, *arguments: str, nodes: Sequence[str] = (), last: str = "") -> str:
+        """Return the command line that sends a server command to these nodes or to all that answer, in backticks.
 
-        `command` is split into words at blanks, `arguments` are not. For all nodes, at least one must answer.
+        `command` is split into words at blanks, `arguments` are not. `last` is a further argument in the language of
+        the shell. One that the user has to fill in is written as ``<NAME>``, which a shell refuses.
         """
-        node_flags = ("--node", node) if node else ()
-        return self.command("call", *node_flags, *command.split(), *arguments, at=node)
+        answering = answering_nodes(self.views)
+        if not nodes and len(answering) < len(self.views):
+            # `call` fails if a node does not answer.
+            nodes = list(answering)
+        elif len(nodes) > 1 and self.views.keys() == set(nodes):
+            nodes = ()
+        line = self.command("call", *_node_flags(nodes), *command.split(), *arguments, at=next(iter(nodes), ""))
+        if last:
+            return f"{line.removesuffix('`')} {last}`"
+        return line
 
-    def change(self, command: str, *arguments: str, node: str = "") -> str:
-        """Return what `call` returns, for a command that changes a setting or a user for good.
+    def change(self, command: str, *arguments: str, nodes: Sequence[str] = (), last: str = "") -> str:
+        """Return what `call` returns, for a change of a setting or a user that `set` does not make.
 
-        Servers forget such a change when they restart. Those of a cluster that this tool created get their settings
-        from it again. For external servers, the text says that the configuration file has to be changed, too.
+        Servers forget such a change when they restart. Those of a cluster that this tool created get the same from it
+        then. For external servers, the text says that the configuration file has to be changed, too.
         """
-        return self.call(command, *arguments, node=node) + self.in_file
+        return self.call(command, *arguments, nodes=nodes, last=last) + self.in_file
 
     @property
     def in_file(self) -> str:
@@ -184,6 +235,15 @@ class Evidence:
         """
         return f"`{shlex.join(['valkey-bootstrap', verb, *self._cluster_flags(at), *words])}`"
 
+    def for_cluster(self, verb: str, *words: str) -> str:
+        """Return what `command` returns, with the cluster as the first word where the command takes it there."""
+        if verb == "add-node" or not self.cluster:
+            return self.command(verb, *words)
+        return f"`{shlex.join(['valkey-bootstrap', verb, self.cluster, *words])}`"
+
+    def for_nodes(self, verb: str, nodes: Sequence[str]) -> str:
+        return self.for_cluster(verb, *_node_flags(nodes))
+
     def _cluster_flags(self, at: str) -> tuple[str, ...]:
         """Return the flags with which a command finds this cluster and logs in; see `command`."""
         if self.cluster:
@@ -194,22 +254,21 @@ class Evidence:
             return self.credentials.flags
         return ("-c", widest, *self.credentials.flags)
 
-    def restart(self, node: str, effect: str) -> str:
-        """Return the advice to restart a server of a cluster that this tool created, with its `effect`.
-
-        The server then has the settings, the password and the certificate that this tool gave it. The advice is not
-        `valkey-bootstrap restart`, because that command refuses to work while nodes do not agree.
-        """
+    def restart(self, node: str, effect: str) -> Restart:
+        """Return the need to restart a server of a cluster that this tool created, with its `effect`."""
         if self.saves_nothing:
             effect += ", but deletes the keys that no running replica has"
-        target = f"{self.cluster} --node {node}"
-        return f"restart it, which {effect}: `valkey-bootstrap stop {target}`, then `valkey-bootstrap start {target}`"
+        return Restart(f"restart it, which {effect}", node)
 
     def restart_if_managed(self, finding: Finding, effect: str) -> Finding:
-        """Return the finding with `restart` as its repair, if this tool created the cluster."""
+        """Return the finding with `restart` in place of its repair, if this tool created the cluster."""
         if not self.cluster:
             return finding
-        return replace(finding, repair=self.restart(finding.node, effect), turn=Turn.STOP)
+        return replace(finding, repair="", needs=(self.restart(finding.node, effect),))
+
+
+def _node_flags(nodes: Sequence[str]) -> list[str]:
+    return [word for node in nodes for word in ("--node", node)]
 
 
 Level = Literal["error", "warning"]
@@ -229,6 +288,7 @@ class Finding:
         evidence: the observations that show it, one line each.
         level: a ``warning`` does not keep the cluster from working.
         turn: when the repair can be made. Findings of one level are sorted by it.
+        needs: the repair as values, of which the doctor makes one plan. The findings of a `Diagnosis` have none.
     """
 
     node: str
@@ -239,6 +299,7 @@ class Finding:
     evidence: tuple[str, ...] = ()
     level: Level = "error"
     turn: Turn = field(default=Turn.FIRST, compare=False, repr=False)
+    needs: tuple[Need, ...] = field(default=(), compare=False, repr=False)
 
     def __post_init__(self) -> None:
         # These may quote a log.

@@ -10,6 +10,7 @@ import anyio
 from valkey_bootstrap.doctor.ask import read_barred, read_node_details, read_wrong_logins
 from valkey_bootstrap.doctor.dial import choose_dials, dial_all, targets
 from valkey_bootstrap.doctor.evidence import Evidence, NodeDetails
+from valkey_bootstrap.doctor.rules.copies import differences
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.clients import Clients
@@ -23,10 +24,11 @@ from valkey_bootstrap.runtimes.base import Vantage
 SETTLE_SECONDS = 1.5
 """Seconds before unhealthy nodes are asked again. Handshakes and flags that end by themselves end within this time."""
 
-GOSSIP_SECONDS: Mapping[DoubtKind, float] = {"unknown": 5.0, "belief": 8.0}
+GOSSIP_SECONDS: Mapping[DoubtKind, float] = {"unknown": 5.0, "state": 6.0, "address": 6.0, "belief": 8.0}
 """Doubt -> seconds for which nodes are asked again while they lack news of each other, as in a new cluster.
 
-A Redis node announces a new role only with its next pings: up to 7.5 seconds later on a busy machine.
+A Redis node announces a new role only with its next pings: up to 7.5 seconds later on a busy machine. A primary that
+had lost the majority reports ok up to 5 seconds later (`CLUSTER_MAX_REJOIN_DELAY`). What lasts longer is a fault.
 """
 
 
@@ -43,8 +45,10 @@ def _refused(details: Mapping[str, NodeDetails]) -> Iterator[str]:
 async def gather_reports(clients: Clients, known: Evidence) -> Evidence:
     """Gather only what the nodes report. The nodes of an unhealthy cluster are asked again after a pause."""
     found = await _ask_nodes(clients, known)
-    # The details of a node show why it refuses writes.
-    return replace(found, details=await read_node_details(clients, found.refusals))
+    if not (found.refusals or differences(found.views)):
+        return found
+    # The details show why, and which other nodes have the same settings.
+    return replace(found, details=await read_node_details(clients, answering_nodes(found.views)))
 
 
 async def _ask_nodes(clients: Clients, known: Evidence) -> Evidence:
@@ -62,7 +66,8 @@ async def _ask_nodes(clients: Clients, known: Evidence) -> Evidence:
             refusals = {}
         agreement = judge(views, known.announced, refusals, before)
         seconds = _seconds_to_keep_asking(agreement)
-        if agreement.healthy or known.before or (before and anyio.current_time() - began > seconds):
+        is_fine = agreement.healthy and not differences(views)
+        if is_fine or known.before or (before and anyio.current_time() - began > seconds):
             break
         before = views
         await anyio.sleep(SETTLE_SECONDS)
@@ -76,7 +81,11 @@ async def _ask_nodes(clients: Clients, known: Evidence) -> Evidence:
 def _seconds_to_keep_asking(agreement: Agreement) -> float:
     if agreement.of("silent"):
         return SETTLE_SECONDS
-    gossip_waits = [seconds for kind, seconds in GOSSIP_SECONDS.items() if agreement.of(kind)]
+    kinds = {doubt.kind for doubt in agreement.doubts}
+    if not agreement.only(*GOSSIP_SECONDS):
+        # Other doubts explain these two.
+        kinds -= {"state", "address"}
+    gossip_waits = [seconds for kind, seconds in GOSSIP_SECONDS.items() if kind in kinds]
     return min(gossip_waits, default=SETTLE_SECONDS)
 
 

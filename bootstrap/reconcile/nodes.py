@@ -134,9 +134,14 @@ class Credentials:
         """The variable with the password, as it is written before a command. ``valkey-cli`` reads this variable."""
         if not self.user:
             return ""
+        return f"REDISCLI_AUTH={self.password_in_shell} "
+
+    @property
+    def password_in_shell(self) -> str:
+        """A word for which a shell puts the password: from its file, or from its variable."""
         if self.password_file:
-            return f'REDISCLI_AUTH="$(head -n 1 {shlex.quote(self.password_file)})" '
-        return f'REDISCLI_AUTH="${PASSWORD_VARIABLE}" '
+            return f'"$(head -n 1 {shlex.quote(self.password_file)})"'
+        return f'"${PASSWORD_VARIABLE}"'
 
     def cli_flags(self, ca_file: str = "") -> str:
         """Return the flags of ``valkey-cli`` for user and TLS.

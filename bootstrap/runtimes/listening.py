@@ -6,6 +6,7 @@ import errno
 import socket
 import sys
 from collections.abc import Collection, Iterable
+from contextlib import suppress
 from pathlib import Path
 
 import psutil
@@ -70,6 +71,22 @@ def held(ports: Iterable[int]) -> dict[int, str]:
     known = holders(busy)
     # An ended connection may have disappeared meanwhile.
     return {port: known[port] for port in busy_ports(known)}
+
+
+def frozen_listeners() -> dict[int, int]:
+    """Return port -> process id for the listening processes that a signal has stopped, if this user sees them."""
+    try:
+        connections = psutil.net_connections(kind="tcp")
+    except psutil.AccessDenied:
+        return {}
+    found = {}
+    for each in connections:
+        if each.status != psutil.CONN_LISTEN or not each.laddr or each.pid is None:
+            continue
+        with suppress(psutil.Error):
+            if psutil.Process(each.pid).status() == psutil.STATUS_STOPPED:
+                found[each.laddr.port] = each.pid
+    return found
 
 
 def ephemeral_ports() -> tuple[int, int]:

@@ -117,7 +117,7 @@ def test_a_replica_that_cannot_log_in(command: Command) -> None:
     ask(case.ports[4], "CONFIG", "SET", "masterauth", "wrong", password="secret")
     ask(case.ports[4], "CLIENT", "KILL", "TYPE", "master", password="secret")
     until(lambda: case.errors() == {("valkey4", "replica-login")})
-    assert "secret" not in case.printed()
+    assert not re.search(r"\bsecret\b", case.printed())
     case.document("replica-login", "a replica cannot log in to its primary")
 
 

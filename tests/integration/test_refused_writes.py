@@ -35,16 +35,11 @@ CAUSES = {
 
 
 def paste(command: Command, printed: str) -> list[str]:
-    """Run every command of the doctor's repairs in a shell, all at the same time; what they printed."""
-    where = {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
-    lines = re.findall(r"^    repair .*`(.*)`$", printed, re.MULTILINE)
-    shells = [
-        subprocess.Popen(["bash", "-c", line], env=command.env() | where, stdout=subprocess.PIPE, text=True)
-        for line in lines
-    ]
-    told = [shell.communicate(timeout=60)[0] for shell in shells]
-    assert [shell.returncode for shell in shells] == [0] * len(lines), told
-    return told
+    """Run every command of the doctor's repairs in a shell, in their order; what they printed."""
+    env = command.env() | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+    lines = re.findall(r"^    repair .*`(\S*python.*?)`", printed, re.MULTILINE)
+    assert lines, printed
+    return [subprocess.check_output(["bash", "-c", line], env=env, text=True, timeout=60) for line in lines]
 
 
 def found_by_doctor(command: Command) -> set[tuple[str, str, str]]:

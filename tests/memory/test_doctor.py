@@ -5,12 +5,14 @@ from __future__ import annotations
 import json
 import re
 import shlex
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from tests.support.commands.in_memory import Memory
+from tests.support.pasting import advice_in, commands_of, paste_all, report
 from valkey_bootstrap.planning.addressing import Address
 
 pytestmark = pytest.mark.usefixtures("no_pause")
@@ -89,7 +91,7 @@ def test_nodes_that_are_gone_for_good_are_removed(started: Memory, replicas: int
     for server in SERVERS[-dead:]:
         started.servers.simulation.set_up(server, up=False)
     repair = errors(started, SERVERS[0])[SERVERS[5], "silent"]
-    assert repair.startswith("check that it runs, and that its address is right; or if ")
+    assert repair.startswith("check that it runs, and that its address is right; then if ")
     assert ("--lose-data" in repair) == (replicas == 0)
     run_last(started, repair)
     assert errors(started, *SERVERS[:-dead]) == {}
@@ -104,3 +106,57 @@ def test_a_fault_that_all_servers_have_is_explained(formed: Memory) -> None:
     for server in formed.servers:
         server.cluster_mode = False
     assert errors(formed, *SERVERS).keys() == {(server, "no-cluster-mode") for server in SERVERS}
+
+
+@pytest.fixture
+def filled(started: Memory) -> Memory:
+    """A cluster with keys, whose first three servers are the primaries of the other three."""
+    started.ok("form", *(f"--shard={SERVERS[at]},{SERVERS[at + 3]}" for at in range(3)))
+    started.fill()
+    started.ok("status", SERVERS[0])  # Replicas copy the keys when servers are asked.
+    return started
+
+
+def kill(command: Memory, *indexes: int) -> None:
+    for index in indexes:
+        command.servers.simulation.set_up(SERVERS[index], up=False)
+
+
+@pytest.mark.parametrize(
+    ("dead", "emptied"), [([0], []), ([0, 1], []), ([0, 4], []), ([], [0]), ([], [3]), ([0], [4]), ([3], [1])], ids=str
+)
+def test_one_run_replaces_all_lost_nodes_and_keeps_the_keys(filled: Memory, dead: list, emptied: list) -> None:
+    kill(filled, *dead)
+    for index in emptied:
+        filled.servers.simulation.lose(SERVERS[index])
+    assert "give up" not in advice_in(paste_all(filled, *SERVERS, "--quick"))
+    assert errors(filled, *(server for at, server in enumerate(SERVERS) if at not in dead)) == {}
+    assert filled.kept()
+
+
+def test_an_empty_server_takes_the_place_of_a_lost_shard(filled: Memory) -> None:
+    new = "127.0.0.1:7007"
+    filled.servers.add(new, Address.parse(new))
+    kill(filled, 1, 4)
+    assert "give up the keys of slots 5461-10922" in advice_in(paste_all(filled, *SERVERS, new, "--quick"))
+    (node,) = (node for node in filled.json("status", new)["nodes"] if node["name"] == new)
+    assert (node["slots"], node["health"]) == ([[5461, 10922]], "ok")
+
+
+def test_a_command_that_would_be_refused_is_not_printed(filled: Memory) -> None:
+    other = "127.0.0.1:7007"
+    filled.servers.add(other, Address.parse(other))
+    filled.servers.simulation.nodes[other].data["db0"] = {"key": "value"}
+    found = report(filled, SERVERS[0], other, "--quick")
+    assert commands_of(found) == []
+    assert f"cannot be completed while {other} holds 1 key in db0" in advice_in(found)
+
+
+def test_replicas_on_the_machines_of_their_primaries_move_once_each(command: Memory) -> None:
+    shards = [[f"10.0.0.{host}:{port}" for port in (7001, 7002)] for host in (1, 2, 3)]
+    for server in chain(*shards):
+        command.servers.add(server, Address.parse(server))
+    command.ok("form", *(f"--shard={','.join(shard)}" for shard in shards))
+    *moves, wait = commands_of(paste_all(command, shards[0][0], "--quick"))
+    assert (len(moves), wait.split()[0]) == (3, "wait")
+    assert report(command, shards[0][0], "--quick")["findings"] == []

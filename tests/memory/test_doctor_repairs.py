@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from tests.support.commands.in_memory import Memory
+from tests.support.pasting import commands_of, report
 from valkey_bootstrap.testing.simulation import slot_of
 
 pytestmark = pytest.mark.usefixtures("no_pause")
@@ -35,28 +36,21 @@ def causes(command: Memory) -> list[tuple[str | None, str]]:
 
 
 def heal(command: Memory) -> None:
-    """Do what the doctor says first, again and again, until it finds no error."""
+    """Do all that one run of the doctor says. Then there must be no error, and all keys."""
     simulation = command.servers.simulation
-    for _ in range(10):
-        if not (found := errors(command)):
-            break
-        for each in simulation.nodes.values():
-            each.banned.clear()  # After a minute, servers accept forgotten nodes again.
-        simulation.note_change()
-        node = found[0]["node"]
-        match found[0]["cause"]:
-            case "bus-port-blocked":
-                simulation.set_bus(node, opened=True)
-            case "server-paused":
-                command.servers[node].paused = False
-            case "memory-full":
-                command.servers[node].refusals.clear()
-            case _:
-                first, *_ = found[0]["repair"].split("; ")
-                lines = re.findall("`valkey-bootstrap (.*?)`", first)
-                assert lines, found
-                for line in lines:
-                    command(*shlex.split(line))
+    found = report(command, "shop")
+    for node in simulation.nodes.values():
+        node.banned.clear()  # After a minute, servers accept forgotten nodes again.
+    for finding in found["findings"]:
+        if finding["cause"] == "bus-port-blocked":
+            simulation.set_bus(finding["node"], opened=True)
+        if finding["cause"] == "memory-full":
+            command.servers[finding["node"]].refusals.clear()
+    simulation.note_change()
+    lines = commands_of(found)
+    assert len(set(lines)) == len(lines)
+    for line in lines:
+        command.ok(*shlex.split(line))
     assert errors(command) == []
     assert command.kept()
 
@@ -170,7 +164,7 @@ def test_a_primary_that_lacks_replicas_keeps_its_safeguard(shop: Memory, fault: 
     shop.servers["shop0"].refuse(("SETRANGE",), "NOREPLICAS Not enough good replicas to write.")
     fault(shop, "shop4")
     found = {each["cause"]: each["repair"] for each in errors(shop)}
-    assert found["too-few-in-sync"] == "it takes writes again when these replicas are in sync: shop4"
+    assert found["too-few-in-sync"].endswith("wait for shop4 to be in sync (shop0): `valkey-bootstrap start shop`")
 
 
 def test_a_stopped_server_is_started_after_all_others_answer(shop: Memory) -> None:

@@ -37,7 +37,7 @@ def test_a_primary_that_refuses_writes_is_not_healthy(shop: Memory) -> None:
     assert f"• shop1: refuses writes: {OOM}\n" in done.stdout
     assert f"not healthy after 1 s: shop1: refuses writes: {OOM}" in shop.fails(6, "wait", "--timeout", 1)
     assert f"all servers run, but shop1 refuses writes: {OOM}" in shop.fails(5, "create", "shop")
-    assert repair(shop, "memory-full")[:7] == ["call", "-c", "shop", "--node", "shop1", "CONFIG", "SET"]
+    assert repair(shop, "memory-full") == ["set", "shop", "maxmemory=0"]
 
 
 def test_a_refusal_that_passes_is_no_finding(shop: Memory) -> None:

@@ -8,7 +8,7 @@ from typing import Any
 
 from tests.support.commands.real import Command
 from tests.support.engine.own_engine import Inside, into
-from tests.support.golden_findings import DECISIONS, Decision, check, finding_in, plain, run_repair
+from tests.support.golden_findings import BY_HAND, check, finding_in, plain, run_repair
 from tests.support.waiting import until
 
 _ERROR = re.compile(r"^✗ .* \(([\w-]+)\)$", re.MULTILINE)
@@ -69,7 +69,7 @@ class Case:
 
     def repaired(self, cause: str, printed: str = "") -> None:
         """Run the commands that the finding advises, while there is another cluster, and wait until it is gone."""
-        if not DECISIONS.get(cause, Decision()).by_hand:
+        if cause not in BY_HAND:
             self.command.ok("create", "other", "--nodes", 1, "--replicas", 0, "--base-port", "auto")
             inside = into(self.command.pid) if isinstance(self.command, Inside) else ()
             run_repair(printed or finding_in(self.printed(), cause), cause, self.command.env(), inside)

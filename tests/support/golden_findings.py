@@ -9,7 +9,6 @@ import os
 import re
 import sys
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
 from pathlib import Path
 
 from tests.support.commands.shell import run_line
@@ -44,17 +43,14 @@ def plain(printed: str, names: Mapping[str, str], ports: list[int]) -> str:
 
 
 def finding_in(printed: str, cause: str) -> str:
-    """The lines of one finding, with only the first line of evidence: their number differs from run to run."""
-    blocks = [block for block in printed.split("\n\n") if f"({cause}" in block.splitlines()[0]]
+    """One finding and the repairs below it, with only the first line of evidence: their number varies."""
+    blocks = [block for block in printed.split("\n\n") if f"({cause}" in block.partition("\n    repair ")[0]]
     assert blocks, f"{cause} is not among:\n{printed}"
-    return shortened(blocks[0].rstrip())
-
-
-def shortened(block: str) -> str:
-    """Remove all lines of evidence but the first."""
-    lines = block.splitlines()
-    seen = [line for line in lines if line.startswith("    seen ")]
-    return "\n".join(line for line in lines if line not in seen[1:])
+    findings, _, _ = blocks[0].partition("\n    repair ")
+    own = next(text for text in re.split(r"\n(?=\S)", findings) if f"({cause}" in text).splitlines()
+    seen = [line for line in own if line.startswith("    seen ")]
+    kept = "\n".join(line for line in own if line not in seen[1:])
+    return (kept + blocks[0].removeprefix(findings)).rstrip()
 
 
 def check(cause: str, title: str, printed: str) -> None:
@@ -71,36 +67,15 @@ def check(cause: str, title: str, printed: str) -> None:
     assert found[0] == section
 
 
-@dataclass(frozen=True, slots=True)
-class Decision:
-    """What users have to add to an advice.
-
-    Args:
-        words: placeholders in the commands, and what stands for them in the tests.
-        first: run only this many of the commands, since the others are alternatives.
-        by_hand: why no command is enough. Then the commands are not run.
-    """
-
-    words: Mapping[str, str] = field(default_factory=dict)
-    first: int | None = None
-    by_hand: str = ""
-
-
-DECISIONS = {
-    "certificate-authority": Decision(first=2),
-    "certificate-expired": Decision(first=1),
-    "certificate-name": Decision(first=2),
-    "handshake": Decision(by_hand="no server is there"),
-    "mixed-versions": Decision(by_hand="servers have to be upgraded"),
-    "no-cluster-mode": Decision(by_hand="servers read it from their configuration when they start"),
-    "no-hostname": Decision(first=1),
-    "replica-login": Decision(words={"PASSWORD": "secret"}),
-    "replica-older": Decision(by_hand="servers have to be upgraded"),
-    "same-node-id": Decision(by_hand="the files belong to the user"),
-    "server-nodes-conf-unsaved": Decision(by_hand="the user knows which files are not needed"),
-    "slots-twice": Decision(first=1),
+BY_HAND = {
+    "handshake": "no server is there",
+    "mixed-versions": "servers have to be upgraded",
+    "no-cluster-mode": "servers read it from their configuration when they start",
+    "replica-older": "servers have to be upgraded",
+    "same-node-id": "the files belong to the user",
+    "server-nodes-conf-unsaved": "the user knows which files are not needed",
 }
-"""Causes whose repair asks the user to decide something. The commands of all others are run as they are printed."""
+"""The causes that no command repairs, each with the reason. The commands of all others are run as they are printed."""
 
 
 def run_repair(printed: str, cause: str, env: Mapping[str, str], inside: Sequence[str] = ()) -> None:
@@ -112,14 +87,10 @@ def run_repair(printed: str, cause: str, env: Mapping[str, str], inside: Sequenc
         env: the environment of the doctor.
         inside: the command that runs others in the network of the doctor.
     """
-    decision = DECISIONS.get(cause, Decision())
-    (repair,) = [line for line in printed.splitlines() if line.startswith("    repair ")]
-    commands = re.findall(r"`([^`]+)`", repair)[: decision.first]
-    assert commands, f"{repair} names no command, and `DECISIONS` does not say why"
-    for command in commands:
-        text = command
-        for word, instead in decision.words.items():
-            text = re.sub(rf"\b{word}\b", instead, text)
+    repair = "\n".join(line for line in printed.splitlines() if line.startswith("    repair "))
+    commands = re.findall(r"`((?:\S*python\S* -m|valkey-bootstrap|kill|docker) [^`]+)`", repair)
+    assert commands, f"the repair of {cause} names no command, and `BY_HAND` does not say why: {repair}"
+    for text in commands:
         # `python` is that of the tests, in the folder with the package.
         path = f"{Path(sys.executable).parent}{os.pathsep}{env.get('PATH', '')}"
         done = run_line(text, env={**env, "PATH": path}, cwd=PROJECT, inside=inside)

@@ -44,6 +44,7 @@ def results(status: valkey_bootstrap.Status, diagnosis: valkey_bootstrap.Diagnos
     assert_type(status.as_dict(), dict[str, Any])
     assert_type(diagnosis.healthy, bool)
     assert_type(diagnosis.findings, tuple[valkey_bootstrap.Finding, ...])
+    assert_type(diagnosis.steps, tuple[valkey_bootstrap.RepairStep, ...])
     assert_type(diagnosis.remap, Mapping[valkey_bootstrap.Address, valkey_bootstrap.Address])
 
 

@@ -12,14 +12,18 @@ import pytest
 from valkey_bootstrap.doctor.ask import judge_login
 from valkey_bootstrap.doctor.diagnose import diagnose
 from valkey_bootstrap.doctor.evidence import Dial, Evidence, NodeDetails, WrongLogin
+from valkey_bootstrap.doctor.rules.deaths import cause_in_log, last_words
 from valkey_bootstrap.doctor.rules.lasting import lasting
-from valkey_bootstrap.doctor.rules.not_answering import cause_in_log
+from valkey_bootstrap.operations.advice.plan import plan_repairs
+from valkey_bootstrap.operations.advice.rehearsal import Rehearsal
 from valkey_bootstrap.planning.addressing import Address, external_addresses
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.placement import Place
+from valkey_bootstrap.planning.plan import Node
 from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.slots import SlotRange
 from valkey_bootstrap.planning.spec import ClusterSpec
+from valkey_bootstrap.reconcile.deployment import Access, Deployment
 from valkey_bootstrap.reconcile.nodes import Credentials
 from valkey_bootstrap.reconcile.rules.views import NodeView, Silent, View
 from valkey_bootstrap.runtimes.servers import Contact, Outcome, Server
@@ -41,6 +45,14 @@ def dial(node: str, port: str, outcome: Outcome) -> Dial:
 
 def causes(evidence: Evidence) -> list[tuple[str, str]]:
     return [(finding.node, finding.cause) for finding in diagnose(evidence) if finding.level == "error"]
+
+
+def planned(evidence: Evidence) -> list[str]:
+    """Return the steps for the errors."""
+    nodes = tuple(Node(node.name, node.index, node.host, node.zone, node.addresses) for node in PLAN.nodes)
+    rehearsal = Rehearsal(Deployment("valkey0", None, Access(None), nodes), ())
+    found = [finding for finding in diagnose(evidence) if finding.level == "error"]
+    return [step.text for step in plan_repairs(found, evidence, rehearsal)]
 
 
 def test_nothing_is_found_where_nothing_is_wrong() -> None:
@@ -84,7 +96,7 @@ def test_a_wrong_data_port_is_no_matter_of_addresses_for_clients() -> None:
 def test_a_silent_node_is_reported_once() -> None:
     views = healthy() | {"valkey3": Silent("cannot be reached: connection refused")}
     dials = (dial("valkey3", "data", "refused"), dial("valkey3", "bus", "refused"), dial("valkey1", "data", "silent"))
-    assert causes(Evidence(views, dials)) == [("valkey3", "silent"), ("valkey1", "data-port-blocked")]
+    assert causes(Evidence(views, dials)) == [("valkey1", "data-port-blocked"), ("valkey3", "silent")]
 
 
 def test_a_server_outside_of_cluster_mode() -> None:
@@ -151,6 +163,8 @@ def test_problems_that_no_rule_explains_are_reported_too() -> None:
         ("Unrecoverable error: corrupted cluster config file.", "nodes-conf"),
         ("Can't load module from /x.so: server aborting", "module"),
         ("Bad file format reading the append only file appendonly.aof.1.incr.aof", "append-only"),
+        ("Unable to obtain the AOF file appendonly.aof.2.incr.aof length. stat: No such file", "append-only"),
+        ("Fatal error: can't open the append log file x.aof for reading: Permission denied", "append-only"),
         ("Ready to accept connections tcp", "died"),
         ("", "died"),
     ],
@@ -159,6 +173,27 @@ def test_causes_of_death(line: str, cause: str) -> None:
     found, words = cause_in_log(f"1:M 23 Nov 2026 10:00:00.000 * Before\n1:M 23 Nov 2026 10:00:00.001 # {line}\n")
     assert found == cause
     assert words
+
+
+@pytest.mark.parametrize(
+    ("later", "cause"),
+    [
+        (["# Words of a later version"], "append-only"),
+        (["# WARNING Memory overcommit must be enabled!", "* Reading RDB base file on AOF loading..."], "died"),
+        (["# Received shutdown signal during loading, scheduling shutdown."], "died"),
+        (["* Ready to accept connections tcp", "# Cluster state changed: fail"], "died"),
+    ],
+)
+def test_any_complaint_that_ends_the_loading_is_about_the_data(later: list[str], cause: str) -> None:
+    log = "".join(f"1:M 23 Nov 2026 10:00:00.000 {line}\n" for line in ("* Server initialized", *later))
+    assert cause_in_log(log).name == cause
+
+
+def test_the_reason_of_a_crash_is_not_lost_in_its_report() -> None:
+    reason = "# Guru Meditation: Unrecoverable error: corrupted cluster config file"
+    log = f"{reason}\n\n------ STACK TRACE ------\n" + 120 * "open: Permission denied\n"
+    assert cause_in_log(log).name == "nodes-conf"
+    assert last_words(log, 2) == [reason]
 
 
 def test_a_cause_of_an_earlier_death_does_not_count() -> None:
@@ -173,7 +208,7 @@ def test_a_container_that_ran_out_of_memory_gets_more_before_it_starts_again() -
     views = healthy() | {"valkey3": Silent("does not answer in time")}
     update = "`docker update --memory 128m --memory-swap 128m valkey3`"
     repair = errors(Evidence(views, servers={"valkey3": died}))["valkey3", "server-memory"]
-    assert repair == f"allow it twice the memory: {update}; then start it again"
+    assert repair == f"allow it twice the memory: {update}; then start it again: `docker start valkey3`"
 
 
 def test_a_renamed_container_still_runs() -> None:
@@ -226,9 +261,9 @@ def test_a_half_moved_slot_is_reported_once_for_both_ends() -> None:
 @pytest.mark.parametrize(
     ("line", "wrong", "node", "cause", "command"),
     [
-        ("", "no-user", "valkey1", "replica-forbidden", "--node valkey1 ACL SETUSER repl on '>PASSWORD' +psync"),
+        ("", "no-user", "valkey1", "replica-forbidden", "--node valkey1 ACL SETUSER repl on +psync"),
         ("", "needless", "valkey3", "replica-login", "--node valkey3 CONFIG SET masterauth ''"),
-        ("", "refused", "valkey3", "replica-login", "--node valkey3 CONFIG SET masterauth PASSWORD"),
+        ("", "refused", "valkey3", "replica-login", "--node valkey3 CONFIG SET masterauth <PASSWORD>"),
         (
             "-NOPERM User app has no permissions to run the 'psync' command",
             None,
@@ -319,17 +354,16 @@ def test_a_server_whose_folder_was_deleted_is_not_ended_before_its_data_is_elsew
     gone = Server("missing")
 
     def repair(node: str, views: dict[str, View], *others: str) -> str:
-        details = {node: NodeDetails({"process_id": "4711"})}
         servers = dict.fromkeys((node, *others), gone)
         login = Credentials(user="app", password_file="FILE")
-        known = Evidence(views, servers=servers, details=details, nodes=ADDRESSES, cluster="valkey", credentials=login)
+        known = Evidence(views, servers=servers, nodes=ADDRESSES, cluster="valkey", credentials=login)
         return next(each.repair for each in diagnose(known) if (each.node, each.cause) == (node, "folder-deleted"))
 
     views = healthy()
     assert replica.primary is not None
-    assert "`kill -9 4711`; then start it again: `valkey-bootstrap start valkey`" in repair(replica.name, views)
-    takeover = f"`valkey-bootstrap call -c valkey --node {replica.name} CLUSTER FAILOVER`"
-    assert takeover in repair(replica.primary, views)
+    for name in (replica.name, replica.primary):
+        ending = f"--node {name} SHUTDOWN NOSAVE`; then start it again: `valkey-bootstrap start valkey`"
+        assert repair(name, views).endswith(ending)
     where = ADDRESSES[replica.primary].control
     there = f"-h {where.host} -p {where.port} --rdb {replica.primary}.rdb`"
     save = f'`REDISCLI_AUTH="$(head -n 1 FILE)" valkey-cli --user app {there}'
@@ -462,7 +496,9 @@ def test_the_keys_of_a_server_without_a_folder_are_saved_first() -> None:
     first, second = diagnose(Evidence(views, servers=servers, nodes=ADDRESSES, cluster="valkey"))
     assert (first.node, first.cause, first.level) == ("valkey0", "folder-deleted", "error")
     assert (second.node, second.cause) == (replica, "server-stopped")
-    assert second.repair.startswith("when the keys of valkey0 are saved, start it again: ")
+    saving, waiting = planned(Evidence(views, servers=servers, nodes=ADDRESSES, cluster="valkey"))
+    assert saving.endswith("--rdb valkey0.rdb`")
+    assert waiting == "change nothing until the keys of valkey0 are saved; then run the doctor again"
     # A stopped primary still has its keys, so its replica has nothing to save.
     views, servers = without("valkey0") | {"valkey0": Silent("stopped")}, {"valkey0": Server("stopped")}
     known = Evidence(views, servers={**servers, replica: Server("missing")}, nodes=ADDRESSES, cluster="valkey")
@@ -470,36 +506,32 @@ def test_the_keys_of_a_server_without_a_folder_are_saved_first() -> None:
 
 
 def test_slots_of_a_dead_primary() -> None:
-    (replica,), lost = (node.name for node in PLAN.nodes if node.primary == "valkey1"), view_of(healthy(), "valkey1").id
+    (replica,) = (node.name for node in PLAN.nodes if node.primary == "valkey1")
     frozen = without("valkey1") | {"valkey1": Silent("does not answer in time", "no-answer")}
     servers = {"valkey1": Server("paused", "pid 4711", pid=4711)}
     assert causes(Evidence(frozen, nodes=ADDRESSES, servers=servers)) == [("valkey1", "server-paused")], "says enough"
 
-    def repair(views: dict[str, View]) -> str:
-        (found,) = (each for each in diagnose(Evidence(views, nodes=ADDRESSES)) if each.cause == "slots-down")
-        return found.repair
+    def repair(views: dict[str, View]) -> list[str]:
+        return [text for text in planned(Evidence(views, nodes=ADDRESSES)) if "`valkey-bootstrap" in text]
 
     lost_power = without("valkey1") | {"valkey1": Silent("does not answer in time", "no-answer")}
-    assert "failover" in repair(lost_power), "its machine may be off"
+    assert "failover" in repair(lost_power)[0], "its machine may be off"
     dead = Silent("cannot be reached: connection refused")
-    words = "start it again; or let its replica take over, without the writes that it has not received: "
-    assert repair(without("valkey1") | {"valkey1": dead}) == f"{words}`valkey-bootstrap failover -c valkey0 {replica}`"
-    takeover = f"`valkey-bootstrap call --node {replica} CLUSTER FAILOVER TAKEOVER`"
-    split = "if it does not answer on other machines either (the network may be split), let its"
+    gone = "if valkey1 is gone for good, "
+    takeover = f"let {replica} take over, without the writes that it has not received: "
+    assert repair(without("valkey1") | {"valkey1": dead}) == [
+        f"{gone}{takeover}`valkey-bootstrap failover -c valkey0 valkey1`",
+        f"{gone}remove it: `valkey-bootstrap remove-node -c valkey0 valkey1`",
+    ]
+    split = f"{gone}and the network is not just split, {takeover}"
     both = without("valkey1") | {"valkey1": dead, "valkey0": dead}
-    assert repair(both) == words.replace("let its", split) + takeover
+    assert repair(both)[0] == f"{split}`valkey-bootstrap call --node {replica} CLUSTER FAILOVER TAKEOVER`"
     reachable = healthy()
     reported("valkey1", ["valkey0"], reachable)
-    assert ("", "slots-down") not in causes(Evidence(reachable | {"valkey1": dead}, nodes=ADDRESSES)), "by other nodes"
+    assert repair(reachable | {"valkey1": dead})[-1].startswith("announce an address"), "other nodes reach it"
     stale = without("valkey1") | {"valkey1": dead}
     stale[replica] = replace(view_of(stale, replica), synced=False)
-    last = f"before you replace it, let {replica} take over, which has the keys of its last start: "
-    assert repair(stale) == f"start it again; or {last}`valkey-bootstrap failover -c valkey0 {replica}`"
-    for name in stale.keys() - {"valkey1"}:
-        view = view_of(stale, name)
-        line = replace(view.peers[lost], address=Address("", 0))
-        stale[name] = replace(view, peers={**view.peers, lost: line})
-    assert repair(stale).startswith(last), "no node knows an address at which it could start again"
+    assert repair(stale)[0].startswith(f"{gone}let {replica} take over, which has only the keys of its last start")
 
 
 def test_a_dead_node_that_owns_slots_is_not_forgotten() -> None:
@@ -527,8 +559,7 @@ def test_who_can_allow_a_user_all_commands() -> None:
 
     plain, saved = ({"valkey0": NodeDetails(settings={"aclfile": file})} for file in ("", "users.acl"))
     own = repair(Evidence(views, credentials=app, cluster="valkey", details=plain))
-    assert own.startswith("allow them: `valkey-bootstrap call -c valkey --node valkey1 ACL SETUSER app +info ")
-    assert "; or restart it, which restores its users: `" in own
+    assert own.startswith("restart it, which restores its users: `")
     for details in (saved, {}):
         assert "restart it" not in repair(Evidence(views, credentials=app, cluster="valkey", details=details))
     by_another = "allow them, where ADMIN is a user who may run `ACL`: `valkey-bootstrap call -c valkey"
@@ -570,10 +601,10 @@ def test_a_dead_node_does_not_make_others_suspicious() -> None:
     """From a bastion, no bus port may be reachable."""
     replica = next(node.name for node in PLAN.nodes if node.primary)
     views = without(replica) | {replica: Silent("cannot be reached: no route to host")}
-    found = errors(Evidence(views, tuple(dial(name, "bus", "silent") for name in views), nodes=ADDRESSES))
-    assert found.keys() == {(replica, "silent")}
+    evidence = Evidence(views, tuple(dial(name, "bus", "silent") for name in views), nodes=ADDRESSES)
+    assert errors(evidence).keys() == {(replica, "silent")}
     remove = f"remove it: `valkey-bootstrap remove-node -c valkey0 {replica}`"
-    assert found[replica, "silent"].endswith(f"; or if it is gone for good, {remove}")
+    assert planned(evidence)[-1] == f"if {replica} is gone for good, {remove}"
 
 
 def test_only_the_node_without_links_has_a_blocked_bus_port() -> None:
@@ -642,7 +673,7 @@ def test_a_protected_cluster_with_one_open_node_keeps_its_passwords() -> None:
     words = "refuses the login: AUTH <password> called without any password configured for the default user"
     login = Credentials("secret", "default", "all.txt")
     found = errors(Evidence(views | {"valkey1": Silent(words, "login")}, credentials=login))
-    command = "`valkey-bootstrap call --node valkey1 CONFIG SET requirepass PASSWORD`"
+    command = '`valkey-bootstrap call --node valkey1 CONFIG SET requirepass "$(head -n 1 all.txt)"`'
     assert command in found["valkey1", "password-differs"]
 
 
@@ -697,7 +728,7 @@ def test_waiting_helps_only_if_the_unknown_name_exists(hostname: str, lasts: boo
 
 def test_a_setting_of_an_external_server_is_changed_in_its_file_too() -> None:
     known = name_unknown("")
-    assert errors(known)["valkey0", "no-hostname"].count("`, and change the configuration file, too") == 2
+    assert errors(known)["valkey0", "no-hostname"].endswith("`, and change the configuration file, too")
     assert "configuration file" not in errors(replace(known, cluster="valkey"))["valkey0", "no-hostname"]
 
 

@@ -57,8 +57,8 @@ CALL = "`valkey-bootstrap call -c shop --node shop1 "
 @pytest.mark.parametrize(
     ("words", "cause", "cure"),
     [
-        ("NOREPLICAS Not enough good replicas to write.", "too-few-in-sync", "CONFIG SET min-replicas-to-write 1"),
-        ("OOM command not allowed when used memory > 'maxmemory'.", "memory-full", "CONFIG SET maxmemory 5mb"),
+        ("NOREPLICAS Not enough good replicas to write.", "too-few-in-sync", "set shop min-replicas-to-write=1"),
+        ("OOM command not allowed when used memory > 'maxmemory'.", "memory-full", "set shop maxmemory=5mb"),
         (
             "MISCONF Valkey is configured to save",
             "cannot-save",
@@ -80,9 +80,15 @@ def test_each_refusal_has_a_cause_and_a_complete_command(words: str, cause: str,
     info = {"used_memory": "2200000", "total_system_memory": "6000000", "rdb_last_bgsave_status": status}
     details = {"shop1": NodeDetails(info)}
     evidence = Evidence(healthy(), refusals={"shop1": words}, details=details, cluster="shop", credentials=APP)
-    (found,) = diagnose(evidence)
+    (found,) = diagnose(replace(evidence, recorded={"maxmemory": "2mb", "min-replicas-to-write": "2"}))
     assert (found.node, found.cause, found.level, found.evidence) == ("shop1", cause, "error", (words,))
-    assert found.repair.endswith(f"{CALL}{cure}`")
+    program = "`valkey-bootstrap " if cure.startswith("set ") else CALL
+    assert f"{program}{cure}`" in found.repair
+
+
+def test_a_limit_that_was_set_by_hand_is_not_given_to_all_nodes() -> None:
+    (found,) = diagnose(Evidence(healthy(), refusals={"shop1": "OOM command not allowed"}, cluster="shop"))
+    assert found.repair.endswith("`valkey-bootstrap set shop maxmemory=0`")
 
 
 def test_a_user_that_this_tool_did_not_create_keeps_its_own_keys() -> None:
@@ -98,7 +104,8 @@ def test_no_server_is_allowed_more_memory_than_its_machine_has() -> None:
     alone = Evidence(healthy(), refusals={"shop1": "OOM command not allowed"}, details=details)
     (found,) = diagnose(alone)
     assert "maxmemory 5mb`, and change the configuration file, too" in found.repair
-    (found,) = diagnose(replace(alone, nodes={node.name: node.addresses for node in PLAN.nodes}, cluster="shop"))
+    nodes = {node.name: node.addresses for node in PLAN.nodes}
+    (found,) = diagnose(replace(alone, nodes=nodes, cluster="shop", recorded={"maxmemory": "2mb"}))
     assert found.repair == "delete keys, or add primaries on other machines"
 
 
@@ -123,7 +130,7 @@ def test_a_snapshot_that_fails_is_no_error_where_writes_succeed() -> None:
 def test_an_external_cluster_is_named_by_a_node_that_answers() -> None:
     views = healthy() | {"shop0": Silent.busy("BUSY running a script")}
     found = next(each for each in diagnose(Evidence(views, credentials=APP)) if each.cause == "busy")
-    assert found.repair == "stop it: `valkey-bootstrap call -c shop1 --user app --node shop0 SCRIPT KILL`"
+    assert found.repair.startswith("stop it: `valkey-bootstrap call -c shop1 --user app --node shop0 SCRIPT KILL`")
 
 
 def test_a_user_that_only_watches_the_cluster_is_no_fault() -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 
@@ -18,7 +18,7 @@ from valkey_bootstrap.planning.text import listing, plural
 if TYPE_CHECKING:
     from valkey_bootstrap.doctor.evidence import Finding
     from valkey_bootstrap.exports.clients import Client
-    from valkey_bootstrap.operations.observe.doctor import Diagnosis
+    from valkey_bootstrap.operations.advice.doctor import Diagnosis
 
 
 @click.command(short_help="Find out what is wrong with a cluster.")
@@ -71,8 +71,10 @@ def _diagnosis_text(found: Diagnosis, client: Client | None, stdout: style.Style
     if len(found.status.stopped) == len(found.status.nodes) and causes == {"server-stopped"}:
         yield render.stopped_text(found.status)
         return
-    for finding in _joined(found.findings):
-        yield from _finding_lines(finding, stdout)
+    for block in _blocks(found):
+        for finding in _joined(block.findings):
+            yield from _finding_lines(finding, stdout)
+        yield from (_row("repair", text) for text in block.steps)
         yield ""
     # Nodes that moved announce their new addresses once they are introduced again.
     if found.remap and "stale-address" not in causes:
@@ -87,6 +89,27 @@ def _diagnosis_text(found: Diagnosis, client: Client | None, stdout: style.Style
     for place in found.evidence.untried:
         yield f"not tried {place}"
     yield _summary_line(found)
+
+
+class _Block(NamedTuple):
+    """Some findings, and the steps that are printed below them."""
+
+    findings: list[Finding]
+    steps: list[str]
+
+
+def _blocks(found: Diagnosis) -> list[_Block]:
+    """Return the report in the order of the plan. Each finding stands above the first step that is for it."""
+    served = {position for step in found.steps for position in step.findings}
+    blocks = [_Block([finding], []) for position, finding in enumerate(found.findings) if position not in served]
+    shown: set[int] = set()
+    for step in found.steps:
+        new = [found.findings[position] for position in sorted(step.findings) if position not in shown]
+        if new:
+            blocks.append(_Block(new, []))
+        blocks[-1].steps.append(step.text)
+        shown.update(step.findings)
+    return blocks
 
 
 def _summary_line(found: Diagnosis) -> str:
@@ -105,7 +128,7 @@ def _joined(findings: Iterable[Finding]) -> Iterator[Finding]:
     """Yield one finding for equal ones about several nodes. It has the evidence of the first one."""
     alike: dict[Finding, list[Finding]] = {}
     for finding in findings:
-        alike.setdefault(replace(finding, node="", evidence=()), []).append(finding)
+        alike.setdefault(replace(finding, node="", evidence=(), repair=""), []).append(finding)
     for first, *others in alike.values():
         yield replace(first, node=listing([first.node, *(each.node for each in others)], most=8))
 
@@ -118,7 +141,10 @@ def _finding_lines(finding: Finding, stdout: style.Style) -> Iterator[str]:
     if finding.node:
         node += ": "
     yield f"{mark} {node}{finding.text} ({finding.cause})"
-    rows = [("setting", finding.setting), *(("seen", line) for line in finding.evidence), ("repair", finding.repair)]
-    for title, text in rows:
-        if text:
-            yield f"    {title:<8} {text}"
+    if finding.setting:
+        yield _row("setting", finding.setting)
+    yield from (_row("seen", line) for line in finding.evidence)
+
+
+def _row(title: str, text: str) -> str:
+    return f"    {title:<8} {text}"

@@ -2,30 +2,44 @@
 
 from __future__ import annotations
 
-import re
 import shlex
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 
-from valkey_bootstrap.doctor.evidence import Evidence, Finding, NodeDetails, Turn
-from valkey_bootstrap.doctor.rules.membership import removal
+from valkey_bootstrap.doctor.evidence import Evidence, Finding, LostFiles
+from valkey_bootstrap.doctor.needs import (
+    Complete,
+    Direct,
+    Need,
+    ReplaceDead,
+    Resume,
+    Turn,
+)
+from valkey_bootstrap.doctor.rules.deaths import UNREADABLE_DATA, cause_in_log, last_words
 from valkey_bootstrap.doctor.rules.reachability import certificate, protected
 from valkey_bootstrap.doctor.rules.refusals import REPAIR_DISK, explain
 from valkey_bootstrap.doctor.rules.replication_and_settings import NEEDLESS_LOGIN
+from valkey_bootstrap.doctor.rules.users import keeping_users
 from valkey_bootstrap.errors import see_log
-from valkey_bootstrap.planning.configuration import ACL_FILE
+from valkey_bootstrap.planning.slots import common
 from valkey_bootstrap.planning.spec import DEFAULT_USER
 from valkey_bootstrap.planning.text import MEGABYTE, listing
 from valkey_bootstrap.reconcile.rules.agreement import FORBIDDEN_STATE
-from valkey_bootstrap.reconcile.rules.topology import best_copy, unclaimed_slots
-from valkey_bootstrap.reconcile.rules.views import HIDDEN, LATE, NodeView, Silent, answering_nodes
+from valkey_bootstrap.reconcile.rules.topology import unclaimed_slots
+from valkey_bootstrap.reconcile.rules.views import HIDDEN, NodeView, Silent, answering_nodes
 from valkey_bootstrap.runtimes.servers import Server
 
 NEEDED_COMMANDS = "+info +ping +config|get +cluster +function|list +setrange"
 
 _LAST_LOG_LINES = 2
 """How many lines from the end of its log show why a server stopped."""
+
+_LOST_FILES: Mapping[LostFiles, str] = {
+    "data": "its data files are gone",
+    "all": "its files are gone",
+    "damaged": "one of its data files is empty or gone",
+}
 
 
 def ended(evidence: Evidence) -> Iterator[Finding]:
@@ -40,39 +54,63 @@ def ended(evidence: Evidence) -> Iterator[Finding]:
             yield Finding(name, "container-renamed", "the server answers, but its container was renamed", repair)
         elif server.state == "missing" and name not in folderless:
             words = "the server does not exist any more"
-            yield Finding(name, "server-missing", words, evidence.start_again, turn=evidence.if_managed(Turn.START))
+            yield Finding(name, "server-missing", words, needs=_bring_back(evidence, name))
         elif server.state == "paused":
-            yield _paused(name, server)
+            yield _paused(evidence, name, server)
         elif server.state == "stopped":
             yield _stopped(evidence, name, server)
 
 
-def _paused(name: str, server: Server) -> Finding:
-    if server.container:
-        command = f"docker unpause {server.container}"
+def _paused(evidence: Evidence, name: str, server: Server) -> Finding:
+    need: Need
+    if evidence.cluster:
+        need = Resume("resume it", name)
+    elif server.container:
+        need = Direct(f"resume it: `docker unpause {server.container}`")
     else:
-        command = f"kill -CONT {server.pid}"
+        need = Direct(f"resume it: `kill -CONT {server.pid}`")
     words = "the server is paused: it accepts connections, but does not answer"
-    return Finding(name, "server-paused", words, f"resume it: `{command}`", evidence=(server.detail,))
+    return Finding(name, "server-paused", words, evidence=(server.detail,), needs=(need,))
 
 
 def _stopped(evidence: Evidence, name: str, server: Server) -> Finding:
     # The engine says whether a container ran out of memory. Its log does not.
     cause, words = cause_in_log(f"{server.log}\n{server.detail}")
     view = evidence.views.get(name)
-    turn = evidence.if_managed(Turn.START)
+    needs = _bring_back(evidence, name)
     if isinstance(view, NodeView) or (view is not None and view.code not in ("unreachable", "no-connection")):
         cause = "port-taken"
         words = "another program answers at its port"
     if cause == "died":
         words = "the server is stopped"
-        if not unclaimed_slots(answering_nodes(evidence.views)):
+        if name in evidence.lost_files:
+            words += f", and {_LOST_FILES[evidence.lost_files[name]]}"
+        elif not unclaimed_slots(answering_nodes(evidence.views)):
             words += ", and the other nodes serve all slots"
         detail = (server.detail,) if server.detail else ()
-        return Finding(name, "server-stopped", words, evidence.start_again, evidence=detail, turn=turn)
-    last = tuple(line.strip() for line in server.log.splitlines()[-_LAST_LOG_LINES:] if line.strip())
-    repair = f"{_death_repair(cause, name, server)}; then {evidence.start_again}"
-    return Finding(name, f"server-{cause}", f"the server stopped: {words}", repair, evidence=last, turn=turn)
+        return Finding(name, "server-stopped", words, evidence=detail, needs=needs)
+    last = tuple(line.strip() for line in last_words(server.log, _LAST_LOG_LINES))
+    repair = _death_repair(evidence, cause, name, server)
+    return Finding(name, f"server-{cause}", f"the server stopped: {words}", repair, evidence=last, needs=needs)
+
+
+def _bring_back(evidence: Evidence, name: str) -> tuple[Need, ...]:
+    """Return what a stopped server needs. If it has lost the only copy of some keys, these have to be given up."""
+    if name not in evidence.lost_files:
+        return (evidence.start_again(name),)
+    if had_only_copy(evidence, name):
+        return (ReplaceDead(), Complete("start it again, without its keys"))
+    return (Complete("start it again, which fills it from the node that has its keys, if there is one"),)
+
+
+def had_only_copy(evidence: Evidence, name: str) -> bool:
+    """Return whether the nodes show a silent server with slots, and with no replica that has its files."""
+    nodes = answering_nodes(evidence.views)
+    lines = {peer for view in nodes.values() for peer in view.peers.values()}
+    unclaimed = unclaimed_slots(nodes)
+    own = {peer.id for peer in lines if common(peer.slots, unclaimed) and evidence.silent_at(peer) == name}
+    replicas = [peer for peer in lines if peer.primary in own]
+    return bool(own) and all(evidence.silent_at(peer) in evidence.lost_files for peer in replicas)
 
 
 def _folders_deleted(evidence: Evidence, folderless: Collection[str]) -> Iterator[Finding]:
@@ -92,10 +130,10 @@ def _folders_deleted(evidence: Evidence, folderless: Collection[str]) -> Iterato
     kept = {view.id for view in nodes.values()} | {peer.id for peer in lines if evidence.silent_at(peer) in stopped}
     unsaved = [each for each in folderless if nodes[each].myself.primary not in kept and nodes[each].id not in copied]
     for name in folderless:
-        yield _folder_deleted(evidence, name, replicas, unsaved)
+        yield _folder_deleted(evidence, name, unsaved)
 
 
-def _folder_deleted(evidence: Evidence, name: str, replicas: Collection[str], unsaved: Sequence[str]) -> Finding:
+def _folder_deleted(evidence: Evidence, name: str, unsaved: Sequence[str]) -> Finding:
     """Say how to give a server a new folder without losing data. `unsaved` servers have the only copy of some keys."""
     nodes = answering_nodes(evidence.views)
     node = nodes[name]
@@ -113,22 +151,21 @@ def _folder_deleted(evidence: Evidence, name: str, replicas: Collection[str], un
     if unsaved:
         why = "any change in the cluster ends these servers"
         return finding(f"leave it until the keys of {listing(unsaved)} are saved: {why}")
-    if node.myself.role == "primary":
-        own = [each for each in replicas if nodes[each].myself.primary == node.id]
-        failover = evidence.call("CLUSTER FAILOVER", node=best_copy(own, nodes))
-        return finding(f"let its replica take over, which ends it: {failover}; then {evidence.start_again}")
-    if node.link != "up" and any(view.id == node.myself.primary for view in nodes.values()):
+    if node.link == "down" and any(view.id == node.myself.primary for view in nodes.values()):
         return finding("let it replicate again before you end it")
-    pid = evidence.details.get(name, NodeDetails()).info.get("process_id", "PID")
-    repair = f"end it, since its primary has the same data: `kill -9 {pid}`; then {evidence.start_again}"
-    return finding(repair, turn=evidence.if_managed(Turn.START))
+    # A primary waits until its replicas have all writes before it ends.
+    shutdown = evidence.call("SHUTDOWN NOSAVE", nodes=[name])
+    return finding(f"end it, since another node has the same keys: {shutdown}", needs=(evidence.start_again(name),))
 
 
-def _death_repair(cause: str, name: str, server: Server) -> str:
+def _death_repair(evidence: Evidence, cause: str, name: str, server: Server) -> str:
     """Return what to do before a stopped server is started again. The cause is one that `cause_in_log` returns."""
     if cause == "memory" and server.memory:
         size = f"{2 * server.memory // MEGABYTE}m"
         return f"allow it twice the memory: `docker update --memory {size} --memory-swap {size} {server.container}`"
+    if evidence.cluster and cause in (UNREADABLE_DATA, "nodes-conf"):
+        # `start` replaces these files.
+        return ""
     return {
         "port-taken": "free its port and its bus port, whose users `ss -ltnp` shows",
         "disk-full": "free some space",
@@ -137,12 +174,12 @@ def _death_repair(cause: str, name: str, server: Server) -> str:
         "nodes-conf-unsaved": REPAIR_DISK,
         "foreign-files": "give it the server and the modules that wrote them",
         "nodes-conf": "move its `nodes.conf` away, so that it returns with a new node id",
+        UNREADABLE_DATA: "if another node has its slots now, move its data files away; otherwise repair them",
     }.get(cause, see_log(name))
 
 
 def silence(evidence: Evidence) -> Iterator[Finding]:
     """Find servers that do not answer as nodes of a cluster, although they run as far as is known."""
-    gone = removal(evidence)
     down = {name for name, server in evidence.servers.items() if server.state != "running"}
     for name, view in evidence.views.items():
         if isinstance(view, NodeView) and not view.cluster_mode and name not in down:
@@ -154,8 +191,8 @@ def silence(evidence: Evidence) -> Iterator[Finding]:
             finding = _silent(evidence, name, view)
             if finding is None:
                 continue
-            if gone and view.code in ("unreachable", *LATE):
-                finding = replace(finding, repair=f"{finding.repair}; or {gone}", turn=max(finding.turn, Turn.STOP))
+            if not evidence.cluster and finding.cause in ("silent", "no-answer") and view.code != "garbage":
+                finding = replace(finding, needs=(ReplaceDead(),))
             yield finding
 
 
@@ -179,7 +216,9 @@ def _silent(evidence: Evidence, name: str, view: Silent) -> Finding | None:  # n
         case "no-answer":
             words = "accepts connections, but does not answer in time"
             repair = "see whether its process is frozen, busy, swapping or out of files (`ulimit -n`)"
-            return Finding(name, "no-answer", words, f"{repair}; after `CLIENT PAUSE`, wait", evidence=(view.reason,))
+            repair += ", and whether a client has paused all others (`CLIENT PAUSE`)"
+            found = Finding(name, "no-answer", words, repair, evidence=(view.reason,))
+            return evidence.restart_if_managed(found, "also ends a `CLIENT PAUSE`")
         case "full":
             repair = "close connections of other clients; no command can reach it before that"
             found = Finding(name, "maxclients", "accepts no more clients", repair, "maxclients", (view.reason,))
@@ -191,16 +230,18 @@ def _silent(evidence: Evidence, name: str, view: Silent) -> Finding | None:  # n
 
 
 def _forbidden(evidence: Evidence, name: str, reason: str) -> Finding:
+    words = "the user may not run all commands that this tool needs"
+    finding = Finding(name, "acl-forbidden", words, setting="ACL", evidence=(reason,))
+    is_own_user = bool(evidence.cluster and not evidence.watcher)
+    if is_own_user and not (evidence.keeps_users or evidence.saves_nothing):
+        return evidence.restart_if_managed(finding, "restores its users")
     command = f"ACL SETUSER {evidence.user} {NEEDED_COMMANDS}"
     # The default user may have lost only these permissions.
-    repair = f"allow them: {evidence.change(command, node=name)}"
-    if evidence.cluster and not evidence.watcher and not evidence.keeps_users:
-        repair = f"{repair}; or {evidence.restart(name, 'restores its users')}"
-    elif evidence.user != DEFAULT_USER:
+    repair = f"allow them: {evidence.change(command, nodes=[name])}"
+    if evidence.user != DEFAULT_USER and not is_own_user:
         admin = replace(evidence, credentials=replace(evidence.credentials, user="ADMIN", password_file=""))
-        repair = f"allow them, where ADMIN is a user who may run `ACL`: {admin.change(command, node=name)}"
-    words = "the user may not run all commands that this tool needs"
-    return Finding(name, "acl-forbidden", words, repair, "ACL", (reason,))
+        repair = f"allow them, where ADMIN is a user who may run `ACL`: {admin.change(command, nodes=[name])}"
+    return replace(finding, repair=repair, needs=keeping_users(evidence))
 
 
 def _unreachable(evidence: Evidence, name: str, view: Silent) -> Finding | None:
@@ -247,71 +288,22 @@ def _login(evidence: Evidence, name: str, view: Silent) -> Finding:
 
 def _other_password(evidence: Evidence, name: str, reason: str) -> Finding:
     words = "has another password than the other nodes"
-    new_value = "PASSWORD"
+    new_value = evidence.credentials.password_in_shell
     repair = "give it the password of the other nodes, where FILE has its present one"
     login = replace(evidence.credentials, password_file="FILE")  # noqa: S106
     if "required" in reason:
         words = "requires a password, but other nodes do not"
-        new_value = ""
+        new_value = "''"
     elif NEEDLESS_LOGIN in reason:
         words = "requires no password, but other nodes do"
         repair = "give it the password of the other nodes, while VALKEY_BOOTSTRAP_PASSWORD is not set"
+        if not evidence.credentials.password_file:
+            new_value = "<PASSWORD>"
         login = replace(evidence.credentials, user=None, password_file="")
-    change = ("CONFIG", "SET", "requirepass", new_value)
-    call = shlex.join(["valkey-bootstrap", "call", *login.flags, "--node", name, *change])
+    change = ("CONFIG", "SET", "requirepass")
+    call = f"{shlex.join(['valkey-bootstrap', 'call', *login.flags, '--node', name, *change])} {new_value}"
     found = Finding(name, "password-differs", words, f"{repair}: `{call}`{evidence.in_file}", "requirepass", (reason,))
     effect = "restores its password"
     if evidence.keeps_users:
         effect += " unless `ACL SAVE` stored another one"
     return evidence.restart_if_managed(found, effect)
-
-
-_LOG_CAUSES: tuple[tuple[str, str, str], ...] = (
-    # What a server logs before it ends, the stable name of the cause, and its text.
-    ("Address already in use", "port-taken", "its port is in use"),
-    ("assign requested address", "no-address", "this machine lacks the address at which it listens"),
-    ("can't update cluster config file", "nodes-conf-unsaved", "it could not save its nodes.conf"),
-    ("Failed finding TLS support", "no-tls", "it was built without TLS"),
-    (">>> 'tls-port", "no-tls", "it was built without TLS"),
-    ("No space left on device", "disk-full", "the disk is full"),
-    ("Read-only file system", "read-only", "its folder is on a read-only file system"),
-    ("Permission denied", "permission", "it may not write to its folder"),
-    ("Out Of Memory", "memory", "it ran out of memory"),
-    ("Can't handle RDB format version", "foreign-files", "its data files are from a newer or another server"),
-    ("Unknown command '", "foreign-files", "its data files have commands of a newer server, or of a module"),
-    ("Can't open the append-only", "append-only", "its append-only file cannot be opened"),
-    ("reading the append only file", "append-only", "its append-only file is damaged"),
-    ("FATAL AOF MANIFEST", "append-only", "the list of its append-only files is damaged"),
-    ("Short read or OOM loading DB", "append-only", "its data file is damaged"),
-    ("Wrong signature trying to load DB", "append-only", "its data file is damaged"),
-    ("Internal error in RDB reading", "append-only", "its data file is damaged"),
-    ("Unrecoverable error: corrupted cluster config", "nodes-conf", "its nodes.conf is damaged"),
-    ("FATAL CONFIG FILE ERROR", "bad-setting", "it refuses its configuration"),
-)
-
-_MODULE = re.compile(r"(failed to load: (?P<reason>.*)\n.*)?Can't load module from (?P<path>\S+): server aborting")
-"""What a server logs before it ends because it cannot load a module. What the module itself logs has another form."""
-
-_ACL = re.compile(r"because of ACL errors: (?P<lines>.*?)\.? WARNING: ACL errors")
-"""What a server logs before it ends because of its ACL file. It quotes no passwords (`ACLLoadFromFile`, acl.c)."""
-
-_STARTING = " is starting oO0OoO0OoO0Oo"
-"""What every server logs when it starts, once it has read its configuration."""
-
-
-def cause_in_log(log: str) -> tuple[str, str]:
-    """Return the stable name and the text of the cause why a server's last run ended: ``died`` if none is known."""
-    log = log.rpartition(_STARTING)[2]
-    module_error = _MODULE.search(log)
-    if module_error:
-        path = module_error["path"]
-        reason = module_error["reason"] or "see its log"
-        return "module", f"it cannot load the module {path}: {reason.removeprefix(f'{path}: ')}"
-    acl_error = _ACL.search(log)
-    if acl_error:
-        lines = re.sub(rf"(/[^:]*/)?{re.escape(ACL_FILE)}:", "line ", acl_error["lines"])
-        return "acl-file", f"it refuses its ACL file: {lines}"
-    for mark, cause, words in _LOG_CAUSES:
-        if mark.lower() in log.lower():
-            return cause, words
-    return "died", "it stopped"

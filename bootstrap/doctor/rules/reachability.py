@@ -5,10 +5,15 @@ from __future__ import annotations
 import ipaddress
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial
 from typing import NamedTuple
 
-from valkey_bootstrap.doctor.evidence import Dial, Evidence, Finding, Turn
+from valkey_bootstrap.doctor.evidence import Dial, Evidence, Finding
+from valkey_bootstrap.doctor.needs import (
+    Complete,
+    Need,
+)
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.configuration import ANNOUNCE_HOSTNAME
 from valkey_bootstrap.planning.spec import BUS_OFFSET
@@ -65,17 +70,15 @@ def certificate(evidence: Evidence, node: str, seen_as: str) -> Finding:
         cause = "certificate-authority"
         words = "its certificate is signed by an authority that is not trusted"
         repair = "use certificates of one authority on all nodes, and name that authority with --tls-ca FILE"
-    turn = Turn.FIRST
-    if evidence.cluster:
-        own = f"`valkey-bootstrap create {evidence.cluster} --tls-ca FILE --tls-cert FILE --tls-key FILE`"
-        if cause == "certificate-expired":
-            renewal = f"renew it: `valkey-bootstrap start {evidence.cluster}`"
-            turn = Turn.START
-        else:
-            renewal = evidence.restart(node, "installs its own certificate again")
-            turn = Turn.STOP
-        repair = f"{renewal}; or replace your own certificate: {own}"
-    return Finding(node, cause, words, repair, "tls-cert-file", (seen_as,), turn=turn)
+    finding = Finding(node, cause, words, repair, "tls-cert-file", (seen_as,))
+    if not evidence.cluster:
+        return finding
+    own = "unless it is your own certificate, which `create` replaces with --tls-ca, --tls-cert and --tls-key"
+    need: Need = Complete(f"{own}, renew it")
+    if cause != "certificate-expired":
+        restart = evidence.restart(node, "installs its certificate again")
+        need = replace(restart, words=f"{own}, {restart.words}")
+    return replace(finding, repair="", needs=(need,))
 
 
 def met_themselves(evidence: Evidence) -> Iterator[Finding]:
@@ -87,7 +90,7 @@ def met_themselves(evidence: Evidence) -> Iterator[Finding]:
         if not others or evidence.announced.get(name, known) != known:
             continue
         peer = nodes[others[0]].peers[node.id]
-        meet = evidence.call(*Meet(others[0], name, peer.address, peer.bus_port).command, node=others[0])
+        meet = evidence.call(*Meet(others[0], name, peer.address, peer.bus_port).command, nodes=[others[0]])
         words = f"sends clients to {node.listed[node.id]} for itself, but other nodes know it at {known}"
         yield Finding(name, "met-itself", words, f"let another node introduce it again: {meet}")
 
@@ -193,24 +196,41 @@ class _Connections:
 
     def _announces_wrong(self, dial: Dial, host: str) -> Finding:
         words = f"announces {dial.address.host} to the other nodes, but it runs at {host}"
-        command = self.evidence.change(f"CONFIG SET cluster-announce-ip {host}", node=dial.node)
+        command = self.evidence.change(f"CONFIG SET cluster-announce-ip {host}", nodes=[dial.node])
         return Finding(
             dial.node, "announced-address-differs", words, f"announce its own address: {command}", ANNOUNCE_IP
         )
 
-    @property
-    def _announce_turn(self) -> Turn:
-        return self.evidence.if_managed(Turn.STOP)
-
-    def _announce(self, dial: Dial) -> str:
-        """What to do about a node that announces a wrong address or name."""
-        if self.evidence.cluster:
-            return self.evidence.restart(dial.node, "restores the address that it announces")
+    def _announcing(self, dial: Dial, finding: Finding, *, otherwise: str = "") -> Finding:
+        """Return the finding for a wrong address or name with its repair. `otherwise` is another way to repair it."""
+        evidence = self.evidence
+        if evidence.cluster and otherwise and evidence.announced.get(dial.node) == dial.address:
+            # This is the name that it should announce.
+            return replace(finding, repair=otherwise)
+        if evidence.cluster:
+            return evidence.restart_if_managed(finding, "restores the address that it announces")
+        change = partial(evidence.change, nodes=[dial.node])
+        own_address = self._own_address(dial)
         if self._is_hostname(dial):
-            call = self.evidence.change("CONFIG SET cluster-announce-hostname NAME", node=dial.node)
-            return f"replace NAME with a name that leads to it everywhere: {call}"
-        call = self.evidence.change("CONFIG SET cluster-announce-ip IP", node=dial.node)
-        return f"replace IP with an address at which all nodes reach it: {call}"
+            call = change(f"CONFIG SET {ANNOUNCE_HOSTNAME}", last="<NAME>")
+            repair = f"announce a <NAME> that leads to it everywhere: {call}"
+        elif own_address:
+            repair = f"announce its own address: {change(f'CONFIG SET {ANNOUNCE_IP} {own_address}')}"
+        else:
+            call = change(f"CONFIG SET {ANNOUNCE_IP}", last="<ADDRESS>")
+            repair = f"announce an <ADDRESS> at which all nodes reach it: {call}"
+        return replace(finding, repair="; or ".join(filter(None, (otherwise, repair))))
+
+    def _own_address(self, dial: Dial) -> str:
+        """Return another address than the dialled one at which nodes reach an external server, "" if none is known."""
+        server = self.evidence.servers.get(dial.node)
+        if server is not None and server.container:
+            return next((host for host in server.addresses if host != dial.address.host), "")
+        where = self.evidence.nodes.get(dial.node)
+        if where is None or dial.node not in self.ids or where.meet.host == dial.address.host:
+            return ""
+        all_local = all(each.meet.loopback for each in self.evidence.nodes.values())
+        return where.meet.host if all_local or not where.meet.loopback else ""
 
     def _other_port(self, dial: Dial) -> Finding | None:
         """The finding for a server on this machine that announces a port at which it is not reached."""
@@ -224,7 +244,7 @@ class _Connections:
         if not local or self.evidence.setting(dial.node, setting) != str(announced) or announced == own.number:
             return None
         words = f"announces {_port_text(dial)}, on which it does not listen"
-        repair = f"announce its own port: {self.evidence.change(f'CONFIG SET {setting} 0', node=dial.node)}"
+        repair = f"announce its own port: {self.evidence.change(f'CONFIG SET {setting} 0', nodes=[dial.node])}"
         return Finding(dial.node, "announced-port-differs", words, repair, setting, (str(dial),))
 
     def _led_elsewhere(self, dial: Dial) -> Finding | None:
@@ -246,33 +266,30 @@ class _Connections:
         stranger = f"a node of another cluster ({short_id(reached_id)})"
         other = next((name for name, node_id in self.ids.items() if node_id == reached_id), stranger)
         host = dial.address.host
-        repair = self._announce(dial)
-        turn = self._announce_turn
         lines = (f"{dial.address} is {other}, tested from {dial.vantage}",)
         if _ip(host) is None:
             words = f"announces {host}, which leads to another server"
-            repair = f"make {host} resolve to this node everywhere; or {repair}"
             setting = ANNOUNCE_HOSTNAME if self._is_hostname(dial) else ANNOUNCE_IP
-            return Finding(dial.node, "announce-host-elsewhere", words, repair, setting, lines, turn=turn)
+            finding = Finding(dial.node, "announce-host-elsewhere", words, setting=setting, evidence=lines)
+            return self._announcing(dial, finding, otherwise=f"make {host} resolve to this node everywhere")
         words = f"its address {dial.address} leads to another server"
-        return Finding(dial.node, "leads-elsewhere", words, repair, ANNOUNCE_IP, lines, turn=turn)
+        return self._announcing(dial, Finding(dial.node, "leads-elsewhere", words, setting=ANNOUNCE_IP, evidence=lines))
 
     def _loopback(self, dial: Dial) -> Finding:
         words = f"announces {dial.address.host}, where every other node only reaches itself"
-        repair = self._announce(dial)
-        turn = self._announce_turn
-        return Finding(dial.node, "announced-loopback", words, repair, ANNOUNCE_IP, (str(dial),), turn=turn)
+        finding = Finding(dial.node, "announced-loopback", words, setting=ANNOUNCE_IP, evidence=(str(dial),))
+        return self._announcing(dial, finding)
 
     def _unresolvable(self, dial: Dial) -> Finding:
         words = f"announces {dial.address.host}, which cannot be resolved everywhere"
-        repair = f"{self._announce(dial)}; or make {dial.address.host} known to all nodes and clients"
+        otherwise = f"make {dial.address.host} known to all nodes and clients"
         setting = ANNOUNCE_IP
-        turn = self._announce_turn
         if self._is_hostname(dial):
             # Only clients are sent to host names.
             setting = ANNOUNCE_HOSTNAME
-            repair = f"{_MAP_ADDRESSES}; or {repair}"
-        return Finding(dial.node, "announce-host-unresolvable", words, repair, setting, (str(dial),), turn=turn)
+            otherwise = f"{_MAP_ADDRESSES}; or {otherwise}"
+        finding = Finding(dial.node, "announce-host-unresolvable", words, setting=setting, evidence=(str(dial),))
+        return self._announcing(dial, finding, otherwise=otherwise)
 
     def _for_clients(self, dial: Dial) -> Finding:
         server = self.evidence.servers.get(dial.node)
@@ -296,7 +313,7 @@ class _Connections:
         # Other machines reach it only at an address that is not loopback.
         bound.sort(key=lambda host: Address(host, dial.address.port).loopback)
         if dial.address.loopback or not Address(bound[0], dial.address.port).loopback:
-            command = self.evidence.change(f"CONFIG SET cluster-announce-ip {bound[0]}", node=dial.node)
+            command = self.evidence.change(f"CONFIG SET cluster-announce-ip {bound[0]}", nodes=[dial.node])
             repair = f"announce the address that it listens on: {command}"
         else:
             # CONFIG SET would only open the data port there, and not the bus port. With an address that its machine
@@ -334,8 +351,8 @@ class _Connections:
 
     def _introduce(self, dial: Dial) -> Finding:
         words = "moved to another address, and the other nodes still look for it at the old one"
-        repair = f"give it a fixed address if it can move again, and introduce it: {self.evidence.repair_command()}"
-        return Finding(dial.node, "stale-address", words, repair, ANNOUNCE_IP, (str(dial),), turn=Turn.START)
+        need = Complete("give it a fixed address if it can move again, and introduce it")
+        return Finding(dial.node, "stale-address", words, setting=ANNOUNCE_IP, evidence=(str(dial),), needs=(need,))
 
     def _moved(self, dial: Dial) -> Finding | None:
         """The finding for an external server that answers at another address than the one that other nodes know."""
@@ -378,13 +395,13 @@ def _of_container(evidence: Evidence, dial: Dial, server: Server, own_port: _Own
     published = server.published.get(own_port.number)
     if published:
         words = f"announces {_port_text(dial)}, but is published as {published[0].port}"
-        change = evidence.change(f"CONFIG SET {setting} {published[0].port}", node=dial.node)
+        change = evidence.change(f"CONFIG SET {setting} {published[0].port}", nodes=[dial.node])
         repair = f"announce the published port: {change}"
         return Finding(dial.node, "announced-port-differs", words, repair, setting, seen_as)
     # Ports are published when a container is created. A new one would lose data that is in no volume.
     repair = f"publish {port} when you create the container"
     if server.addresses:
-        own = evidence.change(f"CONFIG SET cluster-announce-ip {server.addresses[0]}", node=dial.node)
+        own = evidence.change(f"CONFIG SET cluster-announce-ip {server.addresses[0]}", nodes=[dial.node])
         repair = f"announce the container's own address, if clients are on this machine: {own}; or {repair}"
     if dial.port == "bus":
         words = f"announces the bus port {dial.address}, which is not published"

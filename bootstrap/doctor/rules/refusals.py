@@ -5,8 +5,15 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import replace
 
-from valkey_bootstrap.doctor.evidence import Evidence, Finding, NodeDetails, Turn
+from valkey_bootstrap.doctor.evidence import Evidence, Finding, NodeDetails
+from valkey_bootstrap.doctor.needs import (
+    Configure,
+    Turn,
+    Wait,
+)
+from valkey_bootstrap.doctor.rules.users import keeping_users, with_same_user
 from valkey_bootstrap.errors import see_log
+from valkey_bootstrap.planning.settings import as_servers_read
 from valkey_bootstrap.planning.text import MEGABYTE, listing
 from valkey_bootstrap.reconcile.rules.agreement import agree
 from valkey_bootstrap.reconcile.rules.verdict import lost_redundancy
@@ -31,7 +38,7 @@ def explain(evidence: Evidence, name: str, words: str) -> Finding:
 
 
 def _explain_reply(evidence: Evidence, name: str, reply: str) -> Finding:  # noqa: PLR0911 - one for each error
-    # Only the setting that causes the refusal is changed for good (`Evidence.change`). Other cures use `Evidence.call`.
+    # Only the setting that causes the refusal is changed for good (`Configure`). Other cures use `Evidence.call`.
     match reply.partition(" ")[0]:
         case "NOREPLICAS":
             return _too_few_in_sync(evidence, name)
@@ -43,12 +50,15 @@ def _explain_reply(evidence: Evidence, name: str, reply: str) -> Finding:  # noq
             return _may_not_write(evidence, name, reply)
         case "BUSY":
             kind = "FUNCTION" if "FUNCTION KILL" in reply else "SCRIPT"
-            repair = f"stop it: {evidence.call(kind, 'KILL', node=name)}"
+            repair = f"stop it: {evidence.call(kind, 'KILL', nodes=[name])}"
+            repair += "; if it has written already, only `SHUTDOWN NOSAVE` ends it, and the server with it"
             return Finding(name, "busy", f"runs a {kind.lower()} that does not end", repair)
         case "LOADING":
-            return Finding(name, "loading", "is still loading its data", "wait until it has loaded everything")
+            # A server answers only between two pieces of its data, so this advances.
+            need = Wait("wait until it has loaded everything")
+            return Finding(name, "loading", "is still loading its data", needs=(need,))
         case _ if reply == NO_ANSWER:
-            repair = f"end the pause: {evidence.call('CLIENT UNPAUSE', node=name)}"
+            repair = f"end the pause: {evidence.call('CLIENT UNPAUSE', nodes=[name])}"
             return Finding(name, "writes-paused", "answers reads, but not writes: they are paused", repair)
         case _:
             turn = evidence.if_managed(Turn.START)
@@ -56,33 +66,71 @@ def _explain_reply(evidence: Evidence, name: str, reply: str) -> Finding:  # noq
 
 
 def _too_few_in_sync(evidence: Evidence, name: str) -> Finding:
-    setting = "min-replicas-to-write"
+    key = "min-replicas-to-write"
+    finding = Finding(name, "too-few-in-sync", "refuses writes: too few of its replicas are in sync", setting=key)
     lagging = _lagging(evidence, name)
-    if lagging:
-        repair = f"it takes writes again when these replicas are in sync: {listing(lagging)}"
-    else:
-        change = evidence.change("CONFIG SET", setting, str(_replicas_in_sync(evidence, name)), node=name)
-        repair = f"add a replica, or allow writes with those that it has: {change}"
-    return Finding(name, "too-few-in-sync", "refuses writes: too few of its replicas are in sync", repair, setting)
+    if not evidence.cluster and not answering_nodes(evidence.views).keys() >= set(lagging):
+        # External servers that do not answer may be gone for good.
+        lagging = []
+    possible = _replicas_in_sync(evidence, name) + len(lagging)
+    if lagging and possible >= int(evidence.setting(name, key) or 0):
+        need = Wait(f"wait for {listing(lagging)} to be in sync")
+        return replace(finding, needs=(need,))
+    value = possible
+    if evidence.cluster:
+        # `set` gives all nodes the same value.
+        value = min(possible, _recorded_number(evidence, key), _fewest_replicas(evidence))
+    words = "add replicas, or allow writes with those that it has"
+    return replace(finding, needs=(Configure(words, key, str(value), _alike_in_shard(evidence, name, key)),))
+
+
+def _fewest_replicas(evidence: Evidence) -> int:
+    """Return the smallest number of replicas that a primary with slots has, whether they answer or not."""
+    nodes = answering_nodes(evidence.views).values()
+    owners = [view for view in nodes if view.myself.slots]
+    return min((sum(peer.primary == view.id for peer in view.peers.values()) for view in owners), default=0)
 
 
 def _memory_full(evidence: Evidence, name: str) -> Finding:
-    limit = _doubled_memory(evidence, name)
-    if limit:
-        repair = f"delete keys, or allow it more memory: {evidence.change('CONFIG SET maxmemory', limit, node=name)}"
-    else:
-        repair = "delete keys, or add primaries on other machines"
-    return Finding(name, "memory-full", "refuses writes: its memory is full", repair, "maxmemory")
+    key = "maxmemory"
+    finding = Finding(name, "memory-full", "refuses writes: its memory is full", setting=key)
+    nodes = _alike_in_shard(evidence, name, key)
+    # `set` gives all nodes the same limit, at which none may be full.
+    concerned = evidence.details if evidence.cluster else nodes
+    used = max(evidence.details.get(each, NodeDetails()).number("used_memory") for each in (name, *concerned))
+    recorded = _recorded_number(evidence, key)
+    if evidence.cluster and (not recorded or used < recorded * _USABLE_MEMORY):
+        words = "replace the limit that was set by hand with that of the cluster"
+        return replace(finding, needs=(Configure(words, key, evidence.recorded.get(key, "0"), nodes),))
+    if not _has_room(evidence, name, 2 * used):
+        return replace(finding, repair="delete keys, or add primaries on other machines")
+    limit = f"{2 * used // MEGABYTE + 1}mb"
+    return replace(finding, needs=(Configure("delete keys, or allow it more memory", key, limit, nodes),))
+
+
+def _recorded_number(evidence: Evidence, key: str) -> int:
+    """Return the value with which the servers of this tool start, for a setting whose default is 0."""
+    value = as_servers_read(evidence.recorded).get(key, "")
+    return int(value) if value.isdecimal() else 0
+
+
+def _alike_in_shard(evidence: Evidence, primary: str, key: str) -> tuple[str, ...]:
+    """Return a primary, and those of its replicas that would have the same fault after a failover."""
+    return tuple(name for name in evidence.shard_of(primary) if name in evidence.alike(primary, key))
 
 
 def _cannot_save(evidence: Evidence, name: str, reply: str) -> Finding:
+    words = "refuses writes: it cannot save data to its disk"
+    if name in evidence.servers and evidence.servers[name].state == "missing":
+        # Another finding says that its folder was deleted, and how it can end without a loss.
+        return Finding(name, "cannot-save", words, setting="dir", needs=(evidence.start_again(name),))
     if "AOF" in reply:
         repair = REPAIR_DISK
     else:
         meanwhile = "until then, allow writes without snapshots, and set this back to yes afterwards"
-        call = evidence.call("CONFIG SET stop-writes-on-bgsave-error no", node=name)
+        call = evidence.call("CONFIG SET stop-writes-on-bgsave-error no", nodes=[name])
         repair = f"{REPAIR_SNAPSHOTS}; {meanwhile}: {call}"
-    return Finding(name, "cannot-save", "refuses writes: it cannot save data to its disk", repair, "dir")
+    return Finding(name, "cannot-save", words, repair, "dir")
 
 
 def _may_not_write(evidence: Evidence, name: str, reply: str) -> Finding:
@@ -96,8 +144,11 @@ def _may_not_write(evidence: Evidence, name: str, reply: str) -> Finding:
         # Which keys another user needs is not known.
         advice = "allow the user its own keys and the key of this test"
         permission = f"~*{PROBE_KEY}"
-    change = evidence.change("ACL SETUSER", evidence.user, permission, node=name)
-    return Finding(name, "acl-no-writes", f"refuses writes of the user {evidence.user}", f"{advice}: {change}", "ACL")
+    change = evidence.change(
+        "ACL SETUSER", evidence.user, permission, nodes=with_same_user(evidence, name, evidence.user)
+    )
+    words = f"refuses writes of the user {evidence.user}"
+    return Finding(name, "acl-no-writes", words, f"{advice}: {change}", "ACL", needs=keeping_users(evidence))
 
 
 def _lagging(evidence: Evidence, name: str) -> list[str]:
@@ -127,22 +178,15 @@ def _replicas_in_sync(evidence: Evidence, name: str) -> int:
     return sum(view.myself.primary in ids and view.link == "up" for view in nodes.values())
 
 
-def _doubled_memory(evidence: Evidence, name: str) -> str:
-    """Return the value of `maxmemory` that allows a server twice the memory that it uses.
+def _has_room(evidence: Evidence, name: str, wanted: int) -> bool:
+    """Return whether the machine and the container of a server are known to have this many bytes for it.
 
-    The result is empty if its machine or its container has too little for that: the kernel would end the server. Other
-    nodes on the same machine may need as much, and a quarter is left for everything else.
+    Otherwise the kernel would end the server. Other nodes on the same machine may need as much, and a quarter is left
+    for everything else.
     """
-    info = evidence.details.get(name, NodeDetails()).info
-    used = info.get("used_memory", "")
-    total = info.get("total_system_memory", "")
-    if not (used.isdecimal() and total.isdecimal()):
-        return ""
+    total = evidence.details.get(name, NodeDetails()).number("total_system_memory")
     hosts = {each: where.meet.host for each, where in evidence.nodes.items()}
     sharing = sum(bool(evidence.cluster) or host == hosts.get(name) for host in hosts.values())
-    wanted = 2 * int(used)
     server = evidence.servers.get(name)
-    available = server.memory if server and server.memory else int(total)
-    if wanted > available * _USABLE_MEMORY or wanted * sharing > int(total) * _USABLE_MEMORY:
-        return ""
-    return f"{wanted // MEGABYTE + 1}mb"
+    available = server.memory if server and server.memory else total
+    return 0 < wanted <= available * _USABLE_MEMORY and wanted * sharing <= total * _USABLE_MEMORY

@@ -4,13 +4,22 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import replace
+from functools import partial
 
-from valkey_bootstrap.doctor.evidence import Evidence, Finding, Level, NodeDetails, Turn
+from valkey_bootstrap.doctor.evidence import Evidence, Finding, Level, NodeDetails
+from valkey_bootstrap.doctor.needs import (
+    Complete,
+    Configure,
+    ReplaceDead,
+    Restart,
+)
+from valkey_bootstrap.doctor.rules.full_copies import USUAL_TIMEOUT, last_lines
 from valkey_bootstrap.doctor.rules.refusals import REPAIR_DISK, REPAIR_SNAPSHOTS
-from valkey_bootstrap.errors import see_log
-from valkey_bootstrap.planning.configuration import ANNOUNCE_HOSTNAME
-from valkey_bootstrap.planning.spec import DEFAULT_USER
+from valkey_bootstrap.doctor.rules.users import keeping_users, with_same_user
+from valkey_bootstrap.planning.configuration import ANNOUNCE_HOSTNAME, ENDPOINT_TYPE
+from valkey_bootstrap.planning.spec import DEFAULT_USER, looks_like_an_address
 from valkey_bootstrap.planning.text import listing, short_id
 from valkey_bootstrap.reconcile.rules.agreement import Agreement
 from valkey_bootstrap.reconcile.rules.pace import left_by_command
@@ -25,20 +34,47 @@ NEEDLESS_LOGIN = "without any password configured"
 """What a server that needs no password replies to a login without a user."""
 
 
-def replication(evidence: Evidence, agreement: Agreement) -> Iterator[Finding]:
-    """Find replicas whose replication link is down. If they cannot reach their primary, `connections` reports it."""
+def replication(evidence: Evidence, agreement: Agreement, stuck: Collection[str]) -> Iterator[Finding]:
+    """Find replicas whose replication link is down. If they cannot reach their primary, `connections` reports it.
+
+    Other findings say why the copies of the `stuck` replicas do not end.
+    """
     nodes = answering_nodes(evidence.views)
     names = {view.id: name for name, view in nodes.items()}
     for name in dict.fromkeys([*(doubt.node for doubt in agreement.of("replication")), *evidence.barred]):
+        if name in stuck:
+            continue
         primary = names.get(nodes[name].myself.primary or "", "")
-        lines = _why_no_link(evidence, name)
-        refused = _refused_login(evidence, name, primary, lines)
+        refused = _refused_login(evidence, name, primary, _why_no_link(evidence, name))
         if refused:
             yield refused
         elif not _explained_elsewhere(evidence, name, primary):
-            words = f"its replication link to {primary or 'its primary'} is down"
-            turn = evidence.if_managed(Turn.START)
-            yield Finding(name, "replication-down", words, see_log(name), evidence=lines, turn=turn)
+            yield _link_down(evidence, name, primary)
+
+
+def _link_down(evidence: Evidence, replica: str, primary: str) -> Finding:
+    words = f"its replication link to {primary or 'its primary'} is down"
+    finding = Finding(replica, "replication-down", words, evidence=last_lines(evidence, replica, primary))
+    if not primary:
+        return replace(finding, needs=(ReplaceDead(), Complete("give it a primary")))
+    if evidence.cluster:
+        return replace(finding, needs=(Restart("restart it, which restores its settings", replica),))
+    return replace(finding, repair=f"see the logs of {replica} and {primary}")
+
+
+def early_timeouts(evidence: Evidence) -> Iterator[Finding]:
+    """Find replicas that give their primary up before its next sign of life, whenever no client writes."""
+    key = "repl-timeout"
+    nodes = answering_nodes(evidence.views)
+    names = {view.id: name for name, view in nodes.items()}
+    for name, view in nodes.items():
+        primary = names.get(view.myself.primary or "", "")
+        timeout = int(evidence.setting(name, key) or 0)
+        period = int(evidence.setting(primary, "repl-ping-replica-period") or 0)
+        if 0 < timeout < period:
+            words = f"drops its link after {timeout} s without writes, but {primary} pings it only every {period} s"
+            need = Configure("allow more time", key, str(max(USUAL_TIMEOUT, 2 * period)), evidence.alike(name, key))
+            yield Finding(name, "replication-timeout", words, setting=key, level="warning", needs=(need,))
 
 
 def _refused_login(evidence: Evidence, replica: str, primary: str, lines: tuple[str, ...]) -> Finding | None:
@@ -53,30 +89,49 @@ def _refused_login(evidence: Evidence, replica: str, primary: str, lines: tuple[
     user = evidence.barred.get(replica) or _forbidden_user(logged)
     if primary and user:
         words = f"does not allow the user {user} to replicate, and {replica} logs in as that one"
-        allow = evidence.change(f"ACL SETUSER {user} +psync +replconf +ping", node=primary)
-        return Finding(primary, "replica-forbidden", words, f"allow it: {allow}", "ACL", lines)
+        allow = evidence.change(
+            f"ACL SETUSER {user} +psync +replconf +ping", nodes=with_same_user(evidence, primary, user)
+        )
+        needs = keeping_users(evidence)
+        return Finding(primary, "replica-forbidden", words, f"allow it: {allow}", "ACL", lines, needs=needs)
 
     # Case 2: the primary does not have this user.
     if wrong == "no-user":
         user = evidence.details.get(replica, NodeDetails()).settings.get("masteruser", "USER")
         words = f"has no user {user} who may log in, but {replica} logs in as that one"
-        add = evidence.change(f"ACL SETUSER {user} on >PASSWORD +psync +replconf +ping", node=primary)
-        repair = f"replace PASSWORD with the `masterauth` of {replica}: {add}"
+        nodes = with_same_user(evidence, primary, user)
+        add = evidence.change(f"ACL SETUSER {user} on +psync +replconf +ping", nodes=nodes, last="'>'<PASSWORD>")
+        repair = f"add it, with the `masterauth` of {replica} for <PASSWORD>: {add}"
         return Finding(primary, "replica-forbidden", words, repair, "ACL", lines)
 
     # Case 3: the replica has a password, but the primary needs none.
     its_primary = f"its primary {primary}".rstrip()
     if wrong == "needless" or NEEDLESS_LOGIN in logged:
         words = f"has a password for {its_primary}, which needs none"
-        repair = f"remove it: {evidence.change('CONFIG SET masterauth', '', node=replica)}"
-        return Finding(replica, "replica-login", words, repair, "masterauth", lines)
+        remove = evidence.change("CONFIG SET masterauth", "", nodes=_with_same_login(evidence, replica))
+        return Finding(replica, "replica-login", words, f"remove it: {remove}", "masterauth", lines)
 
     # Case 4: the password is wrong or missing.
     if wrong == "refused" or "AUTH" in logged:
-        change = evidence.change("CONFIG SET masterauth PASSWORD", node=replica)
-        repair = f"replace PASSWORD with that of {primary or 'its primary'}: {change}"
+        repair = _give_password(evidence, replica, primary)
         return Finding(replica, "replica-login", f"cannot log in to {its_primary}", repair, "masterauth", lines)
     return None
+
+
+def _with_same_login(evidence: Evidence, replica: str) -> tuple[str, ...]:
+    """Return the nodes that log in to a primary as the same user as this replica, now or after a failover."""
+    user = evidence.setting(replica, "masteruser")
+    others = (name for name in evidence.details if evidence.setting(name, "masteruser") == user)
+    return tuple(dict.fromkeys((replica, *others)))
+
+
+def _give_password(evidence: Evidence, replica: str, primary: str) -> str:
+    """Return how replicas get their password. If they log in as the same user as the doctor, that one is known."""
+    login = evidence.credentials
+    change = partial(evidence.change, "CONFIG SET masterauth", nodes=_with_same_login(evidence, replica))
+    if login.password is not None and evidence.user == (evidence.setting(replica, "masteruser") or DEFAULT_USER):
+        return f"give it the password of the cluster: {change(last=login.password_in_shell)}"
+    return f"give it the password of {primary or 'its primary'} for <PASSWORD>: {change(last='<PASSWORD>')}"
 
 
 def _forbidden_user(logged: str) -> str:
@@ -109,9 +164,7 @@ def _why_no_link(evidence: Evidence, node: str) -> tuple[str, ...]:
 
 def _logged(evidence: Evidence, node: str, *marks: str) -> tuple[str, ...]:
     """The lines of a node's log that contain one of these words."""
-    if node not in evidence.servers:
-        return ()
-    lines = evidence.servers[node].log.splitlines()
+    lines = evidence.log(node).splitlines()
     return tuple(line.strip() for line in lines if any(mark in line for mark in marks))
 
 
@@ -132,14 +185,16 @@ def host_names(evidence: Evidence) -> Iterator[Finding]:
     nodes = answering_nodes(evidence.views)
     for name in nameless(nodes):
         if nodes[name].myself.hostname:
-            words = "not all nodes have heard its host name yet: clients get `?`"
-            yield Finding(name, "no-hostname", words, "wait a few seconds: this is usual after its restart")
+            words = "not all nodes have heard its host name: clients get `?`"
+            yield Finding(name, "no-hostname", words, needs=(Complete("let the nodes tell each other"),))
             continue
         words = "announces no host name, but its clients are sent to one: they get `?`"
-        by_ip = evidence.change("CONFIG SET cluster-preferred-endpoint-type ip")
-        by_name = evidence.change("CONFIG SET cluster-announce-hostname NAME", node=name)
-        repair = f"send clients to IP addresses: {by_ip}; or replace NAME with its name: {by_name}"
-        yield Finding(name, "no-hostname", words, repair, ANNOUNCE_HOSTNAME)
+        by_ip = evidence.change(f"CONFIG SET {ENDPOINT_TYPE} ip")
+        repair = f"give it a name with `{ANNOUNCE_HOSTNAME}`, or send clients to IP addresses: {by_ip}"
+        finding = Finding(name, "no-hostname", words, repair, ANNOUNCE_HOSTNAME)
+        if name in evidence.announced and not looks_like_an_address(evidence.announced[name].host):
+            finding = evidence.restart_if_managed(finding, "restores its name")
+        yield finding
 
 
 def settings(evidence: Evidence) -> Iterator[Finding]:
@@ -149,17 +204,17 @@ def settings(evidence: Evidence) -> Iterator[Finding]:
         left = left_by_command(details.settings, evidence.expected.get(name, {}))
         if left:
             words = "still has temporary settings of a command that was interrupted"
-            repair = f"restore them: `{evidence.finishing}`"
             lines = tuple(f"{key} is {details.settings[key]} instead of {value}" for key, value in left.items())
-            yield Finding(name, "formation-settings", words, repair, listing(list(left)), lines, "warning", Turn.START)
+            finding = Finding(name, "formation-settings", words, "", listing(list(left)), lines, "warning")
+            yield replace(finding, needs=(Complete("restore them"),))
         timeout = details.settings.get("cluster-node-timeout")
         if timeout:
             timeouts[name] = left.get("cluster-node-timeout", timeout)
     common, others = _unlike_most(timeouts)
     for name in others:
         words = f"has another node timeout than most: {timeouts[name]} ms instead of {common} ms"
-        repair = f"make them equal: {evidence.change(f'CONFIG SET cluster-node-timeout {common}', node=name)}"
-        yield Finding(name, "node-timeout", words, repair, "cluster-node-timeout", level="warning")
+        need = Configure("make them equal", "cluster-node-timeout", common, (name,))
+        yield Finding(name, "node-timeout", words, setting=need.key, level="warning", needs=(need,))
 
 
 def encryption(evidence: Evidence) -> Iterator[Finding]:
@@ -174,7 +229,7 @@ def encryption(evidence: Evidence) -> Iterator[Finding]:
         common, others = _unlike_most(known)
         for name in others:
             words = f"has `{setting} {known[name]}`, but most nodes have `{setting} {common}`"
-            repair = f"make them equal: {evidence.change(f'CONFIG SET {setting} {common}', node=name)}"
+            repair = f"make them equal: {evidence.change(f'CONFIG SET {setting} {common}', nodes=[name])}"
             yield Finding(name, "tls-differs", words, repair, setting, level=level)
 
 
@@ -199,8 +254,8 @@ def no_failover(evidence: Evidence) -> Iterator[Finding]:
     alone = sorted(names.get(primary, short_id(primary)) for primary in unprotected)
     if alone:
         words = f"no replica may take over from {listing(alone, 3)}"
-        repair = f"allow it: {evidence.change(f'CONFIG SET {setting} no')}"
-        yield Finding("", "no-failover", words, repair, setting, level="warning")
+        need = Configure("allow it", setting, "no", tuple(sorted(barred)))
+        yield Finding("", "no-failover", words, setting=setting, level="warning", needs=(need,))
 
 
 def versions(evidence: Evidence) -> Iterator[Finding]:

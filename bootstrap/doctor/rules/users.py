@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 
 from valkey_bootstrap.doctor.evidence import Evidence, Finding
+from valkey_bootstrap.doctor.needs import Change, Direct, Need
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.rules.users import Rules, Users, disputed_names, typical_node
 
@@ -13,15 +14,35 @@ def differing_users(evidence: Evidence) -> Iterator[Finding]:
     disputed = disputed_names(evidence.users)
     if not disputed:
         return
+    need: Need
     if evidence.cluster:
-        node = typical_node(evidence.users)
-        command = f"`valkey-bootstrap set {evidence.cluster} --keep-users --node {node}`"
-        repair = f"give all nodes the users of {node}, or name another node: {command}"
+        need = _users_of_most(evidence)
     else:
-        repair = f"compare them: {evidence.call('ACL LIST')}; make them equal with `ACL SETUSER`{evidence.in_file}"
+        compare = evidence.call("ACL LIST")
+        need = Direct(f"compare them: {compare}; make them equal with `ACL SETUSER`{evidence.in_file}")
     lines = tuple(_difference(name, evidence.users) for name in disputed)
     words = f"the nodes do not have the same users: {listing(disputed, 10)}"
-    yield Finding("", "users-differ", words, repair, "ACL", lines, "warning")
+    yield Finding("", "users-differ", words, setting="ACL", evidence=lines, level="warning", needs=(need,))
+
+
+def keeping_users(evidence: Evidence) -> tuple[Need, ...]:
+    """Return what a repair of a user needs to outlast a restart: an ACL file may have the fault, too."""
+    if evidence.cluster and evidence.keeps_users and evidence.users and not evidence.watcher:
+        return (_users_of_most(evidence),)
+    return ()
+
+
+def _users_of_most(evidence: Evidence) -> Change:
+    node = typical_node(evidence.users)
+    return Change(f"give all nodes the users of {node} for good", "set", ("--keep-users", "--node", node))
+
+
+def with_same_user(evidence: Evidence, node: str, user: str) -> tuple[str, ...]:
+    """Return this node, and the others on which a user has the same rules. After a failover, they show the fault."""
+    if node not in evidence.users:
+        return (node,)
+    rules = evidence.users[node].get(user)
+    return tuple(name for name, users in evidence.users.items() if users.get(user) == rules)
 
 
 def _difference(name: str, by_node: Mapping[str, Users]) -> str:

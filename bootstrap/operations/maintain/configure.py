@@ -173,7 +173,10 @@ async def configure(
     refuse_unwritable(given)
     request = _Request({key: unquoted_value(key, value) for key, value in given.items()}, tuple(unset))
     _refuse_keys(own.name, request)
-    async with changing(own, _intent(request), reporter) as change, change.cluster.clients() as clients:
+    async with (
+        changing(own, intent_to_set(request.given, request.unset), reporter) as change,
+        change.cluster.clients() as clients,
+    ):
         cluster = change.cluster
         request = await _with_marks(cluster, request)
         # An interrupted change of the shape stays recorded.
@@ -221,10 +224,12 @@ def _why_unchangeable(key: str, request: _Request) -> str | None:
     return RESERVED_SETTINGS.get(key)
 
 
-def _intent(request: _Request) -> Intent:
-    if request.keys.isdisjoint(MEMORY_SETTINGS):
+def intent_to_set(given: Collection[str], unset: Collection[str] = ()) -> Intent:
+    """Return the intent of giving some settings new values, and of taking others back."""
+    keys = {*given, *unset}
+    if keys.isdisjoint(MEMORY_SETTINGS):
         return Intent("set KEY=VALUE")
-    if request.unset or not request.keys.issubset(MEMORY_SETTINGS):
+    if unset or not keys.issubset(MEMORY_SETTINGS):
         return Intent("set maxmemory and more")
     return Intent("set maxmemory=VALUE")
 

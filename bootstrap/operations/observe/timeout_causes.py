@@ -17,7 +17,7 @@ from valkey_bootstrap.doctor.gather import SETTLE_SECONDS, gather
 from valkey_bootstrap.doctor.rules.lasting import lasting
 from valkey_bootstrap.errors import NotConverged
 from valkey_bootstrap.events import Reporter
-from valkey_bootstrap.operations.observe.doctor import known_of, with_engine_facts, with_runtime_facts
+from valkey_bootstrap.operations.observe.runtime_facts import known_of, with_engine_facts, with_runtime_facts
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.clients import Clients

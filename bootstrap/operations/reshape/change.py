@@ -111,7 +111,7 @@ async def reshape(
     options = ChangeOptions(reporter, timeout, slots_at_once, dry_run, again, allow_eviction)
     if not isinstance(deployment, Managed):
         servers = await external_servers(deployment, request, options)
-        async with frame.changing(deployment, _intent(request), reporter, dry_run=dry_run) as external:
+        async with frame.changing(deployment, intent_of(request), reporter, dry_run=dry_run) as external:
             return await _change(external, servers, options)
     if _removes_strangers(request, deployment):
         return await _remove_strangers(deployment, request, options)
@@ -119,11 +119,11 @@ async def reshape(
     from valkey_bootstrap.operations.reshape.managed import managed_servers, refuse_given_servers
 
     refuse_given_servers(deployment, request)
-    async with frame.changing(deployment, _intent(request), reporter, dry_run=dry_run) as change:
+    async with frame.changing(deployment, intent_of(request), reporter, dry_run=dry_run) as change:
         return await _change(change, await managed_servers(change.cluster, request, options), options)
 
 
-def _intent(request: Request) -> Intent:
+def intent_of(request: Request) -> Intent:
     if isinstance(request, RemoveNodes) and request.lose_data:
         return Intent("remove-node --lose-data", request.command)
     return Intent(request.verb, request.command)

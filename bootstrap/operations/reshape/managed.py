@@ -199,7 +199,7 @@ def _servers_wanted(request: Request, nodes: int, underway: UnfinishedChange | N
 def _plan_change(cluster: Managed, site: Site | None, number: int) -> tuple[Plan, Collection[int]]:
     """Return the plan with this many new nodes, and their indexes. They get the lowest free indexes and ports."""
     if site is None:
-        return _recorded_plan(cluster), ()
+        return recorded_plan(cluster), ()
     record = cluster.record
     spec = cluster.spec
     if not number:
@@ -224,7 +224,7 @@ def _grown_plan(cluster: Managed, site: Site, nodes: Sequence[PlannedNode]) -> P
     return build_plan(spec, site, kept=replace(cluster.record.kept, nodes=tuple(nodes)))
 
 
-def _recorded_plan(cluster: Managed) -> Plan:
+def recorded_plan(cluster: Managed) -> Plan:
     """Return as much of the plan as the record has. That is enough for servers that run, but starts none."""
     record = cluster.record
     check_members(record.name, record.nodes)

@@ -72,12 +72,16 @@ class RemoveNodes:
 
     @property
     def command(self) -> str:
+        return shlex.join(self.words)
+
+    @property
+    def words(self) -> list[str]:
         words = [self.verb, *map(str, self.nodes)]
         if self.fewer_replicas:
             words.append("--fewer-replicas")
         if self.lose_data:
             words.append("--lose-data")
-        return shlex.join(words)
+        return words
 
 
 @dataclass(frozen=True, slots=True)

@@ -91,6 +91,11 @@ class NodeView:
         return self.peers[self.id]
 
     @property
+    def key_count(self) -> int:
+        """The number of keys in all databases."""
+        return sum(self.keys.values())
+
+    @property
     def links(self) -> int:
         """The number of other nodes that it is connected to."""
         return sum(peer.connected for peer in self.peers.values()) - 1

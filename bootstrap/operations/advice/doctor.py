@@ -1,4 +1,4 @@
-"""Finds out what is wrong with a cluster: gathers evidence, and diagnoses it. Nothing is changed."""
+"""Finds out what is wrong with a cluster: gathers evidence, diagnoses it, and plans the repairs."""
 
 from __future__ import annotations
 
@@ -6,25 +6,33 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
+from valkey_bootstrap.doctor.advice import THEN
 from valkey_bootstrap.doctor.diagnose import diagnose
-from valkey_bootstrap.doctor.evidence import Evidence, Finding
+from valkey_bootstrap.doctor.evidence import Evidence, Finding, LostFiles
 from valkey_bootstrap.doctor.gather import gather, gather_reports
-from valkey_bootstrap.errors import RuntimeUnavailable
+from valkey_bootstrap.doctor.local_servers import with_local_facts
+from valkey_bootstrap.doctor.needs import Direct, Turn
+from valkey_bootstrap.doctor.rules.deaths import UNREADABLE_DATA, cause_in_log
+from valkey_bootstrap.doctor.stray_keys import with_stray_keys
+from valkey_bootstrap.doctor.watch_copies import watch_copies
 from valkey_bootstrap.events import Reporter
+from valkey_bootstrap.operations.advice.plan import plan_repairs
+from valkey_bootstrap.operations.advice.rehearsal import Rehearsal
+from valkey_bootstrap.operations.advice.steps import RepairStep
+from valkey_bootstrap.operations.observe.runtime_facts import known_of, with_runtime_facts
 from valkey_bootstrap.operations.observe.status import Status, make_status, observed_state, with_stopped
 from valkey_bootstrap.operations.security.open_nodes import closing_advice, find_open_nodes, open_text, open_warning
+from valkey_bootstrap.operations.servers.keeping_keys import without_data
+from valkey_bootstrap.operations.servers.lost_files import new_nodes_files, without_base
 from valkey_bootstrap.operations.state.cluster_state import ClusterState
 from valkey_bootstrap.operations.state.fault_kinds import effect_of
 from valkey_bootstrap.operations.state.table import Condition
 from valkey_bootstrap.planning.addressing import EVERYWHERE, LOOPBACK, Address
-from valkey_bootstrap.planning.placement import Place
 from valkey_bootstrap.planning.plan import FORMAT_VERSION, Node
 from valkey_bootstrap.planning.text import plural
-from valkey_bootstrap.reconcile.deployment import Deployment, interrupted
+from valkey_bootstrap.reconcile.deployment import Deployment, Managed, interrupted
 from valkey_bootstrap.reconcile.rules.views import answering_nodes
 from valkey_bootstrap.reconcile.users import read_users
-from valkey_bootstrap.runtimes.base import Vantage
-from valkey_bootstrap.runtimes.dialling import LocalVantage
 from valkey_bootstrap.runtimes.stored_state import InjectedFault
 
 _ALL_INTERFACES = (EVERYWHERE, "::", "")
@@ -41,12 +49,14 @@ class Diagnosis:
         evidence: the facts that the findings are based on.
         remap: announced address -> the address that works from this machine, for clients that can map addresses. It is
             empty if clients on this machine can use the announced addresses.
+        steps: the plan that repairs all findings: each step once, in the order in which they work.
     """
 
     status: Status
     findings: tuple[Finding, ...]
     evidence: Evidence
     remap: Mapping[Address, Address]
+    steps: tuple[RepairStep, ...] = ()
 
     @property
     def healthy(self) -> bool:
@@ -59,12 +69,13 @@ class Diagnosis:
         return tuple(finding for finding in self.findings if finding.level == "error")
 
     def as_dict(self) -> dict[str, Any]:
-        """Return the JSON form: that of `Status`, with ``findings``, ``dials``, ``untried`` and ``remap``."""
+        """Return the JSON form: that of `Status`, with ``findings``, ``steps``, ``dials``, ``untried``, ``remap``."""
         return {
             **self.status.as_dict(),
             "format_version": FORMAT_VERSION,
             "health": "ok" if self.healthy else "not ok",
             "findings": [finding.as_dict() for finding in self.findings],
+            "steps": [step.as_dict() for step in self.steps],
             "dials": [
                 {
                     "node": dial.node,
@@ -91,7 +102,10 @@ async def examine(deployment: Deployment, reporter: Reporter, *, quick: bool = F
                 evidence = await gather_reports(clients, known)
         else:
             known, vantages = await with_runtime_facts(deployment, known)
-            evidence = await gather(clients, known, vantages, reporter)
+            evidence = await with_local_facts(await gather(clients, known, vantages, reporter))
+            evidence = await _with_lost_files(deployment, evidence)
+            evidence = await with_stray_keys(clients, evidence)
+        evidence = await watch_copies(clients, evidence, reporter)
         answering = clients.only(answering_nodes(evidence.views))
         evidence = replace(evidence, users=await read_users(answering))
         state = await observed_state(deployment, clients, evidence.views)
@@ -100,16 +114,44 @@ async def examine(deployment: Deployment, reporter: Reporter, *, quick: bool = F
     findings = _on_purpose(deployment, state.stored.faults) or _with_unfinished_work(diagnose(evidence), state)
     if open_nodes:
         text = open_text(deployment, open_nodes)
-        findings += (Finding("", "open-to-all", text, closing_advice(deployment), "ACL", level="warning"),)
+        closing = Direct(closing_advice(deployment), Turn.GROW)
+        findings += (Finding("", "open-to-all", text, setting="ACL", level="warning", needs=(closing,)),)
+    steps = plan_repairs(findings, evidence, Rehearsal(deployment, state.lasting))
     views = await with_stopped(deployment, evidence.views)
     status = make_status(deployment, state, views, evidence.refusals, evidence.before)
     status = replace(status, unprotected=open_warning(deployment, open_nodes))
-    return Diagnosis(status, findings, evidence, remap(deployment.nodes, evidence))
+    return Diagnosis(status, _with_steps(findings, steps), evidence, remap(deployment.nodes, evidence), steps)
+
+
+async def _with_lost_files(deployment: Deployment, evidence: Evidence) -> Evidence:
+    """Add which stopped servers have lost their keys, as `start` would find out."""
+    stopped = [name for name, server in evidence.servers.items() if server.state in ("stopped", "missing")]
+    if not isinstance(deployment, Managed) or not stopped:
+        return evidence
+    runtime, record = deployment.runtime, deployment.record
+    gone = record.empty - (await new_nodes_files(runtime, record, stopped)).keys()
+    with_files = [name for name in stopped if name not in gone]
+    unreadable = [name for name in with_files if cause_in_log(evidence.log(name)).name == UNREADABLE_DATA]
+    lost: dict[str, LostFiles] = {}
+    lost |= dict.fromkeys([*unreadable, *await without_base(runtime, record, with_files)], "damaged")
+    lost |= dict.fromkeys(await without_data(runtime, record, with_files), "data")
+    # Before the first start, no server has files.
+    if not record.blank:
+        lost |= dict.fromkeys(gone.intersection(stopped), "all")
+    return replace(evidence, lost_files=lost)
+
+
+def _with_steps(findings: Sequence[Finding], steps: Sequence[RepairStep]) -> tuple[Finding, ...]:
+    """Return the findings, each with the steps that are for it as its repair."""
+    return tuple(
+        replace(finding, repair=THEN.join(step.text for step in steps if position in step.findings), needs=())
+        for position, finding in enumerate(findings)
+    )
 
 
 def _on_purpose(deployment: Deployment, faults: Sequence[InjectedFault]) -> tuple[Finding, ...]:
-    repair = f"undo it: {deployment.command('heal')}"
-    return tuple(Finding(name, "on-purpose", effect_of(fault), repair) for fault in faults for name in fault.nodes)
+    needs = (Direct(f"undo it: {deployment.command('heal')}"),)
+    return tuple(Finding(name, "on-purpose", effect_of(fault), needs=needs) for fault in faults for name in fault.nodes)
 
 
 def _with_unfinished_work(findings: Sequence[Finding], state: ClusterState) -> tuple[Finding, ...]:
@@ -118,57 +160,11 @@ def _with_unfinished_work(findings: Sequence[Finding], state: ClusterState) -> t
     for each in state.lasting:
         if each.condition is Condition.PROTECTING and any(finding.level == "error" for finding in findings):
             # The nodes that have the password refuse this tool and each other.
-            return (Finding("", "unfinished", each.text, each.advice),)
+            return (Finding("", "unfinished", each.text, needs=(Direct(each.advice),)),)
         if each.condition in (Condition.PROTECTING, Condition.SETTING, Condition.LOADING):
-            unfinished.append(Finding("", "unfinished", each.text, each.advice, level="warning"))
+            needs = (Direct(each.advice, Turn.GROW),)
+            unfinished.append(Finding("", "unfinished", each.text, level="warning", needs=needs))
     return (*findings, *unfinished)
-
-
-def known_of(deployment: Deployment) -> Evidence:
-    """Return what is known of a cluster before its nodes are asked."""
-    return Evidence(
-        nodes={node.name: node.addresses for node in deployment.nodes},
-        announced=deployment.announced,
-        cluster=deployment.name if deployment.runtime else "",
-        credentials=deployment.access.credentials,
-        watcher=deployment.watcher,
-        saves_nothing=deployment.saves_nothing,
-    )
-
-
-async def with_runtime_facts(deployment: Deployment, known: Evidence) -> tuple[Evidence, Sequence[Vantage]]:
-    """Add what the runtime knows: the state of processes or containers. Also return the places to dial from."""
-    if deployment.runtime is None:
-        return await with_engine_facts(known)
-    records = await deployment.runtime.inventory(deployment.name)
-    servers = await deployment.runtime.inspect(deployment.name)
-    vantages: Sequence[Vantage] = [each for record in records for each in deployment.runtime.vantages(record)]
-    untried: tuple[str, ...] = ()
-    if any(each.slow for each in vantages):
-        untried = (
-            "connections between containers that seem to work; to try these, too, run this as root where Docker runs",
-        )
-    places = {node.name: Place(node.host, node.zone) for node in deployment.nodes}
-    return replace(known, servers=servers, places=places, untried=untried), vantages
-
-
-async def with_engine_facts(known: Evidence) -> tuple[Evidence, Sequence[Vantage]]:
-    """Add what this machine's container engine knows of external servers, in case they run in its containers."""
-    try:
-        from valkey_bootstrap.runtimes.engine.runtime import EngineRuntime
-
-        found = await EngineRuntime().containers_at({name: where.control for name, where in known.nodes.items()})
-        why_not = "they do not run in containers on this machine"
-    except RuntimeUnavailable as error:
-        found = {}
-        why_not = error.message
-    servers = {name: server for name, (server, _) in found.items()}
-    inside = (vantage for _, vantage in found.values() if vantage is not None)
-    local = all(where.control.loopback for where in known.nodes.values())
-    untried: tuple[str, ...] = ()
-    if not servers and not local:
-        untried = (f"from inside the nodes' network: {why_not}",)
-    return replace(known, servers=servers, untried=untried), [LocalVantage(among_servers=not servers), *inside]
 
 
 def remap(nodes: Sequence[Node], evidence: Evidence) -> dict[Address, Address]:

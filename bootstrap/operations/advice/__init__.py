@@ -1,0 +1,1 @@
+"""Diagnoses a cluster, and makes one plan of the repairs. Nothing is changed."""

@@ -1,0 +1,210 @@
+"""Plans how a cluster does without the nodes that are gone: who takes over, and which keys are given up."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from pathlib import PurePath
+
+from valkey_bootstrap.doctor.evidence import Evidence
+from valkey_bootstrap.doctor.rules.slot_owners import former_ids
+from valkey_bootstrap.operations.advice.forecast import after_forgetting, after_meeting, after_reset, after_takeover
+from valkey_bootstrap.operations.advice.goal import DeadNode
+from valkey_bootstrap.operations.advice.rehearsal import Rehearsal
+from valkey_bootstrap.operations.reshape.requests import RemoveNodes
+from valkey_bootstrap.planning.addressing import Address
+from valkey_bootstrap.planning.configuration import append_only_index, saves_every_write
+from valkey_bootstrap.planning.slots import common, expand, slots_text
+from valkey_bootstrap.planning.text import listing, plural
+from valkey_bootstrap.reconcile.deployment import Managed
+from valkey_bootstrap.reconcile.rules.commands import Meet
+from valkey_bootstrap.reconcile.rules.views import Views, answering_nodes
+
+_STALE_FACTOR = 2
+"""A server with more than this many times the keys of the present owners does not count as an old copy of theirs."""
+
+
+@dataclass(slots=True)
+class Replacement:
+    """The steps that replace dead nodes, and what they lead to.
+
+    `failover` and `remove-node` are preferred, since they wait for their effect and prove it. If they would refuse, the
+    plan sends the servers' own commands, and `start` or `form` does the rest.
+
+    Args:
+        views: what the nodes report after the steps so far.
+        is_complete: whether the steps end with a cluster that was proven.
+        obstacle: what keeps the plan from going on, "" if nothing does.
+    """
+
+    evidence: Evidence
+    rehearsal: Rehearsal
+    views: Views
+    texts: list[str] = field(default_factory=list)
+    is_complete: bool = False
+    obstacle: str = ""
+
+    def plan(self, dead: Sequence[DeadNode]) -> None:
+        for node in dead:
+            if node.successor:
+                self._take_over(node, only_one=len(dead) == 1)
+        damaged = [node for node in dead if self.evidence.lost_files.get(node.name) == "damaged"]
+        if damaged:
+            self._give_up_damaged(damaged)
+        elif self.evidence.cluster or not self._remove(dead):
+            self._forget(dead)
+            self._settle_servers_without_identity(dead)
+
+    def _take_over(self, node: DeadNode, *, only_one: bool) -> None:
+        evidence = self.evidence
+        # Of the dead primary, `failover` also understands that a replica has taken over meanwhile.
+        if only_one and node.name and self.rehearsal.may_fail_over(node.name, self.views):
+            command = evidence.command("failover", node.name)
+        else:
+            command = evidence.call("CLUSTER FAILOVER TAKEOVER", nodes=[node.successor])
+        replica = answering_nodes(evidence.views).get(node.successor)
+        if replica is not None and replica.synced:
+            words = f"let {node.successor} take over, without the writes that it has not received"
+        else:
+            words = f"let {node.successor} take over, which has only the keys of its last start"
+        if self.texts:
+            # The earlier takeovers may have given the cluster its majority back.
+            words += ", unless it was elected meanwhile"
+        self.texts.append(f"{self._if_gone([node])}{words}: {command}")
+        self.views = after_takeover(self.views, node.id, node.successor)
+
+    def _if_gone(self, dead: Sequence[DeadNode]) -> str:
+        """Return the condition under which a step may be taken, if a user may still bring these servers back."""
+        names = [node.name for node in dead if node.name]
+        if self.evidence.cluster or not names:
+            return ""
+        verb = "is" if len(names) == 1 else "are"
+        if _is_minority(self.evidence.views):
+            return f"if {listing(names)} {verb} gone for good, and the network is not just split, "
+        return f"if {listing(names)} {verb} gone for good, "
+
+    def _remove(self, dead: Sequence[DeadNode]) -> bool:
+        """Add the step with `remove-node`, and return whether that is possible."""
+        nodes = answering_nodes(self.views).values()
+        # `remove-node` would give the slots to the primaries that have some, and leave an empty server without a task.
+        has_spare = any(view.myself.role == "primary" and not view.myself.slots for view in nodes)
+        if has_spare or not all(node.name for node in dead):
+            return False
+        request = RemoveNodes(tuple(node.name for node in dead), lose_data=any(node.loses_keys for node in dead))
+        if not self.rehearsal.may_remove(request, self.views):
+            return False
+        words = "remove it" if len(dead) == 1 else "remove them"
+        self._add_removal(f"{self._if_gone(dead)}{words}{_giving_up(dead)}", request, dead)
+        return True
+
+    def _add_removal(self, words: str, request: RemoveNodes, dead: Sequence[DeadNode]) -> None:
+        self.texts.append(f"{words}: {self.evidence.command(*request.words)}")
+        names = {node.name for node in dead}
+        staying = {name: view for name, view in self.views.items() if name not in names}
+        self.views = after_forgetting(staying, {node.id for node in dead})
+        self.is_complete = True
+
+    def _give_up_damaged(self, damaged: Sequence[DeadNode]) -> None:
+        """Plan for servers of this tool whose damaged files have the only copy of their keys. `start` refuses these."""
+        names = tuple(node.name for node in damaged)
+        self.texts += [f"no other node has the keys of {name}: {self._repair_of_files(name)}" for name in names]
+        request = RemoveNodes(names, fewer_replicas=True, lose_data=True)
+        if not self.rehearsal.may_remove(request, self.views):
+            self.obstacle = f"`start` refuses the damaged files of {listing(names)}"
+            return
+        words = f"only if that fails, delete {listing(names)} with all files{_giving_up(damaged)}"
+        self._add_removal(words, request, damaged)
+        count = ("--count", str(len(names))) if len(names) > 1 else ()
+        self.texts.append(f"add an empty primary for each: {self.evidence.command('add-node', '--primary', *count)}")
+
+    def _repair_of_files(self, name: str) -> str:
+        cluster = self.rehearsal.cluster
+        again = "and run the doctor again once it has started"
+        if isinstance(cluster, Managed) and saves_every_write(cluster.spec.settings):
+            index = PurePath(cluster.record.folder, name, append_only_index(cluster.spec.settings))
+            fix = f"`{shlex.join(['valkey-check-aof', '--fix', str(index)])}`"
+            return f"put a backup in its folder, or cut off what is damaged with {fix}, {again}"
+        return f"put a backup in its folder, {again}"
+
+    def _forget(self, dead: Sequence[DeadNode]) -> None:
+        for node in dead:
+            # `start` and `form` forget the former id of a server by themselves, unless it owns slots.
+            if self._is_former_id(node) and not (node.loses_keys or node.heir):
+                continue
+            self._release_orphans(node)
+            forget = self.evidence.call("CLUSTER FORGET", node.id, nodes=self._knowing(node, dead))
+            words = f"make every node forget {node.label}{_giving_up([node])}"
+            self.texts.append(f"{self._if_gone([node])}{words}: {forget}")
+        names = {node.name for node in dead if not self.evidence.cluster}
+        staying = {name: view for name, view in self.views.items() if name not in names}
+        self.views = after_forgetting(staying, {node.id for node in dead})
+
+    def _is_former_id(self, node: DeadNode) -> bool:
+        if node.name:
+            return False
+        ports = {0, *(where.meet.port for where in self.evidence.nodes.values())}
+        lines = [view.peers[node.id] for view in answering_nodes(self.views).values() if node.id in view.peers]
+        return all(line.faults and line.address.port in ports for line in lines)
+
+    def _release_orphans(self, node: DeadNode) -> None:
+        """A replica refuses to forget its primary, also one that has no slots any more."""
+        for name, view in answering_nodes(self.views).items():
+            if view.myself.primary == node.id:
+                reset = self.evidence.call("CLUSTER RESET SOFT", nodes=[name])
+                self.texts.append(f"empty {name}, which still follows {node.label}, and has old keys: {reset}")
+                self.views = after_reset(self.views, name)
+
+    def _knowing(self, node: DeadNode, dead: Sequence[DeadNode]) -> list[str]:
+        """Return the nodes that know a dead one. Those that do not answer now probably do."""
+        nodes = answering_nodes(self.views)
+        gone = {each.name for each in dead}
+        return [name for name in self.views if name not in gone and (name not in nodes or node.id in nodes[name].peers)]
+
+    def _settle_servers_without_identity(self, dead: Sequence[DeadNode]) -> None:
+        """Plan for the servers of `former_ids`. `form` takes no server that has keys and is not in the cluster."""
+        heirs = {node.heir for node in dead}
+        for name in former_ids(answering_nodes(self.evidence.views)):
+            if name in heirs:
+                self._introduce(name)
+            else:
+                self._empty(name)
+
+    def _introduce(self, name: str) -> None:
+        nodes = answering_nodes(self.views)
+        member = max((each for each in nodes if each != name), key=lambda each: len(nodes[each].peers))
+        where = Address(self.evidence.nodes[name].meet.host, nodes[name].myself.address.port)
+        meet = self.evidence.call(*Meet(member, name, where, nodes[name].myself.bus_port).command, nodes=[member])
+        self.texts.append(f"introduce {name} with its keys: {meet}")
+        self.views = after_meeting(self.views, member, name)
+
+    def _empty(self, name: str) -> None:
+        nodes = answering_nodes(self.views)
+        own = nodes.pop(name)
+        owners = [each for each, view in nodes.items() if common(view.myself.slots, own.myself.slots)]
+        theirs = sum(nodes[each].key_count for each in owners)
+        keys = plural(own.key_count, "key")
+        if own.key_count > _STALE_FACTOR * theirs:
+            self.obstacle = f"{name} has {keys}, and the nodes that own their slots only {theirs}: decide which count"
+            return
+        flush = self.evidence.call("FLUSHALL", nodes=[name])
+        reset = self.evidence.call("CLUSTER RESET SOFT", nodes=[name])
+        self.texts.append(f"delete the {keys} of {name}, an old copy of {listing(owners)}: {flush}, then {reset}")
+        self.views = after_reset(self.views, name)
+
+
+def _giving_up(dead: Sequence[DeadNode]) -> str:
+    slots = expand(pair for node in dead if node.loses_keys for pair in node.slots)
+    if not slots:
+        return ""
+    return f", and give up the keys of {slots_text(slots)}, which no other node has"
+
+
+def _is_minority(views: Views) -> bool:
+    """Return whether most owners of slots do not answer.
+
+    If only the network is split, the other side has the majority: it goes on, and replaces the primaries on this side.
+    """
+    nodes = answering_nodes(views).values()
+    owners = {peer.id for view in nodes for peer in view.peers.values() if peer.slots}
+    return 2 * len(owners - {view.id for view in nodes}) > len(owners)

@@ -1,0 +1,63 @@
+"""Says what the nodes will report after a step of a plan, so that the next command can be rehearsed on that."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from dataclasses import replace
+
+from valkey_bootstrap.reconcile.rules.views import NodeView, Peer, View, Views, answering_nodes
+
+
+def after_takeover(views: Views, dead_id: str, replica: str) -> Views:
+    """The replica has the slots of the dead primary, and its other replicas follow it."""
+    nodes = answering_nodes(views)
+    if replica not in nodes:
+        return views
+    successor = nodes[replica].id
+    slots = nodes[replica].peers[dead_id].slots
+
+    def changed_line(peer: Peer) -> Peer:
+        if peer.id == successor:
+            return replace(peer, flags=peer.flags - {"slave"} | {"master"}, primary=None, slots=slots)
+        if peer.id == dead_id:
+            return replace(peer, slots=())
+        if peer.primary == dead_id:
+            return replace(peer, primary=successor)
+        return peer
+
+    def changed(view: NodeView) -> NodeView:
+        peers = {node_id: changed_line(peer) for node_id, peer in view.peers.items()}
+        if view.id == successor:
+            return replace(view, peers=peers, link="")
+        if view.myself.primary == dead_id:
+            return replace(view, peers=peers, link="up")
+        return replace(view, peers=peers)
+
+    return _each_changed(views, changed)
+
+
+def after_forgetting(views: Views, ids: Collection[str]) -> Views:
+    def changed(view: NodeView) -> NodeView:
+        return replace(view, peers={node_id: peer for node_id, peer in view.peers.items() if node_id not in ids})
+
+    return _each_changed(views, changed)
+
+
+def after_reset(views: Views, name: str) -> Views:
+    """The node has no keys, no slots and no primary, and knows no other node."""
+    view = answering_nodes(views)[name]
+    own = replace(view.myself, flags=frozenset({"myself", "master"}), primary=None, slots=(), open_slots=())
+    return {**views, name: replace(view, peers={view.id: own}, keys={}, link="")}
+
+
+def after_meeting(views: Views, member: str, name: str) -> Views:
+    """The `member` knows the node `name`."""
+    nodes = answering_nodes(views)
+    line = replace(nodes[name].myself, flags=nodes[name].myself.flags - {"myself"})
+    return {**views, member: replace(nodes[member], peers={**nodes[member].peers, line.id: line})}
+
+
+def _each_changed(views: Views, changed: Callable[[NodeView], NodeView]) -> Views:
+    found: dict[str, View] = dict(views)
+    found |= {name: changed(view) for name, view in answering_nodes(views).items()}
+    return found

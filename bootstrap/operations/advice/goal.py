@@ -1,0 +1,162 @@
+"""Decides the goal of a plan from the evidence: which nodes are gone, and which shards the others form."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+
+from valkey_bootstrap.doctor.evidence import Evidence
+from valkey_bootstrap.doctor.rules.not_answering import had_only_copy
+from valkey_bootstrap.doctor.rules.shape import hosts_of
+from valkey_bootstrap.doctor.rules.slot_owners import former_ids
+from valkey_bootstrap.planning.layout import Layout, Shard, make_layout
+from valkey_bootstrap.planning.slots import SLOTS, SlotRange, common, count, divide, gaps, union
+from valkey_bootstrap.planning.text import short_id
+from valkey_bootstrap.reconcile.rules.topology import Lost, best_copy, current_layout, unclaimed_slots
+from valkey_bootstrap.reconcile.rules.views import LATE, NodeView, Peer, Silent, Views, answering_nodes
+
+
+@dataclass(frozen=True, slots=True)
+class DeadNode:
+    """A node id that no server will have again, unless the user brings one back that this tool cannot start.
+
+    Args:
+        name: the server that had it, "" if that is not among the nodes, or has another id now.
+        slots: those of its slots that no other node has taken over.
+        successor: the replica with the best copy of their keys, "" if there is none.
+        heir: the server that has its keys under a new id, "" if there is none.
+    """
+
+    id: str
+    name: str
+    slots: tuple[SlotRange, ...]
+    successor: str = ""
+    heir: str = ""
+
+    @property
+    def label(self) -> str:
+        return self.name or short_id(self.id)
+
+    @property
+    def loses_keys(self) -> bool:
+        return bool(self.slots) and not (self.successor or self.heir)
+
+
+def find_dead(evidence: Evidence) -> list[DeadNode]:
+    """Return the nodes that no other node reaches, and that no repair of a single server brings back."""
+    nodes = answering_nodes(evidence.views)
+    absent = _lines_of_absent(nodes)
+    names = {node_id: _name_at(evidence, lines) for node_id, lines in absent.items()}
+    dead_ids = [
+        node_id
+        for node_id, lines in absent.items()
+        if all(line.faults or not line.connected for line in lines) and _is_gone(evidence, names[node_id])
+    ]
+    returning = {names[node_id]: lines[0] for node_id, lines in absent.items() if node_id not in dead_ids}
+    heirs = {old.id: name for name, old in former_ids(nodes).items()}
+    # The slots that a server without its `nodes.conf` claims are not taken over.
+    unclaimed = unclaimed_slots({name: view for name, view in nodes.items() if name not in heirs.values()})
+    found = []
+    for node_id in dead_ids:
+        slots = common(union(pair for line in absent[node_id] for pair in line.slots), unclaimed)
+        successor = _successor(node_id, nodes, returning) if slots else ""
+        heir = heirs.get(node_id, "") if slots and not successor else ""
+        found.append(DeadNode(node_id, names[node_id], slots, successor, heir))
+    return sorted(found, key=lambda node: node.label)
+
+
+def _lines_of_absent(nodes: Mapping[str, NodeView]) -> dict[str, list[Peer]]:
+    """Return what these nodes report about all others, by id."""
+    ids = {view.id for view in nodes.values()}
+    found: dict[str, list[Peer]] = {}
+    for view in nodes.values():
+        for peer in view.peers.values():
+            if peer.id not in ids and not peer.handshake:
+                found.setdefault(peer.id, []).append(peer)
+    return found
+
+
+def _name_at(evidence: Evidence, lines: Sequence[Peer]) -> str:
+    return next(filter(None, map(evidence.silent_at, set(lines))), "")
+
+
+def _is_gone(evidence: Evidence, name: str) -> bool:
+    # Case 1: no server is known at its address.
+    if not name:
+        return True
+    # Case 2: `start` brings a server of this tool back, unless that needs keys to be given up.
+    if evidence.cluster:
+        return evidence.lost_files.get(name) in ("all", "damaged") and had_only_copy(evidence, name)
+    # Case 3: an external server does not answer, and no container or process of it is known.
+    view = evidence.views.get(name)
+    return isinstance(view, Silent) and view.code in ("unreachable", *LATE) and name not in evidence.servers
+
+
+def _successor(node_id: str, nodes: Mapping[str, NodeView], returning: Mapping[str, Peer]) -> str:
+    following = [name for name, view in nodes.items() if view.myself.primary == node_id]
+    if following:
+        return best_copy(following, nodes)
+    return next((name for name, line in returning.items() if line.primary == node_id), "")
+
+
+def completed_layout(evidence: Evidence, views: Views, dead: Collection[DeadNode]) -> Layout:
+    """Return the shards of all servers that stay. `views` are those after the `dead` nodes were replaced.
+
+    Servers without a task lead the shards that were lost. The others become replicas where these are needed most.
+    """
+    nodes = answering_nodes(views)
+    present = current_layout(nodes, _returning(evidence, nodes, dead))
+    serving = [shard for shard in present.shards if shard.slots]
+    idle = [shard for shard in present.shards if not shard.slots]
+    idle += [Shard(name, ()) for name in nodes if present.shard_of(name) is None]
+    free = gaps(pair for shard in serving for pair in shard.slots)
+
+    former_owners = [shard for shard in idle if _had_slots(shard.primary, nodes, evidence.holders)]
+    idle.sort(key=lambda shard: shard not in former_owners)
+    lost_shards = max(len(former_owners), sum(node.loses_keys for node in dead), _shards_for(free, serving, idle))
+    leading = idle[: min(lost_shards, count(free))]
+    shards = serving + [
+        Shard(shard.primary, slots, shard.replicas)
+        for shard, slots in zip(leading, divide(free, len(leading)), strict=True)
+    ]
+    hosts = hosts_of(evidence)
+    for spare in idle[len(leading) :]:
+        shards = _with_replicas(shards, spare, hosts)
+    return make_layout(shards)
+
+
+def _returning(evidence: Evidence, nodes: Mapping[str, NodeView], dead: Collection[DeadNode]) -> dict[str, Lost]:
+    """Return what the nodes report about those that do not answer now, but will after their repair."""
+    dead_ids = {node.id for node in dead}
+    found = {}
+    for node_id, lines in _lines_of_absent(nodes).items():
+        name = _name_at(evidence, lines)
+        if name and node_id not in dead_ids:
+            found[name] = Lost(node_id, lines[0].slots, lines[0].primary)
+    return found
+
+
+def _had_slots(name: str, nodes: Mapping[str, NodeView], holders: Mapping[int, str]) -> bool:
+    """Return whether a primary without slots still has keys of some, or other nodes show it with some."""
+    node_id = nodes[name].id if name in nodes else ""
+    lines = [view.peers[node_id] for view in nodes.values() if node_id in view.peers]
+    return name in holders.values() or any(line.slots for line in lines)
+
+
+def _shards_for(free: Sequence[SlotRange], serving: Sequence[Shard], idle: Sequence[Shard]) -> int:
+    """Return how many shards of the usual size these slots fill."""
+    if not serving:
+        return len(idle)
+    usual = (SLOTS - count(free)) / len(serving)
+    return round(count(free) / usual)
+
+
+def _with_replicas(shards: Sequence[Shard], spare: Shard, hosts: Mapping[str, str]) -> list[Shard]:
+    """Add a primary without slots, with its replicas, to the smallest shard, if possible on another host."""
+
+    def unfitness(shard: Shard) -> tuple[int, bool]:
+        return len(shard.replicas), hosts.get(shard.primary) == hosts.get(spare.primary)
+
+    home = min(shards, key=unfitness)
+    grown = Shard(home.primary, home.slots, (*home.replicas, *spare.nodes))
+    return [grown, *(shard for shard in shards if shard != home)]

@@ -1,0 +1,96 @@
+"""Collects the steps of a plan, and keeps for each one the findings that it is for."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Generic, Protocol, TypeVar
+
+from valkey_bootstrap.doctor.evidence import Finding
+from valkey_bootstrap.planning.text import listing
+
+N = TypeVar("N")
+N_co = TypeVar("N_co", covariant=True)
+
+_MOST_NAMES = 3
+
+
+@dataclass(frozen=True, slots=True)
+class RepairStep:
+    """One step of the plan that repairs a cluster.
+
+    Args:
+        text: what to do, with its commands in backticks.
+        findings: the findings that it is for, by their positions in `Diagnosis.findings`.
+    """
+
+    text: str
+    findings: tuple[int, ...]
+
+    def as_dict(self) -> dict[str, Any]:
+        """The JSON form."""
+        return {"text": self.text, "findings": list(self.findings)}
+
+
+@dataclass(frozen=True, slots=True)
+class Asked(Generic[N_co]):
+    """A need, and the position of the finding that has it."""
+
+    need: N_co
+    finding: int
+
+
+class Worded(Protocol):
+    @property
+    def words(self) -> str: ...
+
+
+@dataclass(slots=True)
+class Steps:
+    """The steps so far. A report shows each finding above the first step that is for it."""
+
+    findings: Sequence[Finding]
+    found: list[RepairStep] = field(default_factory=list)
+
+    def asked(self, kind: type[N]) -> list[Asked[N]]:
+        """Return all needs of one kind."""
+        return [
+            Asked(need, position)
+            for position, finding in enumerate(self.findings)
+            for need in finding.needs
+            if isinstance(need, kind)
+        ]
+
+    def add(self, text: str, asked: Iterable[Asked[object]]) -> None:
+        self.found.append(RepairStep(text, tuple(dict.fromkeys(each.finding for each in asked))))
+
+    def add_command(self, command: str, asked: Sequence[Asked[Worded]]) -> None:
+        """Add one step for several needs. It has the words of each, and names the nodes wherever "it" is not clear.
+
+        A need without words is met along the way. At least one must have some.
+        """
+        by_words: dict[str, list[str]] = {}
+        for each in asked:
+            by_words.setdefault(each.need.words, []).append(self.findings[each.finding].node)
+        by_words.pop("", None)
+        if len(by_words) == 1 and self._stand_right_above({each.finding for each in asked}):
+            [words] = by_words
+        else:
+            words = "; ".join(_with_nodes(words, nodes) for words, nodes in by_words.items())
+        self.add(f"{words}: {command}", asked)
+
+    def _stand_right_above(self, positions: set[int]) -> bool:
+        """Return whether a report shows these findings right above the next step."""
+        shown: set[int] = set()
+        last: set[int] = set()
+        for step in (*(set(step.findings) for step in self.found), positions):
+            last = step - shown or last
+            shown |= step
+        return positions == last
+
+
+def _with_nodes(words: str, nodes: Iterable[str]) -> str:
+    names = [name for name in dict.fromkeys(nodes) if name]
+    if not names:
+        return words
+    return f"{words} ({listing(names, _MOST_NAMES)})"

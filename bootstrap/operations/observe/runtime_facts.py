@@ -1,0 +1,61 @@
+"""Collects what is known of a cluster without asking its nodes: from its record, and from its runtime."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from valkey_bootstrap.doctor.evidence import Evidence
+from valkey_bootstrap.errors import RuntimeUnavailable
+from valkey_bootstrap.planning.placement import Place
+from valkey_bootstrap.reconcile.deployment import Deployment, Managed
+from valkey_bootstrap.runtimes.base import Vantage
+from valkey_bootstrap.runtimes.dialling import LocalVantage
+
+
+def known_of(deployment: Deployment) -> Evidence:
+    """Return what is known of a cluster before its nodes are asked."""
+    return Evidence(
+        nodes={node.name: node.addresses for node in deployment.nodes},
+        announced=deployment.announced,
+        cluster=deployment.name if deployment.runtime else "",
+        credentials=deployment.access.credentials,
+        watcher=deployment.watcher,
+        saves_nothing=deployment.saves_nothing,
+        recorded=deployment.spec.settings if isinstance(deployment, Managed) else {},
+    )
+
+
+async def with_runtime_facts(deployment: Deployment, known: Evidence) -> tuple[Evidence, Sequence[Vantage]]:
+    """Add what the runtime knows: the state of processes or containers. Also return the places to dial from."""
+    if deployment.runtime is None:
+        return await with_engine_facts(known)
+    records = await deployment.runtime.inventory(deployment.name)
+    servers = await deployment.runtime.inspect(deployment.name)
+    vantages: Sequence[Vantage] = [each for record in records for each in deployment.runtime.vantages(record)]
+    untried: tuple[str, ...] = ()
+    if any(each.slow for each in vantages):
+        untried = (
+            "connections between containers that seem to work; to try these, too, run this as root where Docker runs",
+        )
+    places = {node.name: Place(node.host, node.zone) for node in deployment.nodes}
+    return replace(known, servers=servers, places=places, untried=untried), vantages
+
+
+async def with_engine_facts(known: Evidence) -> tuple[Evidence, Sequence[Vantage]]:
+    """Add what this machine's container engine knows of external servers, in case they run in its containers."""
+    try:
+        from valkey_bootstrap.runtimes.engine.runtime import EngineRuntime
+
+        found = await EngineRuntime().containers_at({name: where.control for name, where in known.nodes.items()})
+        why_not = "they do not run in containers on this machine"
+    except RuntimeUnavailable as error:
+        found = {}
+        why_not = error.message
+    servers = {name: server for name, (server, _) in found.items()}
+    inside = (vantage for _, vantage in found.values() if vantage is not None)
+    local = all(where.control.loopback for where in known.nodes.values())
+    untried: tuple[str, ...] = ()
+    if not servers and not local:
+        untried = (f"from inside the nodes' network: {why_not}",)
+    return replace(known, servers=servers, untried=untried), [LocalVantage(among_servers=not servers), *inside]

@@ -1,0 +1,192 @@
+"""All repairs of the doctor's first run, pasted in their order, heal real servers, and lose no key unannounced."""
+
+from __future__ import annotations
+
+import shutil
+
+import psutil
+import pytest
+import redis
+
+from tests.support.asking import ask, nodes_known_to, setting
+from tests.support.commands.pace import FAILOVER_TIMEOUT
+from tests.support.external_servers import Servers
+from tests.support.pasting import advice_in, causes_in, paste_all, report
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.servers
+
+KEYS = 300
+SLOT_OF_B = 3300
+
+
+@pytest.fixture
+def servers(tmp_path):
+    made = Servers(tmp_path / "servers")
+    yield made
+    made.close()
+
+
+def write(port):
+    with redis.RedisCluster("127.0.0.1", port) as client:
+        for number in range(KEYS):
+            client.set(f"key{number}", number)
+
+
+def readable(port):
+    with redis.RedisCluster("127.0.0.1", port) as client:
+        return sum(client.exists(f"key{number}") for number in range(KEYS))
+
+
+def own(command, *flags):
+    """Create a cluster with keys, and return its ports."""
+    created = command.json(*flags, "--base-port", "auto")
+    ports = [int(node["addresses"]["host"].rpartition(":")[2]) for node in created["nodes"]]
+    write(ports[0])
+    return ports
+
+
+def external(command, servers, shards, size, *settings):
+    """Form a cluster with keys, and return its servers by shard."""
+    quick = ("cluster-node-timeout", str(FAILOVER_TIMEOUT))
+    found = [[servers.start(*quick, *settings) for _ in range(size)] for _ in range(shards)]
+    command.ok("form", *(f"--shard={','.join(server.address for server in shard)}" for shard in found))
+    write(found[0][0].port)
+    return found
+
+
+def addresses(servers):
+    return [server.address for server in servers.started]
+
+
+def await_failure(witness, dead):
+    until(lambda: "fail" in nodes_known_to(witness.port)[dead].flags)
+
+
+@pytest.mark.parametrize("lost", ["disk", "nodes.conf"])
+def test_a_primary_without_a_replica_comes_back_without_its_files(command, servers, lost):
+    (first,), _, (third,) = external(command, servers, 3, 1)
+    its_keys = ask(third.port, "DBSIZE")
+    old_id = ask(third.port, "CLUSTER", "MYID")
+    ask(third.port, "SAVE")
+    third.end()
+    (third.folder / "nodes.conf").unlink()
+    if lost == "disk":
+        (third.folder / "dump.rdb").unlink()
+    third.restart()
+    assert third.await_start()
+    until(lambda: "noaddr" in nodes_known_to(first.port)[old_id].flags)
+    found = paste_all(command, *addresses(servers))
+    assert report(command, *addresses(servers))["findings"] == []
+    assert ("give up the keys of slots 10923-16383" in advice_in(found)) == (lost == "disk")
+    assert readable(first.port) == (KEYS - its_keys if lost == "disk" else KEYS)
+
+
+def test_a_primary_is_gone_and_its_replica_may_not_take_over(command, servers):
+    (primary, replica), *_ = external(command, servers, 3, 2, "cluster-replica-no-failover", "yes")
+    until(lambda: ask(replica.port, "DBSIZE") == ask(primary.port, "DBSIZE"))
+    dead = ask(primary.port, "CLUSTER", "MYID")
+    primary.end()
+    await_failure(replica, dead)
+    paste_all(command, *addresses(servers))
+    assert causes_in(report(command, replica.address)) == {"redundancy"}
+    assert readable(replica.port) == KEYS
+
+
+def test_a_frozen_server_on_this_machine_is_not_given_up(command, servers):
+    _, (frozen,) = external(command, servers, 2, 1)
+    process = psutil.Process(ask(frozen.port, "INFO", "server")["process_id"])
+    process.suspend()
+    try:
+        advice = advice_in(report(command, *addresses(servers)))
+    finally:
+        process.resume()
+    assert advice == f"resume it: `kill -CONT {process.pid}`"
+
+
+def test_a_replica_with_other_keys_is_filled_again(command, servers):
+    (primary, replica), *_ = external(command, servers, 3, 2)
+    until(lambda: ask(replica.port, "DBSIZE") == ask(primary.port, "DBSIZE"))
+    ask(replica.port, "CONFIG", "SET", "replica-read-only", "no")
+    ask(replica.port, "FLUSHALL")
+    assert causes_in(paste_all(command, primary.address)) == {"copy-differs"}
+    command.ok("failover", replica.address)
+    assert readable(replica.port) == KEYS
+    assert setting(replica.port, "replica-read-only") == "yes"
+
+
+def test_keys_that_a_broken_move_has_left_behind(command):
+    owner, other = own(command, "--nodes", 2)
+    ask(owner, "SET", "{b}", "value")
+    ask(other, "CLUSTER", "SETSLOT", SLOT_OF_B, "IMPORTING", ask(owner, "CLUSTER", "MYID"))
+    ask(owner, "MIGRATE", "127.0.0.1", other, "{b}", 0, 5000)
+    ask(other, "CLUSTER", "SETSLOT", SLOT_OF_B, "STABLE")
+    found = report(command)
+    assert causes_in(found) == {"stray-keys", "few-primaries"}
+    paste_all(command)
+    assert command.ok("call", "--quiet", "GET", "{b}").endswith("value\n")
+
+
+def test_a_copy_that_is_cut_off_again_and_again(command):
+    small = ("--set", "client-output-buffer-limit=replica 256kb 256kb 0", "--set", "repl-backlog-size=16kb")
+    primary, replica = own(command, "--nodes", 2, "--replicas", 1, "--set", "repl-diskless-sync-delay=0", *small)
+    ask(primary, "CONFIG", "SET", "rdb-key-save-delay", 100_000)
+    for attempt in range(2, 5):
+        ask(primary, "SET", "large", "x" * 900_000)
+        until(lambda attempt=attempt: ask(primary, "INFO", "stats")["sync_full"] >= attempt)
+        until(lambda: ask(primary, "INFO", "persistence")["rdb_bgsave_in_progress"])
+    first, second, *_ = report(command)["steps"]
+    assert first["text"].endswith("`valkey-bootstrap set valkey 'client-output-buffer-limit=replica 256mb 0 0'`")
+    assert second["text"].endswith("`valkey-bootstrap wait valkey`")
+    assert ask(replica, "INFO", "replication")["master_link_status"] == "down"
+
+
+def test_more_memory_outlasts_a_failover(command):
+    primary, _ = own(command, "--nodes", 2, "--replicas", 1, "--set", "maxmemory=6mb")
+    ask(primary, "SETRANGE", "large", 8_000_000, "x")
+    step, *_ = report(command)["steps"]
+    verb, *words = step["text"].removesuffix("`").partition("`valkey-bootstrap ")[2].split()
+    assert verb == "set"
+    command.ok(verb, *words)
+    command.ok("failover", "valkey1")
+    command.ok("status", "--exit-code")
+
+
+DAMAGES = {
+    "missing": lambda folder: next(folder.glob("appendonlydir/*.incr.aof")).unlink(),
+    "empty-base": lambda folder: next(folder.glob("appendonlydir/*.base.rdb")).write_bytes(b""),
+    "torn-nodes-conf": lambda folder: (folder / "nodes.conf").write_text("1f0c 127.0.0.1"),
+    "no-nodes-conf": lambda folder: (folder / "nodes.conf").unlink(),
+}
+
+
+@pytest.mark.parametrize("damage", DAMAGES)
+def test_a_server_that_cannot_read_its_files_keeps_or_gets_its_keys(command, damage):
+    """Without its `nodes.conf`, it needs no replica for that."""
+    replicas = 0 if "nodes-conf" in damage else 1
+    ports = own(command, "--nodes", 2, "--replicas", replicas)
+    ask(ports[0], "BGREWRITEAOF")
+    until(lambda: not ask(ports[0], "INFO", "persistence")["aof_rewrite_in_progress"])
+    command.ok("stop", "--node", "valkey0")
+    DAMAGES[damage](command.root / "valkey" / "valkey0")
+    assert "`valkey-bootstrap start valkey`" in advice_in(report(command))
+    started = command("start")
+    assert started.returncode == 0, started.stderr
+    assert ("is filled from another node" if replicas else "is made anew") in started.stderr
+    assert readable(ports[0]) == KEYS
+
+
+@pytest.mark.parametrize("damage", ["folder", "garbage"])
+def test_the_only_copy_is_given_up_in_plain_words(command, damage):
+    ports = own(command, "--nodes", 3, "--set", f"cluster-node-timeout={FAILOVER_TIMEOUT}")
+    its_keys = ask(ports[2], "DBSIZE")
+    command.ok("stop", "--node", "valkey2")
+    folder = command.root / "valkey" / "valkey2"
+    if damage == "folder":
+        shutil.rmtree(folder)
+    else:
+        next(folder.glob("appendonlydir/*.incr.aof")).write_text("garbage\r\n")
+        command.fails(5, "start")
+    assert "give up the keys of slots 10923-16383" in advice_in(paste_all(command))
+    assert report(command)["findings"] == []
+    assert readable(ports[0]) == KEYS - its_keys
