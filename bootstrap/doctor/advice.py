@@ -12,6 +12,7 @@ from valkey_bootstrap.doctor.needs import (
     Configure,
     Direct,
     Need,
+    Refill,
     Regroup,
     ReplaceDead,
     Restart,
@@ -53,7 +54,7 @@ def advise(need: Need, evidence: Evidence) -> str:  # noqa: PLR0911 - one for ea
             return f"{need.words}: {evidence.for_cluster(need.verb, *need.arguments)}"
         case Wait():
             return f"{need.words}: {evidence.for_cluster('wait')}"
-        case ReplaceDead() | Regroup():
+        case ReplaceDead() | Refill() | Regroup():
             return f"see which commands repair it: {evidence.for_cluster('doctor')}"
 
 

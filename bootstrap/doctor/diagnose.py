@@ -74,6 +74,7 @@ def _find(evidence: Evidence) -> list[Finding]:
     found += [
         *failing,
         *copies.differing_copies(evidence),
+        *copies.last_copies(evidence, agreement),
         *refusals.refused_writes(evidence),
         *membership.strangers(evidence),
         *slot_owners.slots(evidence, agreement, explained),

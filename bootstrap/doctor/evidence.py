@@ -186,6 +186,12 @@ class Evidence:
         return ()
 
     @property
+    def off_network(self) -> set[str]:
+        """The containers of a cluster of this tool that run without a network."""
+        running = {name: server for name, server in self.servers.items() if server.state == "running"}
+        return {name for name, server in running.items() if self.cluster and server.container and not server.addresses}
+
+    @property
     def keeps_users(self) -> bool:
         """Whether `ACL SAVE` may have stored users and passwords on the servers. A restart does not restore these."""
         return any(details.settings.get("aclfile") for details in self.details.values()) or not self.details

@@ -12,6 +12,7 @@ from enum import IntEnum
 class Turn(IntEnum):
     """When a repair can be made. Each turn needs more nodes that answer and agree than the one before it."""
 
+    RESCUE = -1  # keeps keys that the other repairs would delete
     FIRST = 0  # work by hand, and commands for single servers
     STOP = 1  # stops or removes a node
     START = 2  # starts nodes, finishes a change, or takes the steps that are missing
@@ -59,6 +60,15 @@ class ReplaceDead:
 
 
 @dataclass(frozen=True, slots=True)
+class Refill:
+    """A replica has to be emptied, so that it gets a full copy. If `node` is a primary, its `successor` takes over."""
+
+    words: str
+    node: str
+    successor: str = ""
+
+
+@dataclass(frozen=True, slots=True)
 class Complete:
     """All servers have to run and know each other, and each needs its slots or its primary: `start` or `form`."""
 
@@ -94,13 +104,14 @@ class Wait:
     words: str
 
 
-Need = Direct | Restart | Resume | Configure | ReplaceDead | Complete | Regroup | Change | Wait
+Need = Direct | Restart | Resume | Configure | ReplaceDead | Refill | Complete | Regroup | Change | Wait
 
 _TURNS = {
     Restart: Turn.STOP,
     Resume: Turn.FIRST,
     Configure: Turn.FIRST,
     ReplaceDead: Turn.STOP,
+    Refill: Turn.START,
     Complete: Turn.START,
     Regroup: Turn.GROW,
     Change: Turn.GROW,

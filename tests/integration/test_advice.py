@@ -115,6 +115,19 @@ def test_a_replica_with_other_keys_is_filled_again(command, servers):
     assert setting(replica.port, "replica-read-only") == "yes"
 
 
+def test_the_link_to_an_emptied_primary_is_repaired_after_its_replica_took_over(command, servers):
+    (primary, replica), *_ = external(command, servers, 2, 2)
+    until(lambda: ask(replica.port, "DBSIZE") == ask(primary.port, "DBSIZE"))
+    ask(replica.port, "CONFIG", "SET", "masterauth", "needless")
+    primary.end()
+    (primary.folder / "dump.rdb").unlink(missing_ok=True)
+    primary.restart()
+    assert primary.await_start()
+    assert {"last-copy", "replica-login"} <= causes_in(paste_all(command, primary.address))
+    command.ok("wait", primary.address)
+    assert readable(primary.port) == KEYS
+
+
 def test_keys_that_a_broken_move_has_left_behind(command):
     owner, other = own(command, "--nodes", 2)
     ask(owner, "SET", "{b}", "value")
@@ -155,6 +168,7 @@ def test_more_memory_outlasts_a_failover(command):
 DAMAGES = {
     "missing": lambda folder: next(folder.glob("appendonlydir/*.incr.aof")).unlink(),
     "empty-base": lambda folder: next(folder.glob("appendonlydir/*.base.rdb")).write_bytes(b""),
+    "empty-list": lambda folder: next(folder.glob("appendonlydir/*.manifest")).write_bytes(b""),
     "torn-nodes-conf": lambda folder: (folder / "nodes.conf").write_text("1f0c 127.0.0.1"),
     "no-nodes-conf": lambda folder: (folder / "nodes.conf").unlink(),
 }
@@ -172,7 +186,7 @@ def test_a_server_that_cannot_read_its_files_keeps_or_gets_its_keys(command, dam
     assert "`valkey-bootstrap start valkey`" in advice_in(report(command))
     started = command("start")
     assert started.returncode == 0, started.stderr
-    assert ("is filled from another node" if replicas else "is made anew") in started.stderr
+    assert ("took over from valkey0" if replicas else "is made anew") in started.stderr
     assert readable(ports[0]) == KEYS
 
 

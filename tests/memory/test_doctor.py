@@ -129,7 +129,7 @@ def test_one_run_replaces_all_lost_nodes_and_keeps_the_keys(filled: Memory, dead
     kill(filled, *dead)
     for index in emptied:
         filled.servers.simulation.lose(SERVERS[index])
-    assert "give up" not in advice_in(paste_all(filled, *SERVERS, "--quick"))
+    assert "give up the keys" not in advice_in(paste_all(filled, *SERVERS, "--quick"))
     assert errors(filled, *(server for at, server in enumerate(SERVERS) if at not in dead)) == {}
     assert filled.kept()
 

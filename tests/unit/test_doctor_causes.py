@@ -211,6 +211,26 @@ def test_a_container_that_ran_out_of_memory_gets_more_before_it_starts_again() -
     assert repair == f"allow it twice the memory: {update}; then start it again: `docker start valkey3`"
 
 
+def test_a_container_without_its_network_does_not_make_others_suspicious() -> None:
+    servers = {name: Server("running", container=name, addresses=("172.18.0.2",)) for name in ADDRESSES}
+    servers["valkey3"] = Server("running", container="valkey3")
+    from_inside = replace(dial("valkey0", "bus", "unreachable"), source="valkey3")
+    views = healthy() | {"valkey3": Silent("cannot be reached: no route to host")}
+    found = causes(Evidence(views, (from_inside,), servers=servers, cluster="valkey"))
+    assert found == [("valkey3", "container-disconnected")]
+
+
+def test_a_replica_is_emptied_only_after_dead_nodes_are_removed() -> None:
+    """`remove-node` refuses a cluster with a node that was reset."""
+    views = without("valkey3") | {"valkey3": Silent("cannot be reached: connection refused")}
+    views["valkey0"] = replace(view_of(views, "valkey0"), keys={"db0": 9})
+    views["valkey1"] = replace(view_of(views, "valkey1"), keys={"db0": 9})
+    _, remove, reset, form = planned(Evidence(views, before=views, nodes=ADDRESSES))
+    assert "remove-node" in remove
+    assert reset.endswith("--node valkey2 CLUSTER RESET SOFT`")
+    assert form.endswith("`valkey-bootstrap form --shard=valkey0 --shard=valkey1,valkey2`")
+
+
 def test_a_renamed_container_still_runs() -> None:
     renamed = {"valkey3": Server("missing", container="valkey3")}
     assert causes(Evidence(healthy(), servers=renamed, cluster="valkey")) == [("valkey3", "container-renamed")]
@@ -518,7 +538,7 @@ def test_slots_of_a_dead_primary() -> None:
     assert "failover" in repair(lost_power)[0], "its machine may be off"
     dead = Silent("cannot be reached: connection refused")
     gone = "if valkey1 is gone for good, "
-    takeover = f"let {replica} take over, without the writes that it has not received: "
+    takeover = f"let {replica} take over, and give up the writes that it has not received: "
     assert repair(without("valkey1") | {"valkey1": dead}) == [
         f"{gone}{takeover}`valkey-bootstrap failover -c valkey0 valkey1`",
         f"{gone}remove it: `valkey-bootstrap remove-node -c valkey0 valkey1`",
@@ -531,7 +551,7 @@ def test_slots_of_a_dead_primary() -> None:
     assert repair(reachable | {"valkey1": dead})[-1].startswith("announce an address"), "other nodes reach it"
     stale = without("valkey1") | {"valkey1": dead}
     stale[replica] = replace(view_of(stale, replica), synced=False)
-    assert repair(stale)[0].startswith(f"{gone}let {replica} take over, which has only the keys of its last start")
+    assert repair(stale)[0].startswith(f"{gone}let {replica} take over, and give up the writes since its last start")
 
 
 def test_a_dead_node_that_owns_slots_is_not_forgotten() -> None:

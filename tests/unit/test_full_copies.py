@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 
 import pytest
 
@@ -88,10 +89,16 @@ def test_the_logs_of_both_nodes_are_read(of_primary, of_replica, change):
     assert f"`valkey-bootstrap set shop {change}`" in found.repair
 
 
-@pytest.mark.parametrize(("cut_off", "cause"), [(0, "redundancy"), (8, "copy-repeats")])
-def test_without_logs_the_counters_decide(cut_off, cause):
-    counted = look(sync_full=9, client_output_buffer_limit_disconnections=cut_off, settings=SMALL_BUFFER)
-    assert finding(counted).cause == cause
+@pytest.mark.parametrize(
+    ("cut_off", "written", "cause"), [(0, 90_000, "redundancy"), (8, 90_000, "copy-repeats"), (8, 14, "redundancy")]
+)
+def test_without_logs_the_counters_decide_as_long_as_the_writes_go_on(cut_off, written, cause):
+    counted = partial(look, sync_full=9, client_output_buffer_limit_disconnections=cut_off, settings=SMALL_BUFFER)
+    assert finding(counted(), counted(server_time_usec=1_200_000, master_repl_offset=written)).cause == cause
+
+
+def test_a_file_with_large_keys_shows_no_progress_for_a_while():
+    assert finding(look(rdb_current_bgsave_time_sec=20, settings={"repl-diskless-sync": "no"})).cause == "redundancy"
 
 
 def test_a_server_without_that_counter_is_seen_to_begin_anew():

@@ -1,17 +1,21 @@
-"""Finds replicas that have other keys than their primary, although they have got all of its writes."""
+"""Compares the keys of replicas with those of their primaries."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
 from valkey_bootstrap.doctor.evidence import Evidence, Finding
-from valkey_bootstrap.doctor.needs import Complete, Configure, Direct, Need
+from valkey_bootstrap.doctor.needs import Configure, Need, Refill, Turn
 from valkey_bootstrap.planning.text import plural
+from valkey_bootstrap.reconcile.rules.agreement import Agreement
 from valkey_bootstrap.reconcile.rules.views import NodeView, Views, answering_nodes
 
 _LEAST_BYTES_FOR_A_KEY = 7
 """The fewest bytes that a replica gets for a key that is added or deleted: one argument of `DEL`."""
+
+_FAR_MORE = 2
+"""A replica with more than this many times the keys of its primary is not just behind it."""
 
 _OWN_WRITES = {"replica-read-only": "no", "replica-ignore-maxmemory": "no"}
 """The values with which a replica changes its keys by itself. Both settings have the default ``yes``."""
@@ -63,7 +67,7 @@ def differing_copies(evidence: Evidence) -> Iterator[Finding]:
             f"{name} has {plural(replica.key_count, 'key')} at the offset {replica.offset}, "
             f"and {now.primary} has {primary.key_count} at {primary.offset}"
         )
-        needs = (*_read_only(evidence, name), *_refill(evidence, name, now.primary))
+        needs = (*_read_only(evidence, name), _refill(nodes, name, now.primary))
         yield Finding(name, "copy-differs", words, evidence=(line,), needs=needs)
 
 
@@ -80,8 +84,43 @@ def _read_only(evidence: Evidence, replica: str) -> Iterator[Need]:
             yield Configure("let only its primary change its keys", key, "yes", evidence.alike(replica, key))
 
 
-def _refill(evidence: Evidence, replica: str, primary: str) -> Iterator[Need]:
-    """Only a replica that was reset asks for a full copy. Any other goes on from its offset."""
-    reset = evidence.call("CLUSTER RESET SOFT", nodes=[replica])
-    yield Direct(f"empty it, which deletes the keys that {primary} does not have: {reset}")
-    yield Complete("let it copy its primary again")
+def _refill(nodes: Mapping[str, NodeView], replica: str, primary: str) -> Refill:
+    """Clients see the keys of the primary, so these count, unless there are none."""
+    if not nodes[primary].keys:
+        return Refill(f"let {primary} copy the keys", primary, successor=replica)
+    words = "empty it for a full copy"
+    if nodes[replica].key_count > nodes[primary].key_count:
+        words = f"if its keys are the right ones, run `failover` for it instead; otherwise {words}"
+    if nodes[replica].keys:
+        words += f", which deletes the keys that {primary} does not have"
+    return Refill(words, replica)
+
+
+def last_copies(evidence: Evidence, agreement: Agreement) -> Iterator[Finding]:
+    """Find replicas without a link that have far more keys than their primary. A repaired link would delete these."""
+    nodes = answering_nodes(evidence.views)
+    unlinked = [doubt.node for doubt in agreement.of("replication")]
+    for name, primary in nodes.items():
+        replicas = [each for each in unlinked if nodes[each].myself.primary == primary.id]
+        if not replicas or not primary.myself.slots:
+            continue
+        best = max(replicas, key=lambda each: nodes[each].key_count)
+        if nodes[best].key_count > _FAR_MORE * primary.key_count:
+            yield _last_copy(evidence, best, name)
+
+
+def _last_copy(evidence: Evidence, name: str, primary_name: str) -> Finding:
+    nodes = answering_nodes(evidence.views)
+    replica, primary = nodes[name], nodes[primary_name]
+    keys = plural(replica.key_count, "key")
+    words = f"has {keys}, but its primary {primary_name} only {primary.key_count}: its next copy deletes them"
+    # A primary that is behind its replica has restarted without its latest data.
+    has_lost_keys = not primary.keys or (replica.synced and primary.offset < replica.offset)
+    if not has_lost_keys:
+        repair = "if they still count, stop here and save them; the next steps give them up"
+    else:
+        repair = "let it take over before its link works again"
+        if primary.keys:
+            repair += f", and give up what was written to {primary_name} since its restart"
+        repair += f": {evidence.call('CLUSTER FAILOVER TAKEOVER', nodes=[name])}"
+    return Finding(name, "last-copy", words, repair, turn=Turn.RESCUE)

@@ -9,8 +9,10 @@ from typing import Literal, NamedTuple
 from valkey_bootstrap.doctor.evidence import CopyWatch, Evidence, Finding, NodeDetails
 from valkey_bootstrap.doctor.needs import Configure, Direct, Need, Turn, Wait
 from valkey_bootstrap.doctor.rules.refusals import REPAIR_DISK
+from valkey_bootstrap.planning.server_facts import can_follow
 from valkey_bootstrap.planning.settings import BUFFER_LIMITS, limits_by_class, plain_value
 from valkey_bootstrap.planning.text import MEGABYTE, plural
+from valkey_bootstrap.reconcile.rules.views import answering_nodes
 
 Progress = Literal["advances", "repeats", "stands", "unknown"]
 
@@ -20,12 +22,21 @@ REPEATS = 2
 STANDING_SECONDS = 5
 """How long a copy may last before it counts that nothing of it advances. Servers count their progress once a second."""
 
+STANDING_SECONDS_ON_DISK = 60
+"""The same for a copy that is written to a file first. Only every 1024th key of it shows, which may take long."""
+
+FILLING_SECONDS = 300
+"""Old drops of replicas only count if the present writes would fill the output buffer within this time."""
+
 USUAL_DELAY = 5
 LONGEST_DELAY = 30
 """Values of `repl-diskless-sync-delay`, the seconds for which a primary waits for further replicas."""
 
 USUAL_TIMEOUT = 60
 """The default of `repl-timeout`, in seconds."""
+
+LINES_PER_ATTEMPT = 10
+"""A replica tries again every second, and logs up to this many lines each time."""
 
 _USUAL_BUFFER = 256 * MEGABYTE
 _BUFFER_FACTOR = 4
@@ -41,7 +52,7 @@ _TIMED_OUT = re.compile("Disconnecting timedout replica|Timeout receiving bulk d
 _CANNOT_STORE = re.compile("Opening the temp file|Write error or short write|Failed trying to rename the temp DB")
 _CANNOT_SAVE = re.compile("Failed opening the temp RDB file|Write error (while )?saving DB|Error moving temp DB file")
 _CANNOT_FORK = re.compile("Can't save in background: fork")
-_OF_REPLICATION = re.compile("MASTER|PRIMARY|SYNC|[Rr]eplica|NOPERM")
+_OF_REPLICATION = re.compile("MASTER|PRIMARY|SYNC|[Rr]eplica|NOPERM|RDB")
 
 
 class _Reason(NamedTuple):
@@ -70,7 +81,7 @@ def progress(evidence: Evidence, replica: str) -> Progress:
         return "advances"
 
     # Case 4: the primary will not begin soon, or nothing has happened for a while.
-    if _is_postponed(watch) or _seconds_under_way(watch) >= STANDING_SECONDS:
+    if _is_postponed(watch) or _is_overdue(watch):
         return "stands"
     return "unknown"
 
@@ -105,7 +116,9 @@ def _finding(evidence: Evidence, replica: str, cause: str, words: str) -> Findin
     reason = next(_reasons(evidence, replica, repeats=cause == "copy-repeats"))
     if reason.text:
         words = f"{words}: {reason.text}"
-    needs = (reason.need, Wait("wait until it has its copy"))
+    needs: tuple[Need, ...] = (reason.need,)
+    if isinstance(reason.need, Configure):
+        needs += (Wait("wait until it has its copy"),)
     return Finding(replica, cause, words, setting=reason.setting, evidence=reason.lines, needs=needs)
 
 
@@ -126,11 +139,14 @@ def _is_postponed(watch: CopyWatch) -> bool:
     return bool(waits) and not primary.number("rdb_bgsave_in_progress") and delay > LONGEST_DELAY
 
 
-def _seconds_under_way(watch: CopyWatch) -> int:
-    """Return for how long the primary had been writing the copy, or the replica waiting for it, at the first look."""
-    writing = watch.first.primary.number("rdb_current_bgsave_time_sec")
+def _is_overdue(watch: CopyWatch) -> bool:
+    """Return whether the primary had been writing the copy, or the replica waiting for it, long at the first look."""
+    primary = watch.first.primary
+    on_disk = primary.settings.get("repl-diskless-sync") == "no"
+    usual = STANDING_SECONDS_ON_DISK if on_disk else STANDING_SECONDS
+    writing = primary.number("rdb_current_bgsave_time_sec")
     waiting = watch.first.replica.number("master_sync_last_io_seconds_ago")
-    return max(writing, waiting)
+    return writing >= usual or waiting >= STANDING_SECONDS
 
 
 def _needless_copies(watch: CopyWatch) -> int:
@@ -149,11 +165,20 @@ def _failed_attempts(evidence: Evidence, replica: str) -> int:
             return len(_drops_at_present_limit(evidence, replica))
         since_success = _SUCCESS.split(evidence.log(replica))[-1]
         return since_success.count(_ATTEMPT) - 1
-    # The counters are as old as the server. They count if it begins anew now, or if both tell the same story.
+    # The counters are as old as the server. They count if it begins anew now, or if the reason is still there.
     begun = last.number("sync_full") - first.number("sync_full")
     if begun >= REPEATS or (begun and watch.first.replica.number("master_sync_in_progress")):
         return _needless_copies(watch)
+    if not _buffer_fills(watch):
+        return 0
     return min(_needless_copies(watch), last.number("client_output_buffer_limit_disconnections"))
+
+
+def _buffer_fills(watch: CopyWatch) -> bool:
+    first, last = watch.first.primary, watch.last.primary
+    written = last.number("master_repl_offset") - first.number("master_repl_offset")
+    seconds = (last.number("server_time_usec") - first.number("server_time_usec")) / 1e6
+    return any(0 < limit * seconds < written * FILLING_SECONDS for limit in _buffer_limits(last))
 
 
 def _drops_at_present_limit(evidence: Evidence, replica: str) -> list[str]:
@@ -178,6 +203,10 @@ def _reasons(evidence: Evidence, replica: str, *, repeats: bool) -> Iterator[_Re
     primary = watch.primary
     shard = evidence.shard_of(primary)
 
+    nodes = answering_nodes(evidence.views)
+    if replica in nodes and not can_follow(nodes[replica], nodes[primary]):
+        upgrade = Direct(f"run it with {nodes[primary].server}, as its primary")
+        yield _Reason("it cannot read the format", "version", last_lines(evidence, replica), upgrade)
     if _is_postponed(watch):
         key = "repl-diskless-sync-delay"
         text = f"{primary} waits {watch.last.primary.settings[key]} seconds for further replicas"
@@ -230,8 +259,13 @@ def _buffer_too_small(evidence: Evidence, replica: str) -> _Reason:
 
 
 def last_lines(evidence: Evidence, *nodes: str) -> tuple[str, ...]:
-    """Return the last line about replication in the log of each of these nodes, after the name of its node."""
-    return tuple(f"{node}: {line}" for node in nodes for line in _logged(evidence, node, _OF_REPLICATION)[-1:])
+    """Return the last complaint about replication in the log of each of these nodes, after the name of its node."""
+    found = []
+    for node in nodes:
+        lines = _logged(evidence, node, _OF_REPLICATION)[-LINES_PER_ATTEMPT:]
+        complaints = [line for line in lines if " # " in line]
+        found += [f"{node}: {line}" for line in (complaints or lines)[-1:]]
+    return tuple(found)
 
 
 def _logged(evidence: Evidence, node: str, pattern: re.Pattern[str]) -> tuple[str, ...]:

@@ -59,6 +59,9 @@ def ended(evidence: Evidence) -> Iterator[Finding]:
             yield _paused(evidence, name, server)
         elif server.state == "stopped":
             yield _stopped(evidence, name, server)
+        elif name in evidence.off_network:
+            finding = Finding(name, "container-disconnected", "its container is not in the cluster's network any more")
+            yield evidence.restart_if_managed(finding, "connects it again")
 
 
 def _paused(evidence: Evidence, name: str, server: Server) -> Finding:
@@ -180,7 +183,7 @@ def _death_repair(evidence: Evidence, cause: str, name: str, server: Server) -> 
 
 def silence(evidence: Evidence) -> Iterator[Finding]:
     """Find servers that do not answer as nodes of a cluster, although they run as far as is known."""
-    down = {name for name, server in evidence.servers.items() if server.state != "running"}
+    down = {name for name, server in evidence.servers.items() if server.state != "running"} | evidence.off_network
     for name, view in evidence.views.items():
         if isinstance(view, NodeView) and not view.cluster_mode and name not in down:
             repair = "write `cluster-enabled yes` in its configuration file, and restart it"

@@ -123,6 +123,7 @@ class _Connections:
 
     def findings(self) -> Iterator[Finding]:
         down = {name for name, server in self.evidence.servers.items() if server.state != "running"}
+        off_network = self.evidence.off_network
         views = self.evidence.views.items()
         standalone = {name for name, view in views if isinstance(view, NodeView) and not view.cluster_mode}
         # About nodes outside of this set nothing is known, not even whether their servers run.
@@ -132,6 +133,8 @@ class _Connections:
             # A server that does not run has no open port, and one without cluster mode has no bus port. Other rules
             # report both.
             if dial.node in down | standalone or dial.node not in known:
+                continue
+            if {dial.node, dial.source} & off_network:
                 continue
             # A firewall may block the bus port of an external server for this machine. That is only a fault if
             # connections between nodes are missing, too.

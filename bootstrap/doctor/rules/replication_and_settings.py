@@ -15,7 +15,7 @@ from valkey_bootstrap.doctor.needs import (
     ReplaceDead,
     Restart,
 )
-from valkey_bootstrap.doctor.rules.full_copies import USUAL_TIMEOUT, last_lines
+from valkey_bootstrap.doctor.rules.full_copies import LINES_PER_ATTEMPT, USUAL_TIMEOUT, last_lines
 from valkey_bootstrap.doctor.rules.refusals import REPAIR_DISK, REPAIR_SNAPSHOTS
 from valkey_bootstrap.doctor.rules.users import keeping_users, with_same_user
 from valkey_bootstrap.planning.configuration import ANNOUNCE_HOSTNAME, ENDPOINT_TYPE
@@ -27,8 +27,6 @@ from valkey_bootstrap.reconcile.rules.views import answering_nodes, nameless
 
 _FORBIDDEN = re.compile(r"NOPERM (?:User (?P<user>\S+) has no permissions|.*)")
 """What a primary replies to a replica whose user may not replicate."""
-
-_LINES_PER_ATTEMPT = 10
 
 NEEDLESS_LOGIN = "without any password configured"
 """What a server that needs no password replies to a login without a user."""
@@ -153,11 +151,8 @@ def _explained_elsewhere(evidence: Evidence, replica: str, primary: str) -> bool
 
 
 def _why_no_link(evidence: Evidence, node: str) -> tuple[str, ...]:
-    """The line of a replica's log that best explains why it has no link to its primary.
-
-    A replica tries again every second, and logs up to ten lines each time.
-    """
-    lines = _logged(evidence, node, "MASTER", "PRIMARY", "SYNC", "NOPERM")[-_LINES_PER_ATTEMPT:]
+    """The line of a replica's log that best explains why it has no link to its primary."""
+    lines = _logged(evidence, node, "MASTER", "PRIMARY", "SYNC", "NOPERM")[-LINES_PER_ATTEMPT:]
     refused = tuple(line for line in lines if "NOPERM" in line or "AUTH" in line)
     return (refused or lines)[-1:]
 
@@ -205,8 +200,9 @@ def settings(evidence: Evidence) -> Iterator[Finding]:
         if left:
             words = "still has temporary settings of a command that was interrupted"
             lines = tuple(f"{key} is {details.settings[key]} instead of {value}" for key, value in left.items())
-            finding = Finding(name, "formation-settings", words, "", listing(list(left)), lines, "warning")
-            yield replace(finding, needs=(Complete("restore them"),))
+            finding = Finding(name, "formation-settings", words, "", listing(sorted(left)), lines, "warning")
+            repair = "restore them" if evidence.cluster else "finish that command, which restores them"
+            yield replace(finding, needs=(Complete(repair),))
         timeout = details.settings.get("cluster-node-timeout")
         if timeout:
             timeouts[name] = left.get("cluster-node-timeout", timeout)

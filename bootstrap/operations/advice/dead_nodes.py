@@ -65,12 +65,12 @@ class Replacement:
             command = evidence.call("CLUSTER FAILOVER TAKEOVER", nodes=[node.successor])
         replica = answering_nodes(evidence.views).get(node.successor)
         if replica is not None and replica.synced:
-            words = f"let {node.successor} take over, without the writes that it has not received"
+            words = f"let {node.successor} take over, and give up the writes that it has not received"
         else:
-            words = f"let {node.successor} take over, which has only the keys of its last start"
+            words = f"let {node.successor} take over, and give up the writes since its last start"
         if self.texts:
             # The earlier takeovers may have given the cluster its majority back.
-            words += ", unless it was elected meanwhile"
+            words = f"unless it was elected meanwhile, {words}"
         self.texts.append(f"{self._if_gone([node])}{words}: {command}")
         self.views = after_takeover(self.views, node.id, node.successor)
 

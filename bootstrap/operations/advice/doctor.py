@@ -11,7 +11,7 @@ from valkey_bootstrap.doctor.diagnose import diagnose
 from valkey_bootstrap.doctor.evidence import Evidence, Finding, LostFiles
 from valkey_bootstrap.doctor.gather import gather, gather_reports
 from valkey_bootstrap.doctor.local_servers import with_local_facts
-from valkey_bootstrap.doctor.needs import Direct, Turn
+from valkey_bootstrap.doctor.needs import Complete, Direct, Turn
 from valkey_bootstrap.doctor.rules.deaths import UNREADABLE_DATA, cause_in_log
 from valkey_bootstrap.doctor.stray_keys import with_stray_keys
 from valkey_bootstrap.doctor.watch_copies import watch_copies
@@ -164,6 +164,11 @@ def _with_unfinished_work(findings: Sequence[Finding], state: ClusterState) -> t
         if each.condition in (Condition.PROTECTING, Condition.SETTING, Condition.LOADING):
             needs = (Direct(each.advice, Turn.GROW),)
             unfinished.append(Finding("", "unfinished", each.text, level="warning", needs=needs))
+        if each.condition in (Condition.RESHAPING, Condition.UPGRADING):
+            finish = Complete("unless that command is still at work, finish it")
+            unfinished.append(Finding("", "unfinished", each.text, level="warning", needs=(finish,)))
+            # These settings belong to that command.
+            findings = [finding for finding in findings if finding.cause != "formation-settings"]
     return (*findings, *unfinished)
 
 

@@ -17,6 +17,7 @@ from valkey_bootstrap.doctor.needs import (
     Complete,
     Configure,
     Direct,
+    Refill,
     Regroup,
     ReplaceDead,
     Restart,
@@ -74,6 +75,7 @@ class _Planner:
 
     def plan(self) -> None:
         # 1. Every server answers, and takes writes.
+        self._add_direct(Turn.RESCUE)
         self._add_direct(Turn.FIRST)
         self._stop_for_unsaved_keys()
         self._resume()
@@ -83,6 +85,7 @@ class _Planner:
         self._add_direct(Turn.STOP)
         self._replace_dead()
         # 3. The other nodes become the cluster of the goal.
+        self._refill()
         self._complete()
         self._add_direct(Turn.START)
         self._regroup()
@@ -190,6 +193,18 @@ class _Planner:
         if not self._rehearsal.may_begin(_START_NODE):
             raise _Obstacle(f"finish the interrupted change: `{cluster.finishing}`")
         self.steps.add(f"start the other servers: {self._evidence.for_nodes('start', stopped)}", asked)
+
+    def _refill(self) -> None:
+        """Only a replica that was reset asks for a full copy. Any other goes on from its offset."""
+        for asked in _grouped(self.steps.asked(Refill), lambda need: need.node):
+            need = asked[0].need
+            if need.successor:
+                if not self._rehearsal.may_hand_over(self._views):
+                    raise _Obstacle(f"{need.successor} has to take over, which needs a healthy cluster")
+                failover = self._evidence.command("failover", need.successor)
+                self.steps.add(f"let {need.successor} take over, since it has the only keys: {failover}", asked)
+            self.steps.add_command(self._evidence.call("CLUSTER RESET SOFT", nodes=[need.node]), asked)
+            self._completing += [Asked(Complete("fill the empty replica"), each.finding) for each in asked]
 
     def _complete(self) -> None:
         self._finish_for_changes()

@@ -20,6 +20,7 @@ from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.site import ASSUMED_SERVER, ServerInfo
 from valkey_bootstrap.reconcile.deployment import Deployment, Managed, as_member
 from valkey_bootstrap.reconcile.rules.admission import admit
+from valkey_bootstrap.reconcile.rules.agreement import agree
 from valkey_bootstrap.reconcile.rules.shards import with_present_slots
 from valkey_bootstrap.reconcile.rules.views import NodeView, Views
 
@@ -43,6 +44,10 @@ class Rehearsal:
         """Return whether `failover` would replace this dead primary."""
         lost = dead_primary(dead, self.cluster, views)
         return bool(lost) and best_replica(dead, views, lost) is not None
+
+    def may_hand_over(self, views: Views) -> bool:
+        """Return whether `failover` would replace a primary that answers."""
+        return agree(views, self.cluster.announced).healthy
 
     def may_remove(self, request: RemoveNodes, views: Views) -> bool:
         cluster = self.cluster

@@ -225,8 +225,18 @@ async def _start_without_data(start: _Start, record: Record, damaged: Mapping[st
         formation.reporter.warn(f"the data files of {name} were deleted, and no other node has its keys: they are gone")
     for name in damaged:
         formation.reporter.warn(f"{name} is filled from another node: its own data files are damaged, and are kept")
+    await _give_empty_files(start, damaged)
+    # What is left of deleted files may keep a server from starting, too.
+    unreadable = await _start_readable(start)
+    if unreadable:
+        await _give_empty_files(start, unreadable)
+        await _start_and_await(replace(start, nodes=[node for node in start.nodes if node.name in unreadable]))
+
+
+async def _give_empty_files(start: _Start, names: Collection[str]) -> None:
+    plan = start.formation.plan
+    for name in names:
         await start.runtime.put(plan.name, name, empty_data_files(plan.spec.settings))
-    await _start_and_await(start)
 
 
 async def _keep_last_copies(
