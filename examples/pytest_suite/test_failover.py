@@ -11,7 +11,6 @@ from valkey_bootstrap.blocking import Cluster
 
 
 def test_a_replica_takes_over_with_the_data(valkey_clean_cluster: Cluster, valkey_cluster_client: RedisCluster) -> None:
-    valkey_cluster_client.set("key", "before")
     node = valkey_cluster_client.get_node_from_key("key")
     assert node is not None
     (lost,) = (each.name for each in valkey_clean_cluster.nodes if each.addresses.host.port == node.port)
@@ -19,6 +18,8 @@ def test_a_replica_takes_over_with_the_data(valkey_clean_cluster: Cluster, valke
 
     # No retries, since the server does not answer after its shutdown.
     with redis.Redis(host=node.host, port=node.port, retry=Retry(NoBackoff(), 0)) as primary:
+        # WAIT only waits for the writes of its own connection.
+        primary.set("key", "before")
         assert primary.wait(1, 5000) == 1, "the replica does not have the key"
         primary.shutdown(nosave=True)
     deadline = time.monotonic() + 30
