@@ -57,7 +57,7 @@ def differing_copies(evidence: Evidence) -> Iterator[Finding]:
     nodes = answering_nodes(evidence.views)
     earlier = differences(evidence.before)
     for name, now in differences(evidence.views).items():
-        if name not in earlier or earlier[name].primary != now.primary or _catches_up(evidence, name, now.primary):
+        if name not in earlier or earlier[name].primary != now.primary or _catches_up(earlier[name], now):
             continue
         replica, primary = nodes[name], nodes[now.primary]
         words = (
@@ -71,11 +71,9 @@ def differing_copies(evidence: Evidence) -> Iterator[Finding]:
         yield Finding(name, "copy-differs", words, evidence=(line,), needs=needs)
 
 
-def _catches_up(evidence: Evidence, replica: str, primary: str) -> bool:
+def _catches_up(before: Difference, now: Difference) -> bool:
     """Return whether the difference has halved since the earlier poll, as while both delete a moved slot."""
-    now = answering_nodes(evidence.views)
-    before = answering_nodes(evidence.before)
-    return 2 * _unexplained_keys(now[replica], now[primary]) <= _unexplained_keys(before[replica], before[primary])
+    return 2 * now.keys <= before.keys
 
 
 def _read_only(evidence: Evidence, replica: str) -> Iterator[Need]:

@@ -68,7 +68,8 @@ _CRASH_REPORT = re.compile(r"^-{6} STACK TRACE -{6}$.*?(?=^\S+ .* is starting oO
 
 def cause_in_log(log: str) -> Cause:
     """Return why the last run of a server ended. The name is ``died`` if no cause is known."""
-    log = _CRASH_REPORT.sub("", log.rpartition(_STARTING)[2])
+    _, _, last_run = log.rpartition(_STARTING)
+    log = _CRASH_REPORT.sub("", last_run)
     module_error = _MODULE.search(log)
     if module_error:
         path = module_error["path"]

@@ -23,7 +23,7 @@ _MOST_STRAY_SLOTS = 10
 def slots(evidence: Evidence, agreement: Agreement, explained: Collection[str]) -> Iterator[Finding]:
     """Find what is wrong with slots. Other findings say why the `explained` nodes do not answer."""
     nodes = answering_nodes(evidence.views)
-    owners = [peer for peer in _lines_of_silent(nodes) if peer.slots]
+    owners = [peer for peer in lines_of_silent(nodes) if peer.slots]
     # Slots of nodes that did not answer this tool. If the other nodes reach the owner, nothing is wrong with its slots.
     absent = expand({pair for peer in owners for pair in peer.slots}) & unowned(nodes)
     yield from _slots_down(evidence, owners, absent, explained)
@@ -34,7 +34,7 @@ def slots(evidence: Evidence, agreement: Agreement, explained: Collection[str]) 
         yield _stray_keys(evidence, name)
 
 
-def _lines_of_silent(nodes: Mapping[str, NodeView]) -> list[Peer]:
+def lines_of_silent(nodes: Mapping[str, NodeView]) -> list[Peer]:
     """Return what these nodes report about all others."""
     ids = {view.id for view in nodes.values()}
     return [peer for view in nodes.values() for peer in view.peers.values() if peer.id not in ids]
@@ -74,7 +74,7 @@ def former_ids(nodes: Mapping[str, NodeView]) -> dict[str, Peer]:
     Such a server has a new id, knows no other node, and claims the slots of its keys. The other nodes have noticed that
     another id answers at the address of the old one.
     """
-    displaced = {peer.id: peer for peer in _lines_of_silent(nodes) if "noaddr" in peer.flags}
+    displaced = {peer.id: peer for peer in lines_of_silent(nodes) if "noaddr" in peer.flags}
     found = {}
     for name, view in nodes.items():
         if not (view.alone and view.keys):

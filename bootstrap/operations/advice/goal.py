@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from valkey_bootstrap.doctor.evidence import Evidence
 from valkey_bootstrap.doctor.rules.not_answering import had_only_copy
 from valkey_bootstrap.doctor.rules.shape import hosts_of
-from valkey_bootstrap.doctor.rules.slot_owners import former_ids
+from valkey_bootstrap.doctor.rules.slot_owners import former_ids, lines_of_silent
 from valkey_bootstrap.planning.layout import Layout, Shard, make_layout
 from valkey_bootstrap.planning.slots import SLOTS, SlotRange, common, count, divide, gaps, union
 from valkey_bootstrap.planning.text import short_id
@@ -67,12 +67,10 @@ def find_dead(evidence: Evidence) -> list[DeadNode]:
 
 def _lines_of_absent(nodes: Mapping[str, NodeView]) -> dict[str, list[Peer]]:
     """Return what these nodes report about all others, by id."""
-    ids = {view.id for view in nodes.values()}
     found: dict[str, list[Peer]] = {}
-    for view in nodes.values():
-        for peer in view.peers.values():
-            if peer.id not in ids and not peer.handshake:
-                found.setdefault(peer.id, []).append(peer)
+    for peer in lines_of_silent(nodes):
+        if not peer.handshake:
+            found.setdefault(peer.id, []).append(peer)
     return found
 
 

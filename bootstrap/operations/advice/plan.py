@@ -262,8 +262,9 @@ class _Planner:
             return
         nodes = answering_nodes(self._views)
         hosts = hosts_of(self._evidence)
-        before = _primaries(self._goal())
-        after = _primaries(regroup(self._goal(), hosts, nodes.keys()))
+        goal = self._goal()
+        before = _primaries(goal)
+        after = _primaries(regroup(goal, hosts, nodes.keys()))
         moved = {name: primary for name, primary in after.items() if primary != before[name]}
         for name, primary in moved.items():
             replicate = self._evidence.call("CLUSTER REPLICATE", nodes[primary].id, nodes=[name])

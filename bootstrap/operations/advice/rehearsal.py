@@ -71,7 +71,7 @@ class Rehearsal:
             name = ""
             views = {node: view for node, view in views.items() if goal.shard_of(node)}
             faults = admit(self._plan_of(goal, views), views, managed=False, by_shards=True)
-        # Earlier steps are for the nodes that do not answer or let nobody in, and for the ports that nodes announce.
+        # Earlier steps are for the nodes that do not answer or refuse the login, and for wrongly announced ports.
         left = [
             fault
             for fault in faults
