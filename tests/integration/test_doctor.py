@@ -165,7 +165,11 @@ def test_a_lost_node_that_is_remembered(ours: Case, servers: Servers) -> None:
     stranger = servers.start()
     ask(stranger.port, "CLUSTER", "MEET", "127.0.0.1", ours.ports[0])
     until(lambda: all(len(nodes_known_to(port)) == 7 for port in ours.ports))
+    stranger_id = ask(stranger.port, "CLUSTER", "MYID")
+    until(lambda: all(stranger_id in nodes_known_to(port) for port in ours.ports))
     stranger.end()
+    # The doctor already finds it while it is only suspected, and then quotes another flag.
+    until(lambda: all("fail" in nodes_known_to(port)[stranger_id].flags for port in ours.ports))
     both = Case(ours.command, ports=[*ours.ports, stranger.port])
     both.document("lost-node", "a node that is gone is remembered", alone=True, wait=True)
 
