@@ -88,7 +88,8 @@ def test_a_primary_is_gone_and_its_replica_may_not_take_over(command, servers):
     dead = ask(primary.port, "CLUSTER", "MYID")
     primary.end()
     await_failure(replica, dead)
-    paste_all(command, *addresses(servers))
+    advice = advice_in(paste_all(command, *addresses(servers)))
+    assert advice.index(" failover ") < advice.index("cluster-replica-no-failover no"), "an election would race with it"
     assert causes_in(report(command, replica.address)) == {"redundancy"}
     assert readable(replica.port) == KEYS
 

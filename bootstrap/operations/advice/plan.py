@@ -44,6 +44,7 @@ from valkey_bootstrap.reconcile.rules.views import Silent, answering_nodes
 N = TypeVar("N")
 
 _START_NODE = Intent("start --node")
+_NO_FAILOVER = "cluster-replica-no-failover"
 
 
 def plan_repairs(findings: Sequence[Finding], evidence: Evidence, rehearsal: Rehearsal) -> tuple[RepairStep, ...]:
@@ -138,14 +139,14 @@ class _Planner:
 
     def _configure(self) -> None:
         asked = self.steps.asked(Configure)
-        if not self._evidence.cluster:
-            for alike in _grouped(asked, lambda need: (need.key, need.value)):
-                nodes = dict.fromkeys(node for each in alike for node in each.need.nodes)
-                self.steps.add_command(configuring(_settings(alike), nodes, self._evidence), alike)
-        elif asked and not self._may_set(asked):
+        if self.steps.asked(ReplaceDead):
+            # The election that this allows would begin at the same time as the `failover` of a later step.
+            self._settings_for_later = [each for each in asked if each.need.key == _NO_FAILOVER]
+            asked = [each for each in asked if each.need.key != _NO_FAILOVER]
+        if self._evidence.cluster and asked and not self._may_set(asked):
             words = [word for pair in _settings(asked).items() for word in pair]
             self.steps.add_command(f"for now {self._evidence.call('CONFIG SET', *words)}", asked)
-            self._settings_for_later = asked
+            self._settings_for_later += asked
         else:
             self._set(asked)
 
@@ -156,7 +157,11 @@ class _Planner:
         return self._rehearsal.may_begin(intent_to_set(_settings(asked)))
 
     def _set(self, asked: Sequence[Asked[Configure]]) -> None:
-        if asked:
+        if not self._evidence.cluster:
+            for alike in _grouped(asked, lambda need: (need.key, need.value)):
+                nodes = dict.fromkeys(node for each in alike for node in each.need.nodes)
+                self.steps.add_command(configuring(_settings(alike), nodes, self._evidence), alike)
+        elif asked:
             self.steps.add_command(configuring(_settings(asked), (), self._evidence), asked)
 
     def _replace_dead(self) -> None:
