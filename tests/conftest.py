@@ -34,6 +34,11 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "only(word, ...): has only the variants whose ids contain one of these words")
 
 
+def pytest_collection(session: pytest.Session) -> None:
+    """Let anyio run all asynchronous tests. Its setting for that is newer than the lowest version that is tried."""
+    session.add_marker("anyio")
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_pycollect_makeitem(name: str) -> Generator[None, Any, Any]:
     """Drop the variants of a test that `only` excludes, and mark those that only a thorough run needs."""

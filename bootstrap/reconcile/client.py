@@ -10,6 +10,7 @@ RESP2 replies have the same form in every server version. RESP3 begins with HELL
 from __future__ import annotations
 
 import asyncio
+import inspect
 import os
 import re
 import ssl
@@ -377,9 +378,11 @@ async def _try_plain_text(address: Address) -> Literal["not connected", "connect
 def cluster_client(addresses: Iterable[Address], **options: Any) -> RedisCluster:
     from redis.asyncio.cluster import ClusterNode, RedisCluster
 
-    nodes = [ClusterNode(each.host, each.port) for each in addresses]
-    # Otherwise redis-py reads its own version from disk for CLIENT SETINFO, which blocks the event loop.
-    return RedisCluster(**({"startup_nodes": nodes, "driver_info": None} | options))
+    defaults: dict[str, Any] = {"startup_nodes": [ClusterNode(each.host, each.port) for each in addresses]}
+    if "driver_info" in inspect.signature(RedisCluster.__init__).parameters:
+        # Otherwise these versions of redis-py read their own version from disk, which blocks the event loop.
+        defaults["driver_info"] = None
+    return RedisCluster(**(defaults | options))
 
 
 def blocking_cluster_client(addresses: Iterable[Address], **options: Any) -> BlockingRedisCluster:

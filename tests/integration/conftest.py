@@ -14,6 +14,7 @@ import pytest
 import redis
 from blockbuster import blockbuster_ctx
 from filelock import FileLock
+from redis.asyncio.cluster import RedisCluster
 
 from tests.support.network.free_ports import free_block
 from tests.support.network.ports import own_bases
@@ -24,6 +25,9 @@ if TYPE_CHECKING:
 from tests.support.commands.pace import FASTEST_POLL
 from tests.support.commands.real import Command, end_servers
 from tests.support.needs import VERSIONS, cli_path, find_server, require_root, skip_or_fail
+
+if not hasattr(RedisCluster, "aclose"):
+    RedisCluster.aclose = RedisCluster.close  # its name in redis-py 5.0.0, which `scripts/test lowest` has
 
 
 @pytest.fixture(scope="module", autouse=True)

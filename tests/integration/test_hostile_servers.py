@@ -11,8 +11,10 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 
 import anyio
+import hiredis
 import pytest
 from anyio.abc import SocketAttribute, SocketStream
+from packaging.version import Version
 
 from tests.support.commands.real import Command
 from valkey_bootstrap.planning.addressing import Address
@@ -50,6 +52,7 @@ class Harm:
             client.sendall(self.ever)
 
 
+LIMITS_NESTING = Version(hiredis.__version__) >= Version("3.5")
 LATE = "does not answer in time"
 HARMS = {
     "garbage": Harm("protocol error", bytes(range(7, 256)) * 20),
@@ -59,7 +62,7 @@ HARMS = {
     "an endless line": Harm(LATE, b"+", PIECE),
     "endless errors": Harm("answers", b"", b"-ERR no\r\n" * 5000),
     "a letter now and then": Harm(LATE, b"+", b"x", 0.3),
-    "endless lists in lists": Harm("nesting", b"", b"*1\r\n" * 10000),
+    "endless lists in lists": Harm("nesting" if LIMITS_NESTING else LATE, b"", b"*1\r\n" * 10000),
     "what controls a terminal": Harm(r"\x1b]0;title\x07\x1b[2J", b"-ERR \x1b]0;title\x07\x1b[2J\x9b31m\r\n" * 8),
     "the same in a value": Harm("", b"$40\r\nserver_name:valkey\r\nvalkey_version:\x1b[2J\r\n\r\n" * 8),
 }

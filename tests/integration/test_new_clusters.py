@@ -389,8 +389,12 @@ def test_no_server_says_ok_before_clients_can_write(command: Command, version: s
                     if "cluster_state:ok" in str(ask(port, "CLUSTER", "INFO")):
                         try:
                             writes += ask(port, "SET", "k", "v")
-                        except redis.exceptions.MovedError as moved:
-                            targets.add(moved.port)
+                        except redis.ResponseError as error:
+                            # Only newer versions of redis-py have a class for this reply, and leave out its first word.
+                            moved = re.fullmatch(r"(?:MOVED )?\d+ \S+:(\d+)", str(error))
+                            if moved is None:
+                                raise
+                            targets.add(int(moved[1]))
     assert process.returncode == 0
     assert writes
     assert targets <= set(range(base, base + 6))

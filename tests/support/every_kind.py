@@ -54,4 +54,5 @@ def assert_has(rig, wanted, *, expiring_fields=False):
     with redis.RedisCluster("127.0.0.1", rig.ports()[0], protocol=2) as client:
         assert contents(client) == wanted
         assert client.fcall("answer", 1, "any") == 42
-        assert not expiring_fields or client.hpexpiretime("fields", "a", "b") == [LATER, -1]
+        if expiring_fields:
+            assert client.execute_command("HPEXPIRETIME", "fields", "FIELDS", 2, "a", "b") == [LATER, -1]

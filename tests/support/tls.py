@@ -9,6 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 import redis
 
@@ -80,10 +81,8 @@ class Tls:
 
 
 def assert_only_tls(tls: Tls) -> None:
-    listening = {
-        each.laddr.port for process in tls.command.processes() for each in process.net_connections() if
-        each.status == "LISTEN"
-    }  # fmt: skip
+    pids = {process.pid for process in tls.command.processes()}
+    listening = {each.laddr.port for each in psutil.net_connections() if each.pid in pids and each.status == "LISTEN"}
     assert listening == {port + offset for port in tls.ports for offset in (0, 10000)}
     for port in listening:
         with socket.create_connection(("127.0.0.1", port), timeout=5) as plain:
