@@ -12,7 +12,7 @@ from valkey_bootstrap.exports.client_access import ClientAccess, Reachable, make
 from valkey_bootstrap.planning.addressing import Audience
 from valkey_bootstrap.planning.plan import Plan
 
-Client = Literal["redis-py", "valkey-py", "ioredis", "iovalkey", "go-redis", "jedis", "lettuce", "glide"]
+Client = Literal["redis-py", "valkey-py", "node-redis", "ioredis", "iovalkey", "go-redis", "jedis", "lettuce", "glide"]
 CLIENTS: tuple[Client, ...] = get_args(Client)
 
 
@@ -45,8 +45,9 @@ _WRITERS: Mapping[Client, Callable[[ClientAccess], list[str]]] = {
     "redis-py": partial(python.cluster_client, "redis", "RedisCluster"),
     # Unlike redis-py, valkey-py compares the certificate's names with the address only if it is told to.
     "valkey-py": partial(python.cluster_client, "valkey", "ValkeyCluster", tls=["ssl_check_hostname=True,"]),
-    "ioredis": partial(javascript.cluster_client, "ioredis"),
-    "iovalkey": partial(javascript.cluster_client, "iovalkey"),
+    "node-redis": javascript.node_redis,
+    "ioredis": partial(javascript.ioredis, "ioredis"),
+    "iovalkey": partial(javascript.ioredis, "iovalkey"),
     "go-redis": golang.go_redis,
     "jedis": java.jedis,
     "lettuce": java.lettuce,

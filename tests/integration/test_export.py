@@ -115,7 +115,8 @@ def test_node_js_can_parse_every_snippet() -> None:
             (True, False),
         )
     ]
-    texts = [valkey_bootstrap.snippet(library, each) for library in ("ioredis", "iovalkey") for each in accesses]
+    libraries = ("node-redis", "ioredis", "iovalkey")
+    texts = [valkey_bootstrap.snippet(library, each) for library in libraries for each in accesses]
     reader = "for (const text of JSON.parse(require('fs').readFileSync(0))) new (require('vm').Script)(text);"
     subprocess.run([node_program(), "-e", reader], input=json.dumps(texts), text=True, check=True, timeout=60)
 

@@ -28,7 +28,7 @@ from valkey_bootstrap.reconcile.nodes import Credentials
 from valkey_bootstrap.testing.simulation import healthy_views
 
 PYTHON: tuple[Client, ...] = ("redis-py", "valkey-py", "glide")
-JAVASCRIPT: tuple[Client, ...] = ("ioredis", "iovalkey")
+JAVASCRIPT: tuple[Client, ...] = ("node-redis", "ioredis", "iovalkey")
 OTHERS: tuple[Client, ...] = ("go-redis", "jedis", "lettuce")
 assert {*PYTHON, *JAVASCRIPT, *OTHERS} == set(get_args(Client))
 
@@ -64,12 +64,12 @@ WORDS: dict[str, dict[Client, str]] = {
     "tls": {
         "redis-py": "ssl=True", "valkey-py": "ssl_check_hostname=True", "glide": "use_tls=True",
         "ioredis": "tls: {", "iovalkey": "tls: {", "go-redis": "tls.Config{", "jedis": "SslOptions.builder()",
-        "lettuce": ".withSsl(true)",
+        "lettuce": ".withSsl(true)", "node-redis": "tls: true",
     },
     "map": {
         "redis-py": "address_remap=", "valkey-py": "address_remap=", "glide": "address_resolver=",
         "ioredis": "natMap: {", "iovalkey": "natMap: {", "go-redis": "Dialer:", "jedis": ".hostAndPortMapper(",
-        "lettuce": "MappingSocketAddressResolver.create(",
+        "lettuce": "MappingSocketAddressResolver.create(", "node-redis": "nodeAddressMap: {",
     },
     "elsewhere": dict.fromkeys(CLIENTS, "copy or mount"),
 }  # fmt: skip
@@ -106,7 +106,9 @@ def test_everything_that_is_needed_and_nothing_else(client: Client, kind: str) -
     # One write, one read, and no connection that is left behind.
     assert len(re.findall(r'\b[sS]et\((?:ctx, )?"key", "value"', text)) == 1
     assert len(re.findall(r'\b[gG]et\((?:ctx, )?"key"\)', text)) == 1
-    assert re.search(r"close\(\)|Close\(\)|disconnect\(\)|shutdown\(\)|^with |try \(var client", text, re.MULTILINE)
+    assert re.search(
+        r"close\(\)|Close\(\)|(disconnect|destroy)\(\)|shutdown\(\)|^with |try \(var client", text, re.MULTILINE
+    )
 
 
 @pytest.mark.parametrize("client", PYTHON)

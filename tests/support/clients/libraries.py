@@ -26,7 +26,7 @@ def node_program() -> str:
     if Version(version) < Version(needed):
         skip_or_fail("clients", f"no Node.js {needed} or newer")
     if not (CLIENTS / "node_modules" / "installed").exists():
-        skip_or_fail("clients", "no ioredis and iovalkey, since `npm ci` failed")
+        skip_or_fail("clients", "no clients for Node.js, since `npm ci` failed")
     return path
 
 
@@ -39,13 +39,13 @@ def keys_through(library: str, address: tuple[str, int], prefix: str, keys: int)
     return [*program, library, address[0], str(address[1]), prefix, str(keys)]
 
 
-SNIPPETS = ("redis-py", "valkey-py", "glide", "ioredis", "iovalkey")
+SNIPPETS = ("redis-py", "valkey-py", "glide", "node-redis", "ioredis", "iovalkey")
 """The installed libraries, by their names in `export`."""
 
 
 def snippet_command(library: str, text: str, python: str = os.path.realpath(sys.executable)) -> list[str]:
     """The command that runs a snippet unchanged. For Node.js, its working folder must be `CLIENTS`."""
-    if library in ("ioredis", "iovalkey"):
+    if library in ("node-redis", "ioredis", "iovalkey"):
         return [node_program(), "-e", text]
     return [python, "-W", "error", "-c", text]
 
