@@ -32,9 +32,9 @@ class Style:
         self.color = wants_color(stream, choice)
         encoding = (getattr(stream, "encoding", None) or "ascii").lower().replace("-", "")
         if encoding.startswith("utf"):
-            self.done, self.failed, self.bullet = "✓", "✗", "•"
+            self.done, self.failed, self.bullet, self.block = "✓", "✗", "•", "█"
         else:
-            self.done, self.failed, self.bullet = "ok", "x", "*"
+            self.done, self.failed, self.bullet, self.block = "ok", "x", "*", "#"
 
     def paint(self, text: str, **styles: object) -> str:
         return click.style(guarded_result(text), **styles) if self.color else text  # type: ignore[arg-type]

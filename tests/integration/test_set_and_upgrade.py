@@ -1,10 +1,13 @@
 """`set` and `upgrade` on real servers: what they change stays, and clients lose nothing."""
 
 import os
+import pty
 import random
+import select
 import shutil
 import signal
 import subprocess
+import termios
 from contextlib import contextmanager
 from functools import partial
 
@@ -267,6 +270,33 @@ def test_the_screen_tells_of_a_failover_and_of_moves(processes, tmp_path):
         finally:
             process.send_signal(signal.SIGINT)
         assert process.wait(60) == 0
+
+
+def test_the_screen_hides_keys_and_ends_with_q(processes):
+    processes.ok("--nodes", 1)
+    keyboard, terminal = pty.openpty()
+    settings = termios.tcgetattr(terminal)
+    argv = ["setsid", "--ctty", "--wait", *processes.command.argv("top")]
+    environment = {**processes.command.env(), "TERM": "xterm"}
+    shown = bytearray()
+
+    def shows(text):
+        while select.select([keyboard], [], [], 0)[0]:
+            shown.extend(os.read(keyboard, 4096))
+        return text in shown
+
+    with subprocess.Popen(argv, stdin=terminal, stdout=terminal, env=environment) as process:
+        try:
+            until(lambda: shows(b"q ends"))
+            os.write(keyboard, b"xyz\x13\x1cq")  # also Ctrl-S, and the key that would end it with SIGQUIT
+            until(lambda: shows(b"\x1b[?1049l"))
+            assert process.wait(60) == 0
+        finally:
+            process.kill()
+    assert b"xyz" not in shown
+    assert termios.tcgetattr(terminal) == settings
+    os.close(keyboard)
+    os.close(terminal)
 
 
 def test_a_shell_completes_names(processes, tmp_path):

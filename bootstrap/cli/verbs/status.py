@@ -47,7 +47,11 @@ def list_clusters(runtime: str, state_root: str | None, **flags: Any) -> None:
 @click.command(short_help="Show the state of a cluster and its nodes.")
 @options.cluster_argument("[CLUSTER | HOST:PORT...]")
 @click.option("--exit-code", is_flag=True, help="Exit with code 7 if the cluster is not healthy.")
-@click.option("--watch", is_flag=True, help="Keep showing the nodes, their load and what happens, until Ctrl-C.")
+@click.option(
+    "--watch",
+    is_flag=True,
+    help="Keep showing the nodes, their load and what happens, as text. The key q ends it.",
+)
 @options.login_options
 @options.where_options
 @options.output_options("text", "json")
@@ -77,7 +81,7 @@ def _watch(frame: ClusterFrame) -> None:
         raise UsageError("--watch has no JSON form", hint="leave out --watch, and repeat the command")
     screen = Screen(frame.stdout, terminal=frame.stdout.stream.isatty() and os.environ.get("TERM") != "dumb")
     with screen.opened(), until_ctrl_c():
-        frame.run(lambda: watch(frame.find, screen))
+        frame.run(lambda: screen.until_quit(lambda: watch(frame.find, screen)))
 
 
 @click.command(short_help="Wait until a cluster is healthy.")

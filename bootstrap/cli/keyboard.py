@@ -1,0 +1,66 @@
+"""Reads the keys that are pressed while a screen is open."""
+
+from __future__ import annotations
+
+import os
+import sys
+import termios
+from contextlib import suppress
+from typing import Any
+
+_INPUT_MODES = 0
+_LOCAL_MODES = 3
+_CHARACTERS = 6
+"""Places in the list of a terminal's attributes."""
+
+_MOST_BYTES = 1024
+
+
+class Keyboard:
+    """The terminal of the standard input. Without one, or in the background, no key arrives."""
+
+    def __init__(self) -> None:
+        self._before: list[Any] | None = None
+
+    @property
+    def is_taken(self) -> bool:
+        return self._before is not None
+
+    def take(self) -> None:
+        """Let keys arrive at once, and not be shown. Ctrl-C and Ctrl-Z stay signals."""
+        if self.is_taken or not _is_in_foreground():
+            return
+        self._before = termios.tcgetattr(sys.stdin)
+        attributes = termios.tcgetattr(sys.stdin)
+        attributes[_LOCAL_MODES] &= ~(termios.ECHO | termios.ICANON)
+        attributes[_CHARACTERS][termios.VMIN] = 0
+        attributes[_CHARACTERS][termios.VTIME] = 0
+        # Ctrl-S would freeze the screen, and Ctrl-\ end the program before it has restored the terminal.
+        attributes[_INPUT_MODES] &= ~termios.IXON
+        attributes[_CHARACTERS][termios.VQUIT] = os.fpathconf(sys.stdin.fileno(), "PC_VDISABLE")
+        termios.tcsetattr(sys.stdin, termios.TCSANOW, attributes)
+
+    def give_back(self) -> None:
+        """Restore the terminal. Keys that were not read are dropped, so that the shell does not run them."""
+        if self._before is not None:
+            # The terminal may have been closed.
+            with suppress(termios.error):
+                termios.tcsetattr(sys.stdin, termios.TCSAFLUSH, self._before)
+            self._before = None
+
+    def pressed(self) -> bytes:
+        """Return the keys since the last call, without waiting."""
+        if not self.is_taken:
+            return b""
+        try:
+            return os.read(sys.stdin.fileno(), _MOST_BYTES)
+        except OSError:
+            return b""  # the terminal was closed
+
+
+def _is_in_foreground() -> bool:
+    """A process in the background is stopped if it changes its terminal."""
+    try:
+        return sys.stdin is not None and os.tcgetpgrp(sys.stdin.fileno()) == os.getpgrp()
+    except (OSError, ValueError):
+        return False

@@ -1,0 +1,247 @@
+"""Decides what the screen of `status --watch` shows in a terminal of some size. All functions are pure."""
+
+from __future__ import annotations
+
+import textwrap
+import time
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, NamedTuple
+
+from valkey_bootstrap.cli.style import columns
+from valkey_bootstrap.operations.observe.watch import Load, Sample
+from valkey_bootstrap.planning.slots import SLOTS, count, gaps
+from valkey_bootstrap.planning.text import listing, plural
+
+if TYPE_CHECKING:
+    from valkey_bootstrap.operations.observe.status import NodeStatus, Status
+    from valkey_bootstrap.reconcile.rules.history import Incident
+
+_FEWEST_INCIDENT_LINES = 3
+_MOST_WARNINGS = 2
+_EMPTY_LINES = 2
+"""The empty line above the table, and the one above the incidents."""
+
+_HEADINGS = ("NODE", "ROLE", "SLOTS", "CMD/S", "KEYS", "LAG", "MEMORY")
+_FIGURE_WIDTHS = (5, 4, 4, 6)
+"""The least widths of the columns from CMD/S to MEMORY. They keep the columns still while the figures change."""
+
+_DISPENSABLE = ("ROLE", "LAG", "SLOTS")
+"""The columns that are left out in this order, until long names fit."""
+
+_GAP = "  "
+_SHORTEST_BAR = 5
+_LONGEST_BAR = 30
+_HEALTH_WIDTH = len("stopped")
+_BELOW_NODE = "    "
+
+_RED = {"fg": "red"}
+_BOLD = {"bold": True}
+
+
+class Line(NamedTuple):
+    """A text, and its style for `Style.paint`."""
+
+    text: str
+    styles: Mapping[str, object] = {}
+
+
+class Canvas(NamedTuple):
+    """The room for the lines, and the character that bars are drawn with."""
+
+    width: int
+    height: int
+    block: str = "#"
+
+
+def screen_lines(sample: Sample, canvas: Canvas) -> list[Line]:
+    """Return the lines of the screen. Sentences are wrapped. If the nodes do not fit, shards with a problem stay."""
+    head = _wrapped([verdict_line(sample.status), _servers_line(sample)], canvas.width)
+    notes = _wrapped(_note_lines(sample), canvas.width)
+    room_for_table = canvas.height - len(head) - len(notes) - _EMPTY_LINES - _FEWEST_INCIDENT_LINES
+    lines = [*head, Line(""), *_table_lines(sample, canvas._replace(height=room_for_table)), *notes, Line("")]
+    lines += _incident_lines(sample.incidents, canvas._replace(height=canvas.height - len(lines)))
+    return lines[: canvas.height]
+
+
+def verdict_line(status: Status) -> Line:
+    if status.unserved:
+        verdict, color = status.unserved, "red"
+    elif status.healthy:
+        verdict, color = "healthy", "green"
+    else:
+        verdict, color = "serves all slots, but is not healthy", "yellow"
+    return Line(f'Cluster "{status.name}": {verdict}', {"fg": color, "bold": True})
+
+
+def incident_line(incident: Incident) -> str:
+    return f"{time.strftime('%H:%M:%S', time.localtime(incident.at))}  {incident.text}"
+
+
+def _servers_line(sample: Sample) -> Line:
+    versions = listing(sorted(sample.versions)) or "none answers"
+    return Line(f"{plural(len(sample.status.nodes), 'node')}, {versions}")
+
+
+def _note_lines(sample: Sample) -> list[Line]:
+    notes = [Line(f"warning: {gap}", {"fg": "yellow"}) for gap in sample.status.gaps[:_MOST_WARNINGS]]
+    moves = [f"{plural(slots, 'slot')} from {source} to {target}" for (source, target), slots in sample.moving.items()]
+    if moves:
+        notes.append(Line(f"moving: {listing(moves, most=2)}", {"fg": "cyan"}))
+    return notes
+
+
+def _incident_lines(incidents: Sequence[Incident], canvas: Canvas) -> list[Line]:
+    """Return the newest incidents that fit as a whole."""
+    lines: list[Line] = []
+    for incident in reversed(incidents):
+        wrapped = _wrapped([Line(incident_line(incident))], canvas.width)
+        if lines and len(lines) + len(wrapped) > canvas.height:
+            break
+        lines = wrapped + lines
+    return lines
+
+
+def _wrapped(lines: Sequence[Line], width: int, indent: str = "") -> list[Line]:
+    wrapper = textwrap.TextWrapper(
+        max(width, 2 * len(_BELOW_NODE)), indent, subsequent_indent=indent or _GAP, break_on_hyphens=False
+    )
+    return [Line(text, line.styles) for line in lines for text in wrapper.wrap(line.text)]
+
+
+# The table.
+
+
+def _table_lines(sample: Sample, canvas: Canvas) -> list[Line]:
+    """Return the heading, the nodes that fit, and the totals."""
+    shards = _shards(sample.status.nodes)
+    nodes = [node for shard in shards for node in shard]
+    cells = [_node_cells(node, sample.loads.get(node.name)) for node in nodes]
+    before_health = canvas.width - 2 * len(_GAP) - _HEALTH_WIDTH
+    heading, *rows, totals = _aligned([_HEADINGS, *cells, _total_cells(sample)], before_health - _SHORTEST_BAR)
+
+    figures_width = max(map(len, (heading, *rows, totals)))
+    bar_width = max(_SHORTEST_BAR, min(_LONGEST_BAR, before_health - figures_width))
+    bars = _memory_bars(shards, sample.loads, bar_width, canvas.block)
+
+    def with_bar(figures: str, bar: str) -> str:
+        return f"{figures:<{figures_width}}{_GAP}{bar:<{bar_width}}{_GAP}"
+
+    lines_of = {
+        node.name: _node_lines(with_bar(row, bars.get(node.name, "")), node.health, canvas.width)
+        for node, row in zip(nodes, rows, strict=True)
+    }
+    room_for_nodes = canvas.height - len((heading, totals))
+    return [
+        Line(with_bar(heading, "") + "HEALTH", _BOLD),
+        *_lines_that_fit(shards, lines_of, room_for_nodes),
+        Line(totals, _BOLD),
+    ]
+
+
+def _aligned(table: Sequence[Sequence[str]], width: int) -> list[str]:
+    """Return the rows of a table, with as many of the dispensable columns as fit."""
+    kept = list(range(len(_HEADINGS)))
+    rows = columns(table, headed=False)
+    for heading in _DISPENSABLE:
+        if max(map(len, rows)) <= width:
+            break
+        kept.remove(_HEADINGS.index(heading))
+        rows = columns([[cells[index] for index in kept] for cells in table], headed=False)
+    return rows
+
+
+def _node_lines(figures: str, health: str, width: int) -> list[Line]:
+    """Return the row of a node. A diagnosis that does not fit beside the figures stands below them."""
+    styles = {} if health == "ok" else _RED
+    if len(figures + health) <= width or health == "ok":
+        return [Line(figures + health, styles)]
+    return [Line(figures.rstrip(), styles), *_wrapped([Line(health, styles)], width, _BELOW_NODE)]
+
+
+def _lines_that_fit(
+    shards: Sequence[Sequence[NodeStatus]], lines_of: Mapping[str, Sequence[Line]], room: int
+) -> list[Line]:
+    """Return the lines of as many nodes as fit. Then the last line counts the other ones."""
+    if sum(map(len, lines_of.values())) <= room:
+        return [line for lines in lines_of.values() for line in lines]
+    with_problems_first = sorted(shards, key=lambda shard: all(node.health == "ok" for node in shard))
+    left = [node.name for shard in with_problems_first for node in shard]
+    shown: list[Line] = []
+    while left and len(shown) + len(lines_of[left[0]]) < room:
+        shown += lines_of[left.pop(0)]
+    return [*shown, Line(f"and {len(left)} more")]
+
+
+def _shards(nodes: Sequence[NodeStatus]) -> list[list[NodeStatus]]:
+    """Return each primary with its replicas, in the order of their slots. So a shard stays in place at a failover."""
+    after_all_slots = ((SLOTS, SLOTS),)
+    primaries = [node for node in nodes if node.primary is None]
+    primaries.sort(key=lambda node: node.slots or after_all_slots)
+    shards = {node.name: [node] for node in primaries}
+    for node in nodes:
+        if node.primary is not None:
+            shards.setdefault(node.primary, []).append(node)
+    return list(shards.values())
+
+
+def _memory_bars(
+    shards: Sequence[Sequence[NodeStatus]], loads: Mapping[str, Load], width: int, block: str
+) -> dict[str, str]:
+    """Return primary -> the bar of its shard. The largest shard fills the width. A replica stands in for a lost one."""
+    memories = {}
+    for shard in shards:
+        answering = [loads[node.name] for node in shard if node.name in loads]
+        if answering:
+            memories[shard[0].name] = answering[0].memory
+    largest = max([1, *memories.values()])
+    return {name: block * max(1, round(width * memory / largest)) for name, memory in memories.items()}
+
+
+def _node_cells(node: NodeStatus, load: Load | None) -> tuple[str, ...]:
+    name = f"  {node.name}" if node.primary else node.name
+    return (name, node.role or "?", str(count(node.slots) or ""), *_figures(load))
+
+
+def _total_cells(sample: Sample) -> tuple[str, ...]:
+    """Return the sums of the primaries that answer. Their replicas repeat their keys and writes."""
+    primaries = [node for node in sample.status.nodes if node.slots and node.name in sample.loads]
+    loads = [sample.loads[node.name] for node in primaries]
+    all_have_limits = all(load.limit for load in loads)
+    total = Load(
+        commands_per_second=sum(load.commands_per_second for load in loads),
+        memory=sum(load.memory for load in loads),
+        limit=sum(load.limit for load in loads) if all_have_limits else 0,
+        keys=sum(load.keys for load in loads),
+        lag=None,
+    )
+    # For a moment, two nodes may claim the same slots.
+    slots = SLOTS - count(gaps(pair for node in primaries for pair in node.slots))
+    return ("total", "", str(slots), *_figures(total))
+
+
+def _figures(load: Load | None) -> tuple[str, ...]:
+    """Return the cells from CMD/S to MEMORY."""
+    texts = ("", "", "", "")
+    if load is not None:
+        memory = _short_bytes(load.memory)
+        if load.limit:
+            memory += f"/{_short_bytes(load.limit)}"
+        lag = "" if load.lag is None else _short_bytes(load.lag)
+        texts = (_short_number(load.commands_per_second), _short_number(load.keys), lag, memory)
+    return tuple(text.ljust(width) for text, width in zip(texts, _FIGURE_WIDTHS, strict=True))
+
+
+def _short_number(number: float, base: int = 1000, units: Sequence[str] = ("", "k", "M", "G", "T")) -> str:
+    """Return a number with a unit and three digits at most, such as 999, 1.2k or 12k."""
+    # 999.5 and 9.95 are the first values that are rounded to one more digit.
+    power = 0
+    while number >= 999.5 * base**power and power < len(units) - 1:
+        power += 1
+    scaled = number / base**power
+    if power and scaled < 9.95:
+        return f"{scaled:.1f}{units[power]}"
+    return f"{scaled:.0f}{units[power]}"
+
+
+def _short_bytes(number: int) -> str:
+    return _short_number(number, base=1024, units="BKMGT")
