@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iter
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeAlias, TypedDict, Unpack
+from typing import TYPE_CHECKING, Any, ClassVar, Concatenate, ParamSpec, TypeAlias, TypedDict, Unpack
 
 from valkey_bootstrap.concurrency import to_the_end
 from valkey_bootstrap.errors import Conflict, NodeFailed, RuntimeUnavailable, UsageError
@@ -64,6 +64,7 @@ class Handle:
     def __init__(self, deployment: Deployment, created: Created | None = None) -> None:
         self._deployment = deployment
         self._first = created
+        self._sources = created.sources if created else None
         self.created: Created | None = created
         """What this process did to make the cluster ready. None after `attach`, and between a change of the
         cluster's shape and the next reset."""
@@ -213,6 +214,13 @@ class Cluster(Handle):
 
     _shared = False
 
+    _on_disruption: ClassVar[list[Callable[[Deployment], None]]] = []
+    """Functions that are called before servers are broken, stopped or exchanged. The pytest plugin adds one."""
+
+    def _before_disruption(self) -> None:
+        for notify in self._on_disruption:
+            notify(self._deployment)
+
     def client(self, audience: Audience = "host", **options: Any) -> RedisCluster:
         """Return a new `redis.asyncio.RedisCluster`. The caller closes it. `options` go to its constructor."""
         from valkey_bootstrap.reconcile.client import cluster_client
@@ -317,6 +325,7 @@ class Cluster(Handle):
         """
         from valkey_bootstrap.operations.reshape.failover import failover
 
+        self._before_disruption()
         return await failover(self._deployment, node, Reporter(self.name, observer), timeout=timeout)
 
     async def add_node(
@@ -476,23 +485,33 @@ class Cluster(Handle):
             self.created = None
         return made
 
-    async def reset(self, *, timeout: float = 60.0, observer: Observer | None = None) -> None:
+    async def reset(
+        self,
+        *,
+        from_: Source | Sequence[Source] | None = None,
+        from_login: Credentials | str | None = None,
+        timeout: float = 60.0,
+        observer: Observer | None = None,
+    ) -> None:
         """Make a managed cluster what it was when this process created it, for example before the next test.
 
         This deletes all keys, functions and scripts, and loads the data of `from_` again. Added nodes are deleted, and
         removed ones are created again.
 
-        Settings that were changed at run time stay. The nodes of a cluster from `attach` stay as recorded.
+        Settings that were changed at run time stay. A cluster from `attach` keeps its recorded nodes, and gets no data
+        unless this call names some.
 
         If only data has changed, a reset takes some milliseconds. If slots have moved, the same servers are formed into
         a new cluster, and get new node ids. If this call is interrupted, repeat it.
 
         Args:
+            from_: other data, for this call; ``()`` for none. It is read and checked before a key is deleted.
+            from_login: the password of servers among `from_`, or `Credentials`.
             timeout: seconds until the cluster must be ready.
             observer: called with every event.
 
         Raises:
-            UsageError: the servers are external. This tool never empties them.
+            UsageError: a source cannot be used, or the servers are external. This tool never empties them.
             NotConverged: the cluster was not ready in time.
             NodeFailed: a server does not start, or refuses a command.
             Conflict: another command works on the cluster until the timeout, an upgrade was interrupted, or another
@@ -501,7 +520,7 @@ class Cluster(Handle):
         from valkey_bootstrap.operations.lifecycle.reset import reset
 
         plan = self._first.plan if self._first else None
-        sources = self._first.sources if self._first else None
+        sources = self._sources if from_ is None else sources_of(from_, from_login)
         reporter = Reporter(self.name, observer)
         self._deployment = await reset(self._deployment, plan, reporter, timeout=timeout, sources=sources)
         self.created = self._first
@@ -524,6 +543,7 @@ class Cluster(Handle):
         """
         from valkey_bootstrap.operations.lifecycle.stop import stop
 
+        self._before_disruption()
         return await stop(self._deployment, nodes, Reporter(self.name, observer))
 
     async def start(self, *nodes: str | int, timeout: float = 60.0, observer: Observer | None = None) -> Status:
@@ -570,6 +590,7 @@ class Cluster(Handle):
         """
         from valkey_bootstrap.operations.maintain.restart import restart
 
+        self._before_disruption()
         return await restart(self._deployment, nodes, Reporter(self.name, observer), timeout=timeout)
 
     async def settings(self) -> Settings:
@@ -811,6 +832,7 @@ class Cluster(Handle):
         if self._shared:
             hint = "leave out --valkey-shared, or take a cluster from `valkey_cluster_factory`"
             raise UsageError("other workers use this cluster, too", code="fault-impossible", hint=hint)
+        self._before_disruption()
         request = FaultRequest(kind, nodes, key, wait, timeout)
         return await cause(self._deployment, request, Reporter(self.name, observer))
 

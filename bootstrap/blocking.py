@@ -17,14 +17,15 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Awaitable, Callable, Iterator, Sequence  # noqa: F401 - see below
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, ContextDecorator, contextmanager
 from functools import partial, update_wrapper
+from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar
 
 from anyio.from_thread import start_blocking_portal
 
 from valkey_bootstrap import api
-from valkey_bootstrap.api import Handle, plan
+from valkey_bootstrap.api import Handle, Source, plan  # noqa: F401 - see below
 from valkey_bootstrap.errors import Conflict, UsageError
 
 # The blocking forms have the annotations of the asynchronous ones, and `typing.get_type_hints` evaluates them here.
@@ -93,26 +94,47 @@ def _method(method: Callable[Concatenate[api.Cluster, P], Awaitable[T]]) -> Call
     return call
 
 
-def _during(
-    cause: Callable[Concatenate[Cluster, P], Fault],
-) -> Callable[Concatenate[Cluster, P], AbstractContextManager[Fault]]:
-    """Return the form for `with` of a method that causes a fault."""
+class FaultBlock(ContextDecorator):
+    """A fault that lasts for a block. After `async with`, the event loop and its clients keep running meanwhile."""
 
-    @contextmanager
-    def block(self: Cluster, /, *args: P.args, **kwargs: P.kwargs) -> Iterator[Fault]:
+    def __init__(
+        self, cause: Callable[[], Fault], heal: Callable[[], object], on_loop: AbstractAsyncContextManager[Fault]
+    ) -> None:
+        self._cause = cause
+        self._heal = heal
+        self._on_loop = on_loop
+
+    def __enter__(self) -> Fault:
         try:
-            fault = getattr(self, cause.__name__)(*args, **kwargs)
+            return self._cause()
         except (UsageError, Conflict, TypeError):
             raise  # it was refused, and nothing is broken
         except BaseException:
-            self.heal()  # the fault may be there, without its effect
+            self._heal()  # the fault may be there, without its effect
             raise
-        try:
-            yield fault
-        finally:
-            self.heal()
 
-    block.__doc__ = f"Do what `{cause.__name__}` does, and `heal` the cluster at the end of the block."
+    def __exit__(self, *_: object) -> None:
+        self._heal()
+
+    async def __aenter__(self) -> Fault:
+        return await self._on_loop.__aenter__()
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        await self._on_loop.__aexit__(kind, error, traceback)
+
+
+def _during(
+    cause: Callable[Concatenate[Cluster, P], Fault], name: str
+) -> Callable[Concatenate[Cluster, P], FaultBlock]:
+    """Return the form for a block of a method that causes a fault. `name` is that of the asynchronous form."""
+
+    def block(self: Cluster, /, *args: P.args, **kwargs: P.kwargs) -> FaultBlock:
+        on_loop = getattr(self._running, name)(*args, **kwargs)
+        return FaultBlock(partial(getattr(self, cause.__name__), *args, **kwargs), self.heal, on_loop)
+
+    block.__doc__ = f"Do what `{cause.__name__}` does, and `heal` the cluster at the end of `with` or `async with`."
     return block
 
 
@@ -190,8 +212,12 @@ class Cluster(Handle):
     fill_memory = _method(api.Cluster.fill_memory)
     hold_slot = _method(api.Cluster.hold_slot)
     heal = _method(api.Cluster.heal)
-    killed, frozen, cut_off = _during(kill), _during(freeze), _during(cut)
-    partitioned, memory_full, slot_held = _during(partition), _during(fill_memory), _during(hold_slot)
+    killed = _during(kill, "killed")
+    frozen = _during(freeze, "frozen")
+    cut_off = _during(cut, "cut_off")
+    partitioned = _during(partition, "partitioned")
+    memory_full = _during(fill_memory, "memory_full")
+    slot_held = _during(hold_slot, "slot_held")
     delete = _method(api.Cluster.delete)
 
 

@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from valkey_bootstrap.blocking import Cluster
     from valkey_bootstrap.planning.plan import Plan
     from valkey_bootstrap.planning.spec import RuntimeKind
+    from valkey_bootstrap.reconcile.deployment import Deployment
 
 Data: TypeAlias = "Source | Sequence[Source]"
 
@@ -46,7 +47,7 @@ MISTAKES = (AttributeError, ImportError, NameError, SyntaxError, TypeError)
 """Errors that no server causes."""
 
 _FIXTURES = {
-    "valkey_cluster", "valkey_cluster_factory", "valkey_cluster_client", "valkey_clean_cluster",
+    "valkey_cluster", "valkey_cluster_factory", "valkey_cluster_client", "valkey_clean_cluster", "valkey_run_cluster",
 }  # fmt: skip
 _pool = pytest.StashKey["Pool"]()
 _run = pytest.StashKey["Run"]()
@@ -178,16 +179,16 @@ class Pool:
     run: Run
     own: dict[tuple[str, Login], Cluster] = field(default_factory=dict)
     shared: Cluster | None = None
+    of_run: Cluster | None = None
+    """The cluster of `valkey-bootstrap run`, once a test has asked for it."""
     seen: Mapping[str, object] = field(default_factory=dict)
     """The values of `valkey_cluster` and of the fixtures that describe it, since that cluster was created."""
     swept: bool = False
 
     @property
     def clusters(self) -> tuple[Cluster, ...]:
-        """All clusters of this process, with the shared one."""
-        if self.shared:
-            return (*self.own.values(), self.shared)
-        return tuple(self.own.values())
+        """All clusters of this process, with those that other processes use, too."""
+        return (*self.own.values(), *filter(None, (self.shared, self.of_run)))
 
     def get(self, spec: ClusterSpec, login: Login, data: Data = ()) -> Cluster:
         """Return this process's cluster for a specification. The first call creates it."""
@@ -280,8 +281,8 @@ class Pool:
 
     @contextmanager
     def turn(self, cluster: Cluster) -> Iterator[None]:
-        """Let only one worker at a time use the shared cluster for the block. Other clusters need no lock."""
-        if cluster is self.shared:
+        """Let only one worker at a time use a cluster of all workers for the block. Other clusters need no lock."""
+        if self.run.worker and cluster in (self.shared, self.of_run):
             with self.run.lock("turn"):
                 yield
         else:
@@ -421,6 +422,59 @@ def valkey_cluster_client(valkey_clean_cluster: Cluster) -> Iterator[RedisCluste
     client.close()
 
 
+# The cluster of `valkey-bootstrap run`.
+
+
+@pytest.fixture(scope="session")
+def valkey_run_cluster(request: pytest.FixtureRequest) -> Cluster:
+    """The cluster of ``valkey-bootstrap run -- pytest``, to which VALKEY_URL leads the application.
+
+    Nothing empties it unasked. Its `reset` brings back the data that it was created from.
+    """
+    from valkey_bootstrap import UsageError, api, blocking
+    from valkey_bootstrap.operations.lookup.run_cluster import run_cluster
+    from valkey_bootstrap.reconcile.deployment import managed
+
+    of_run = run_cluster()
+    if of_run is None:
+        hint = "start the tests with `valkey-bootstrap run -- pytest`; without it, use the fixture `valkey_cluster`"
+        raise UsageError("`valkey_run_cluster` needs the cluster of `run`", code="no-such-cluster", hint=hint)
+    cluster = blocking.attach(of_run.name, runtime=of_run.runtime, state_root=of_run.state_root)
+    running = cluster._running  # noqa: SLF001 - after `attach`, a reset would load no data
+    running._sources = api.sources_of(managed(running._deployment).record.sources or ())  # noqa: SLF001
+    _pool_of(request.config).of_run = cluster
+    return cluster
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    """Under `run`, warn of tests that break another cluster: the application would not notice."""
+    if "VALKEY_BOOTSTRAP_RUN" not in os.environ:
+        return
+    from valkey_bootstrap.api import Cluster
+    from valkey_bootstrap.operations.lookup.run_cluster import run_cluster
+
+    of_run = run_cluster()
+    warned: set[tuple[str, str]] = set()
+
+    def warn_of_other_cluster(broken: Deployment) -> None:
+        test, _, _phase = os.environ.get("PYTEST_CURRENT_TEST", "").rpartition(" ")
+        if of_run is None or of_run.is_same(broken) or (test, broken.name) in warned:
+            return
+        warned.add((test, broken.name))
+        text = (
+            f'this test breaks the cluster "{broken.name}", but VALKEY_URL leads to "{of_run.name}", the cluster of'
+            " `run`; to break that one, use the fixture `valkey_run_cluster`"
+        )
+        _warn(config, text, test)
+
+    listeners = Cluster._on_disruption  # noqa: SLF001
+    listeners.append(warn_of_other_cluster)
+    config.add_cleanup(partial(listeners.remove, warn_of_other_cluster))
+
+
+# Helpers of the fixtures.
+
+
 def _name(suffix: str) -> str:
     # The name ends with a letter, since node names get a hyphen after a digit.
     return f"{PREFIX}{suffix}x"
@@ -455,10 +509,10 @@ def _spec(config: pytest.Config, spec: ClusterSpec | None, fields: Mapping[str, 
 # Reports.
 
 
-def _warn(config: pytest.Config, text: str) -> None:
+def _warn(config: pytest.Config, text: str, test: str = "") -> None:
     """Show a warning in pytest's summary. `warnings.warn` would fail the fixture where warnings are errors."""
     warning = warnings.WarningMessage(pytest.PytestWarning(text), pytest.PytestWarning, __file__, 0)
-    details = {"warning_message": warning, "when": "runtest", "nodeid": "", "location": None}
+    details = {"warning_message": warning, "when": "runtest", "nodeid": test, "location": None}
     config.hook.pytest_warning_recorded.call_historic(kwargs=details)
 
 
@@ -472,7 +526,7 @@ def pytest_runtest_makereport(
     """
     report = yield
     used = _FIXTURES & set(getattr(item, "fixturenames", ()))
-    if not (report.failed and used and _pool in item.config.stash) or call.excinfo is None:
+    if not (report.failed and used) or call.excinfo is None:
         return report
     error = call.excinfo.value
     if report.when == "setup":
@@ -482,7 +536,7 @@ def pytest_runtest_makereport(
             report.longrepr = _error_text(error)
     if isinstance(error, MISTAKES):
         return report
-    for cluster in item.config.stash[_pool].clusters:
+    for cluster in _pool_of(item.config).clusters:
         lines = _last_lines(cluster, call.start)
         if lines:
             report.sections.append((f"last log lines of {cluster.name}", lines))

@@ -128,3 +128,13 @@ NO_NAMES = frozenset({
     "rebalance", "remove-node", "reshard", "restart", "rm", "run", "scale", "serve", "start", "status", "stop", "wait",
 })  # fmt: skip
 """The commands that `serve` refuses as its plain word. A new command is never added."""
+
+
+# e9f1d8c: `call` sent all words after its command to the servers, except its own long flags of that version, and -c.
+
+REFUSED_AFTER_COMMAND = frozenset({
+    "-c", "--cluster", "--color", "--name", "--node", "--output", "--password-file", "--primaries", "--progress",
+    "--quiet", "--replicas", "--runtime", "--state-root", "--timeout", "--tls", "--tls-ca", "--tls-cert", "--tls-key",
+    "--tls-key-password-file", "--user", "--verbose",
+})  # fmt: skip
+"""The words that `call` takes for a misplaced flag. A new flag is never added."""

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 import click
 
 from valkey_bootstrap.cli import mistakes, options, signals, streams
+from valkey_bootstrap.cli.help_format import HelpContext
 from valkey_bootstrap.cli.output import OutputOptions
 from valkey_bootstrap.cli.progress import show_warning
 from valkey_bootstrap.cli.variables import mistyped
@@ -25,50 +26,88 @@ from valkey_bootstrap.released import OLD_FLAGS, old_flags
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
 
-VERBS: Mapping[str, str] = {
-    # Command -> module and function in `valkey_bootstrap.cli.verbs`, in the order of `--help`.
-    "create": "create.create",
-    "form": "create.form",
-    "run": "run.run",
-    "serve": "serve.serve",
-    "stop": "lifecycle.stop",
-    "start": "lifecycle.start",
-    "restart": "lifecycle.restart",
-    "set": "configure.set_values",
-    "upgrade": "configure.upgrade",
-    "save": "data.save",
-    "load": "data.load",
-    "list": "status.list_clusters",
-    "status": "status.status",
-    "wait": "status.wait",
-    "logs": "logs.logs",
-    "call": "call.call",
-    "failover": "lifecycle.failover",
-    "kill": "faults.kill",
-    "freeze": "faults.freeze",
-    "cut": "faults.cut",
-    "partition": "faults.partition",
-    "fill-memory": "faults.fill_memory",
-    "hold-slot": "faults.hold_slot",
-    "heal": "faults.heal",
-    "scale": "reshape.scale",
-    "add-node": "reshape.add_node",
-    "remove-node": "reshape.remove_node",
-    "rebalance": "reshape.rebalance",
-    "reshard": "reshape.reshard",
-    "announce": "create.announce",
-    "export": "export.export",
-    "delete": "delete.delete",
-    "doctor": "doctor.doctor",
-    "completion": "completion.completion",
+HEADINGS: Mapping[str, Mapping[str, str]] = {
+    # Heading in `--help` -> command -> its module and function in `valkey_bootstrap.cli.verbs`.
+    "Create": {
+        "create": "create.create",
+        "run": "run.run",
+        "serve": "serve.serve",
+        "form": "create.form",
+        "delete": "delete.delete",
+    },
+    "Look": {
+        "list": "status.list_clusters",
+        "status": "status.status",
+        "wait": "status.wait",
+        "logs": "logs.logs",
+        "doctor": "doctor.doctor",
+    },
+    "Use": {
+        "export": "export.export",
+        "call": "call.call",
+        "announce": "create.announce",
+        "completion": "completion.completion",
+    },
+    "Change": {
+        "stop": "lifecycle.stop",
+        "start": "lifecycle.start",
+        "restart": "lifecycle.restart",
+        "set": "configure.set_values",
+        "upgrade": "configure.upgrade",
+        "failover": "lifecycle.failover",
+    },
+    "Resize": {
+        "scale": "reshape.scale",
+        "add-node": "reshape.add_node",
+        "remove-node": "reshape.remove_node",
+        "rebalance": "reshape.rebalance",
+        "reshard": "reshape.reshard",
+    },
+    "Data": {
+        "save": "data.save",
+        "load": "data.load",
+        "reset": "reset.reset",
+    },
+    "Break": {
+        "kill": "faults.kill",
+        "freeze": "faults.freeze",
+        "cut": "faults.cut",
+        "partition": "faults.partition",
+        "fill-memory": "faults.fill_memory",
+        "hold-slot": "faults.hold_slot",
+        "heal": "faults.heal",
+    },
 }
+VERBS: Mapping[str, str] = {verb: place for verbs in HEADINGS.values() for verb, place in verbs.items()}
 ALIASES = {"ls": "list", "rm": "delete", "top": "status"}
 """Other words for commands. The list of commands in `--help` leaves them out."""
 COMMANDS = frozenset({*VERBS, *ALIASES})
 
+_EXAMPLES = (
+    (f"{PROGRAM} --nodes 6 --replicas 1", "create a cluster"),
+    (f"{PROGRAM} --nodes 6 --dry-run", "only print the plan"),
+    (f"{PROGRAM} top", "watch every node"),
+    (f"{PROGRAM} run -- pytest", "run tests with a cluster"),
+    (f"{PROGRAM} scale --help", "explain a command"),
+)
+_NOTES = """\
+Flags without a command mean `create`. `ls` is short for `list`, `rm` for `delete`, and `top` for `status --watch`.
+
+CLUSTER is the name of a cluster, or HOST:PORT of one of its nodes. Most commands do not need it if there is only one
+cluster.
+
+NODE is the name of a node (valkey3), its index (3), the start of its id, or its HOST:PORT.
+
+Exit codes: 0 done, 1 unexpected error, 2 wrong usage or impossible numbers of nodes, 3 no container engine or server
+binary, 4 conflict with something that exists, 5 a node failed, 6 not ready in time, 7 not healthy, 130 and 143
+interrupted.
+"""
+
 
 class Verbs(click.Group):
     """Loads each command when it is called. Flags without a command mean `create`; no arguments mean `--help`."""
+
+    context_class: type[click.Context] = HelpContext
 
     def list_commands(self, ctx: click.Context) -> list[str]:  # noqa: ARG002 - click's signature
         return list(VERBS)
@@ -79,7 +118,24 @@ class Verbs(click.Group):
             return None
         module, _, function = place.partition(".")
         found: click.Command = getattr(import_module(f"valkey_bootstrap.cli.verbs.{module}"), function)
+        found.context_class = HelpContext
         return found
+
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """Write the commands under their headings, and then the flags."""
+        width = max(map(len, VERBS))
+        for heading, verbs in HEADINGS.items():
+            commands = {verb: self.get_command(ctx, verb) for verb in verbs}
+            rows = [(verb.ljust(width), each.short_help or "") for verb, each in commands.items() if each]
+            with formatter.section(heading):
+                formatter.write_dl(rows)
+        click.Command.format_options(self, ctx, formatter)
+
+    def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:  # noqa: ARG002 - as above
+        with formatter.section("Examples"):
+            formatter.write_dl(_EXAMPLES, col_max=50)
+        formatter.write_paragraph()
+        formatter.write_text(_NOTES)
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
@@ -120,28 +176,7 @@ def _version(context: click.Context, parameter: click.Parameter, asked: bool) ->
     "--version", is_flag=True, is_eager=True, expose_value=False, help="Show the version and exit.", callback=_version
 )
 def cli() -> None:
-    """Create, check and change Valkey clusters.
-
-    \b
-      valkey-bootstrap --nodes 6 --replicas 1            create a cluster
-      valkey-bootstrap --nodes 6 --replicas 1 --dry-run  only print the plan
-      valkey-bootstrap status                            show every node
-      valkey-bootstrap scale --nodes 9                   grow to 9 nodes
-      valkey-bootstrap doctor                            find out what is wrong
-      valkey-bootstrap delete                            delete it and its data
-      valkey-bootstrap run -- pytest                     run tests with a cluster
-
-    Flags without a command mean `create`. `ls` is short for `list`, `rm` for `delete`, and `top` for
-    `status --watch`.
-
-    CLUSTER is the name of a cluster, or HOST:PORT of one of its nodes. It can be left out if there is only one cluster.
-
-    NODE is the name of a node (valkey3), its index (3), the start of its id, or its HOST:PORT.
-
-    Exit codes: 0 done, 1 unexpected error, 2 wrong usage or impossible numbers of nodes, 3 no container engine or
-    server binary, 4 conflict with something that exists, 5 a node failed, 6 not ready in time, 7 not healthy, 130 and
-    143 interrupted.
-    """  # noqa: D301 - a control character tells click not to wrap a block
+    """Create, check and change Valkey clusters."""
 
 
 def run_program(argv: Sequence[str] | None) -> int:

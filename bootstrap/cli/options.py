@@ -5,12 +5,14 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar, get_args
 
 import click
 
-from valkey_bootstrap.cli.given_files import read_config, read_first_line, read_text
+from valkey_bootstrap.cli.config_file import ConfigFile
+from valkey_bootstrap.cli.given_files import read_first_line, read_text
 from valkey_bootstrap.cli.output import OutputOptions
 from valkey_bootstrap.cli.progress import show_warning
 from valkey_bootstrap.errors import BootstrapError, Problem, SpecError, UsageError
@@ -125,7 +127,7 @@ def spec_options(
         ),
         click.option(
             "--insecure", is_flag=True, default=None, envvar=environment("insecure"),
-            help="Allow --expose, --bind and --announce-host without a password. This flag alone opens no port.",
+            help="Allow other machines to connect without a password. This flag alone opens no port.",
         ),
         click.option(
             "--ephemeral", is_flag=True, default=None, envvar=environment("ephemeral"),
@@ -184,9 +186,15 @@ def spec_options(
         state_root_option,
         click.option(
             "--config", type=click.Path(dir_okay=False, path_type=Path), envvar=f"{PREFIX}_CONFIG", metavar="FILE",
+            callback=_read_config_file,
             help="TOML file with values for these flags, or a valkey.conf. Flags and variables override it.",
         ),
     )  # fmt: skip
+
+
+def _read_config_file(_context: click.Context, _parameter: click.Parameter, path: Path | None) -> ConfigFile | None:
+    """The file may be a pipe, so it is read only once."""
+    return ConfigFile.read(path) if path else None
 
 
 def state_root_option(function: F) -> F:
@@ -245,18 +253,40 @@ def _records(context: click.Context) -> Sequence[Record]:
     return ()
 
 
-def cluster_option(function: F) -> F:
-    """Add ``--cluster`` for commands on an existing cluster. `ClusterFrame` reads it."""
-    return _option(
-        *CLUSTER_FLAGS, "cluster", field="name", metavar="CLUSTER",
-        help="Name of the cluster, or HOST:PORT of one of its nodes.  [default: the only cluster]",
-        shell_complete=complete_clusters,
+_NAME_OR_ADDRESS = "Name of the cluster, or HOST:PORT of one of its nodes.  [default: the only cluster]"
+
+
+def cluster_option(function: F, text: str = _NAME_OR_ADDRESS) -> F:
+    """Add the flags that name an existing cluster. `ClusterFrame` reads them. `text` is the help of ``--cluster``."""
+    return apply(
+        _option(
+            *CLUSTER_FLAGS, "cluster", field="name", metavar="CLUSTER", help=text, shell_complete=complete_clusters
+        ),
+        # It has no variable: in earlier versions, that changed nothing for these commands.
+        click.option(
+            "--config", type=click.Path(dir_okay=False, path_type=Path), metavar="FILE", callback=_read_config_file,
+            help="Take the cluster that this configuration file describes.",
+        ),
     )(function)  # fmt: skip
 
 
-def cluster_argument(metavar: str = "[CLUSTER]") -> Callable[[F], F]:
-    """Add ``--cluster``, and take the cluster as a plain word, too. `ClusterFrame` reads both."""
-    return apply(click.argument("words", nargs=-1, metavar=metavar, shell_complete=complete_clusters), cluster_option)
+def cluster_argument(metavar: str = "[CLUSTER]", text: str = _NAME_OR_ADDRESS) -> Callable[[F], F]:
+    """Add `cluster_option`, and take the cluster as a plain word, too."""
+    words = click.argument("words", nargs=-1, metavar=metavar, shell_complete=complete_clusters)
+    return apply(words, partial(cluster_option, text=text))
+
+
+def node_arguments(metavar: str) -> Callable[[F], F]:
+    """Take nodes as plain words, and by ``--node``. `take_nodes` reads both."""
+    return apply(
+        click.argument("node_words", nargs=-1, metavar=metavar, shell_complete=complete_nodes),
+        node_option("Name a NODE by this flag instead."),
+    )
+
+
+def take_nodes(flags: dict[str, Any]) -> tuple[str, ...]:
+    """Remove the nodes of `node_arguments` from a command's flags, and return them."""
+    return (*flags.pop("node_words"), *flags.pop("nodes"))
 
 
 def node_option(text: str) -> Callable[[F], F]:
@@ -294,7 +324,7 @@ def login_options(function: F) -> F:
         _option("--user", field="user", metavar="NAME", help="User name for the password.  [default: default]"),
         click.option(
             "--tls", is_flag=True, envvar=environment("tls"),
-            help="Connect with TLS. Not needed for clusters that this tool created.",
+            help="Connect with TLS. Not needed for servers that this tool started.",
         ),
         *_certificate_options(
             "CA certificates to trust", "client certificate, if the servers ask for one", "private key of --tls-cert"
@@ -346,10 +376,15 @@ def output_options(*outputs: str, quiet: str = "Print only the addresses of the 
     )  # fmt: skip
     if not outputs:
         return shared
+    has_choice = len(outputs) > 1
     format_option = click.option(
-        "--output", "-o", "format", type=click.Choice(outputs), default="text", help="Format of the result."
-    )
-    return apply(format_option, shared)
+        "--output", "-o", "format", type=click.Choice(outputs), default="text", hidden=not has_choice,
+        help="Format of the result.",
+    )  # fmt: skip
+    if not has_choice:
+        return apply(format_option, shared)
+    json_option = click.option("--json", "as_json", is_flag=True, help="The same as --output json.")
+    return apply(format_option, json_option, shared)
 
 
 def read_spec(
@@ -359,7 +394,7 @@ def read_spec(
 
     Args:
         flags: field -> value of its flag or environment variable. Fields that are missing or None are taken from the
-            file whose path is the value of `config`.
+            `ConfigFile` that is the value of `config`.
         output: how to show a warning for each line of the file that has no effect.
         defaults: values for fields that are set nowhere, instead of the defaults of `ClusterSpec`.
 
@@ -367,9 +402,11 @@ def read_spec(
         The specification, and the names of the fields that the user gave.
     """
     given: dict[str, Any] = {}
-    if flags.get("config"):
-        # The file may be a pipe, so it is read only once.
-        given = _config_fields(flags["config"], output)
+    config: ConfigFile | None = flags.get("config")
+    if config is not None:
+        given.update(config.fields)
+        for message in config.warnings:
+            show_warning(output, message)
     settings_in_file = given.get("settings")
     given |= {name: value for name, value in flags.items() if name in SPEC_FLAGS and value not in (None, ())}
     if flags.get("no_publish") is not None:
@@ -387,20 +424,6 @@ def read_spec(
     if problems:
         raise SpecError(problems)
     return spec, frozenset(given)
-
-
-def _config_fields(file: Path, output: OutputOptions) -> dict[str, Any]:
-    """Return the fields that the file of ``--config`` sets, and warn of its lines that have no effect."""
-    fields, warnings = read_config(file)
-    for message in warnings:
-        show_warning(output, message)
-    if "state_root" in fields:
-        raise UsageError(
-            f"`{file}` cannot set state_root: other commands do not read this file, and would not find the cluster",
-            code="bad-config",
-            hint=f"use --state-root or {environment('state_root')} instead",
-        )
-    return fields
 
 
 def _parse_settings(texts: Sequence[str]) -> tuple[dict[str, str], list[Problem]]:
@@ -497,6 +520,9 @@ def take_sources(flags: dict[str, Any]) -> dict[str, Any]:
     if click.get_current_context().get_parameter_source("from_") is click.core.ParameterSource.ENVIRONMENT:
         # The image names a folder that is empty unless the user mounts one.
         places = [place for place in places if not _is_empty_folder(place)]
+    config: ConfigFile | None = flags["config"]
+    if not places and config is not None:
+        places = config.sources or ()
     return {"from_": places, "from_login": take_source_login(flags)}
 
 

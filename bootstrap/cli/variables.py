@@ -12,12 +12,13 @@ VARIABLES = (
     "EXPOSE", "EXTRA_REPLICA_OF", "FROM", "FROM_PASSWORD_FILE", "FROM_TLS_CA", "FROM_TLS_CERT", "FROM_TLS_KEY",
     "FROM_USER", "GENERATE_PASSWORD", "HEALTHY_FILE", "IMAGE", "INSECURE", "MEMORY", "MIN_PRIMARIES", "MODULE", "NAME",
     "NODES", "NO_FILES", "NO_PUBLISH", "PASSWORD", "PASSWORD_FILE", "PROGRAM", "PROGRESS", "PUBLISH", "PULL",
-    "REPLICAS", "RUNTIME", "SERVER", "SET", "STATE_ROOT", "TIMEOUT", "TLS", "TLS_CA", "TLS_CERT", "TLS_KEY",
+    "REPLICAS", "RUN", "RUNTIME", "SERVER", "SET", "STATE_ROOT", "TIMEOUT", "TLS", "TLS_CA", "TLS_CERT", "TLS_KEY",
     "TLS_KEY_PASSWORD_FILE", "USER", "ZONES",
 )  # fmt: skip
 """The variables of all commands, without their prefix. Collecting them from the commands would take too long."""
 
-_MEANT = {**{name: name for name in VARIABLES}, "CLUSTER": "NAME", "PORT": "BASE_PORT", "SETTINGS": "SET"}
+_SET_BY_USERS = [name for name in VARIABLES if name != "RUN"]
+_MEANT = {**{name: name for name in _SET_BY_USERS}, "CLUSTER": "NAME", "PORT": "BASE_PORT", "SETTINGS": "SET"}
 """What people write -> the variable."""
 
 _LEAST_SIMILARITY = 0.68

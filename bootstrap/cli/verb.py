@@ -22,13 +22,25 @@ from valkey_bootstrap.cli import options, render, signals, style
 from valkey_bootstrap.cli.output import OutputOptions
 from valkey_bootstrap.cli.progress import choose, log_events
 from valkey_bootstrap.errors import UsageError
+from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.guard import without_logins
-from valkey_bootstrap.operations.lookup.cluster_query import ClusterQuery, corrected, is_address, split_addresses
+from valkey_bootstrap.operations.lookup.cluster_query import (
+    ClusterQuery,
+    KnownCluster,
+    corrected,
+    is_address,
+    split_addresses,
+    with_option,
+)
+from valkey_bootstrap.operations.lookup.run_cluster import run_cluster
+from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.planning.text import listing
 
 if TYPE_CHECKING:
     from valkey_bootstrap.api import Cluster
+    from valkey_bootstrap.cli.config_file import ConfigFile
     from valkey_bootstrap.operations.observe.status import Status
+    from valkey_bootstrap.operations.state.preview import Preview
     from valkey_bootstrap.planning.plan import Node
     from valkey_bootstrap.reconcile.deployment import Deployment
 
@@ -56,6 +68,10 @@ class Frame:
         if not from_environment("state_root"):
             root = click.get_current_context().params.get("state_root")
         taken = {name: flags.pop(name) for name in ("format", "progress", "color", "quiet", "verbose") if name in flags}
+        if flags.pop("as_json", False):
+            if is_typed("format") and taken["format"] != "json":
+                raise UsageError(f"--json and --output {taken['format']} cannot be combined", hint="give only one")
+            taken["format"] = "json"
         self.output = OutputOptions(**taken, state_root=root)
         self.stdout = style.stdout(self.output.color)
         self.progress = choose(self.output)
@@ -108,6 +124,17 @@ class Frame:
         text = self.with_own_commands(render.status_text(status, self.stdout, self.output.verbose))
         self.show(document or status.as_dict(), text, quiet=[render.hosts_line(status.nodes)])
 
+    def show_preview(self, preview: Preview, title: str) -> None:
+        """Print the result of a dry run."""
+        lines = [f"{title}: there is nothing to do"]
+        if preview.steps:
+            lines = [f"{title}:", *style.columns(preview.steps, indent="  ", headed=False), "Nothing was changed."]
+        self.show(preview.as_dict(), lines)
+
+    def reporter(self, deployment: Deployment) -> Reporter:
+        """Return what shows the progress of an operation that is called directly."""
+        return Reporter(deployment.name, self.progress)
+
     def with_own_commands(self, lines: Iterable[str]) -> Iterable[str]:
         """Adapt the commands in some lines to how this program was started."""
         return (style.in_this_program(line, self.output.state_root) for line in lines)
@@ -134,6 +161,32 @@ class ClusterFrame(Frame):
         self._runtime = flags.pop("runtime")
         self._state_root = flags.pop("state_root")
         self._external: tuple[str, ...] = ()
+        self._look_where_run_looks()
+
+    def _look_where_run_looks(self) -> None:
+        """The command of `run` finds its cluster without the flags that `run` was given."""
+        of_run = run_cluster()
+        if of_run is None or is_typed("state_root"):
+            return
+        names_its_node = not self.query.clusters and any(map(KnownCluster(of_run.name).has, self.query.nodes))
+        if self.query.name == of_run.name or names_its_node:
+            self._state_root = of_run.state_root
+            if not is_typed("runtime"):
+                self._runtime = of_run.runtime
+
+    def on_cluster_to_break(self, work: Callable[[Cluster], Awaitable[T]]) -> T:
+        """Do what `on_cluster` does. Under `run`, warn of another cluster than its own: no test would notice."""
+        from valkey_bootstrap.api import Cluster
+
+        async def warn_and_work(deployment: Deployment) -> T:
+            of_run = run_cluster()
+            if of_run is not None and not of_run.is_same(deployment):
+                self.reporter(deployment).warn(
+                    f'"{deployment.name}" is not the cluster of `run`; for that one use -c {of_run.name}'
+                )
+            return await work(Cluster(deployment))
+
+        return self.on_deployment(warn_and_work)
 
     def on_cluster(
         self, work: Callable[[Cluster], Awaitable[T]], *, every_seed: bool = False, leave_hint: str = ""
@@ -171,7 +224,7 @@ class ClusterFrame(Frame):
 
 
 def take_clusters(flags: dict[str, Any]) -> tuple[tuple[str, ...], str]:
-    """Remove the clusters that are given as plain words or by ``--cluster`` from a command's flags.
+    """Remove the clusters that are given as plain words, by ``--cluster`` or by ``--config`` from a command's flags.
 
     Returns:
         The given clusters, and the one that the environment names. The latter counts if the command line names none.
@@ -187,7 +240,27 @@ def take_clusters(flags: dict[str, Any]) -> tuple[tuple[str, ...], str]:
     if "" in given:
         # Without this, `delete "$NAME"` would delete the only cluster if the variable is not set.
         raise UsageError("the name of the cluster is empty", hint="leave it out, or check the variable that holds it")
+    config: ConfigFile | None = flags.pop("config")
+    if config is not None and not given:
+        given = (_cluster_of(config, default),)
     return given, default
+
+
+def _cluster_of(config: ConfigFile, of_variable: str) -> str:
+    """Return the name of the cluster that `create` or `run` has made of a configuration file."""
+    of_file = config.cluster_name()
+    if of_file and of_variable not in ("", of_file):
+        # `create` has taken the variable, if it was set then.
+        variable = options.environment("name")
+        raise UsageError(
+            f'`{config.path}` names the cluster "{of_file}", but {variable} names "{of_variable}"',
+            code="which-cluster",
+            hint=f"say which one: {with_option(typed(), '-c', 'NAME')}",
+        )
+    if of_file or of_variable:
+        return of_file or of_variable
+    of_run = run_cluster()
+    return of_run.name if of_run else ClusterSpec().name
 
 
 def refuse_several(given: Sequence[str]) -> None:
@@ -222,6 +295,11 @@ def typed() -> tuple[str, ...]:
 def from_environment(parameter: str) -> bool:
     source = click.get_current_context().get_parameter_source(parameter)
     return source is click.core.ParameterSource.ENVIRONMENT
+
+
+def is_typed(parameter: str) -> bool:
+    source = click.get_current_context().get_parameter_source(parameter)
+    return source is click.core.ParameterSource.COMMANDLINE
 
 
 def print_lines(lines: Iterable[str], *, color: bool = False) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 import shlex
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
 from valkey_bootstrap.old_arguments import takes_old
@@ -174,6 +174,7 @@ class Plan:
         announcement: how the containers announce themselves, None where there are none.
         base_port: the first data port of the block that the cluster was created with, 0 for external servers.
         underway: the unfinished change that leads to this plan, None if the cluster is not being changed.
+        sources: the full names of the sources of a new cluster's data. None keeps those that are recorded.
     """
 
     spec: ClusterSpec
@@ -190,6 +191,7 @@ class Plan:
     announcement: Announcement | None = None
     base_port: int = 0
     underway: UnfinishedChange | None = None
+    sources: tuple[str, ...] | None = field(default=None, repr=False, compare=False)
 
     @property
     def name(self) -> str:

@@ -70,6 +70,8 @@ class Record:
         error: the reason why the record cannot be read. Then only the name and the runtime are known.
         state: what else lasts in the cluster, as commands have noted it down.
         programs: node name -> the program that its server runs, or ran last. See `program_of` for the other nodes.
+        sources: the full names of the sources that the cluster was created from. None if they are not known, since an
+            older version wrote the record.
     """
 
     name: str
@@ -92,6 +94,7 @@ class Record:
     error: Conflict | None = None
     state: StoredState = field(default_factory=StoredState, repr=False)
     programs: Mapping[str, ServerInfo] = field(default_factory=dict, repr=False, compare=False)
+    sources: tuple[str, ...] | None = field(default=None, repr=False)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "running", NodeNames(self.running))

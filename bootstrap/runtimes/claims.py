@@ -124,3 +124,10 @@ def default_root() -> Path:
     import platformdirs
 
     return Path(platformdirs.user_state_dir("valkey-bootstrap", appauthor=False))
+
+
+def root_of(given: str | os.PathLike[str] | None) -> Path:
+    """Return the given state folder as an absolute path, or else the default one."""
+    if given is None:
+        return default_root()
+    return Path(given).expanduser().absolute()

@@ -43,7 +43,7 @@ from valkey_bootstrap.runtimes.base import (
     no_network,
 )
 from valkey_bootstrap.runtimes.binaries import find_server, server_environment
-from valkey_bootstrap.runtimes.claims import claimed, default_root, deleted_meanwhile, state_error, state_errors
+from valkey_bootstrap.runtimes.claims import claimed, deleted_meanwhile, root_of, state_error, state_errors
 from valkey_bootstrap.runtimes.ending import await_end
 from valkey_bootstrap.runtimes.nodes_file import for_another_program, with_equal_shards
 from valkey_bootstrap.runtimes.records import (
@@ -95,7 +95,7 @@ class ProcessRuntime:
     def __init__(
         self, root: str | os.PathLike[str] | None = None, *, server: str | None = None, owner: int | None = None
     ) -> None:
-        self.root = Path(root).expanduser().absolute() if root is not None else default_root()
+        self.root = root_of(root)
         self._given_server = server
         self._owner = owner
         self._replaces_server = False

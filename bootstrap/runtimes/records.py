@@ -146,6 +146,7 @@ def dump_record(plan: Plan, *, created_at: str, owner: dict[str, Any], state: St
         network=plan.network,
         underway=plan.underway,
         state=state or StoredState(),
+        sources=plan.sources,
     )
     return record_text(record)
 
@@ -156,6 +157,8 @@ def amended_record(plan: Plan, existing: Record) -> str:
     with_files = {node.name for node in plan.nodes} & existing.with_files
     if not all(plan.server.is_same(existing.program_of(name)) for name in with_files):
         plan = replace(plan, server=existing.program)
+    if plan.sources is None:
+        plan = replace(plan, sources=existing.sources)
     return dump_record(plan, created_at=existing.created_at, owner=owner, state=existing.state)
 
 
@@ -201,6 +204,8 @@ def record_text(record: Record) -> str:
         "underway": _fields_of(record.underway),
         "nodes": [node_document(node) for node in record.nodes],
     }
+    if record.sources is not None:
+        document["sources"] = record.sources
     if record.state != StoredState():
         document["state"] = state_document(record.state)
     return json.dumps(document, indent=2) + "\n"
@@ -277,7 +282,15 @@ def _read_record(document: Mapping[str, Any], runtime: str, folder: str) -> Reco
         network=_optional_part(Network, document["network"]),
         underway=_unfinished_change(underway),
         state=load_state(document["state"]) if "state" in document else StoredState(),
+        sources=_sources(document.get("sources")),
     )
+
+
+def _sources(names: list[str] | None) -> tuple[str, ...] | None:
+    if names is None:
+        return None
+    check_types(names, [str], "sources")
+    return tuple(names)
 
 
 def _optional_part(kind: Callable[..., T], fields: Mapping[str, Any] | None) -> T | None:

@@ -29,13 +29,13 @@ SHARED = {
         --acl-file --tls --tls-ca --tls-cert --tls-key --tls-key-password-file --memory --server --module --set
         --extra-replica-of --min-primaries --state-root --config""",
     ),
-    "Flags that find a cluster": ("status", "--cluster --runtime --state-root"),
+    "Flags that find a cluster": ("status", "--cluster --config --runtime --state-root"),
     "Flags for the login": (
         "status",
         "--password-file --user --tls --tls-ca --tls-cert --tls-key --tls-key-password-file",
     ),
     "Flags for changes": ("rebalance", "--dry-run --timeout --slots-at-once"),
-    "Flags for the output": ("status", "--output --quiet --progress --color --verbose"),
+    "Flags for the output": ("status", "--output --json --quiet --progress --color --verbose"),
 }
 
 Rows = dict[str, str]

@@ -117,11 +117,10 @@ def test_a_session_has_one_cluster_which_is_clean_before_each_test(suite: Suite)
             client.close()
 
         async def test_on_an_event_loop(valkey_clean_cluster, anyio_backend):
-            client = valkey_clean_cluster.async_client(decode_responses=True)
-            assert await client.get("key") is None
-            await client.set("key", "value")
-            assert await client.get("key") == "value"
-            await client.aclose()
+            async with valkey_clean_cluster.async_client(decode_responses=True) as client:
+                assert await client.get("key") is None
+                await client.set("key", "value")
+                assert await client.get("key") == "value"
 
         @pytest.fixture
         def anyio_backend():
@@ -448,3 +447,76 @@ def test_an_interrupted_run_leaves_nothing(suite: Suite) -> None:
         assert process.wait(60) == 2
     suite.command.assert_nothing_left()
     assert json.loads(suite.command.ok("list", "-o", "json"))["clusters"] == []
+
+
+# Under `run`.
+
+
+def test_the_cluster_of_run_has_its_own_fixture(suite: Suite, tmp_path: Path) -> None:
+    (tmp_path / "seed.txt").write_text("SET seed 1\n")
+    suite.write(
+        "test_it.py",
+        """
+        import os
+        import pytest
+        from redis.cluster import RedisCluster
+
+        application = RedisCluster.from_url(os.environ["VALKEY_URL"])
+
+        def test_other_fixtures_leave_it_alone(valkey_run_cluster, valkey_clean_cluster):
+            assert valkey_run_cluster.name == os.environ["VALKEY_CLUSTER_NAME"] != valkey_clean_cluster.name
+            assert application.incr("seed") == 2
+
+        def test_only_its_own_reset_brings_back_its_data(valkey_run_cluster):
+            assert application.get("seed") == b"2"
+            valkey_run_cluster.reset()
+            assert application.get("seed") == b"1"
+
+        def test_the_right_cluster(valkey_run_cluster):
+            with valkey_run_cluster.memory_full(0), pytest.raises(Exception, match="maxmemory"):
+                application.set("key", "value")
+
+        def test_the_wrong_cluster(valkey_cluster):
+            with valkey_cluster.memory_full(0):
+                assert application.set("key", "value")
+        """,
+    )
+    elsewhere = ("--state-root", tmp_path / "elsewhere", "--runtime", "process")
+    run = suite.command.argv("run", *elsewhere, "--nodes", 1, "--from", tmp_path / "seed.txt", "--")
+    argv = [*run, *suite.argv("-W", "error::pytest.PytestWarning")]
+    done = subprocess.run(argv, cwd=suite.folder, env=suite.env(), capture_output=True, text=True, check=False)
+    assert "4 passed, 1 warning" in done.stdout, done.stdout + done.stderr
+    warning = done.stdout.partition("warnings summary")[2]
+    assert re.search(r"test_the_wrong_cluster\n.*use the fixture `valkey_run_cluster`", warning)
+
+
+def test_without_run_its_fixture_says_what_to_do(suite: Suite) -> None:
+    suite.write("test_it.py", "def test_it(valkey_run_cluster): pass")
+    assert "hint: start the tests with `valkey-bootstrap run -- pytest`" in suite(code=1)
+
+
+def test_a_fault_of_a_fixture_on_an_event_loop(suite: Suite) -> None:
+    suite.write(
+        "test_it.py",
+        """
+        import anyio
+        import pytest
+
+        @pytest.fixture
+        def anyio_backend():
+            return "asyncio"
+
+        @pytest.mark.anyio
+        async def test_it(valkey_cluster):
+            async with valkey_cluster.async_client() as client:
+                with anyio.CancelScope() as scope:
+                    async with valkey_cluster.memory_full(0) as fault:
+                        assert fault.nodes == (valkey_cluster.nodes[0].name,)
+                        with pytest.raises(Exception, match="maxmemory"):
+                            await client.set("key", "value")
+                        scope.cancel()
+                        await anyio.sleep_forever()
+                assert await client.set("key", "value")
+        """,
+    )
+    assert "1 passed" in suite()

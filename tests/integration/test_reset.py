@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 
@@ -229,8 +230,8 @@ async def test_a_server_whose_clients_are_paused_is_revived(cluster: Cluster) ->
 async def test_a_server_whose_script_cannot_be_ended_is_revived(cluster: Cluster) -> None:
     call(cluster, 2, "CONFIG", "SET", "busy-reply-threshold", 100)
     # After its first write, no command ends a script. This node has the key's slot.
-    with redis.Redis(host="127.0.0.1", port=port(cluster, 2), password=PASSWORD) as client:
-        connection = client.connection_pool.get_connection()
+    with redis.Redis("127.0.0.1", port(cluster, 2), password=PASSWORD, single_connection_client=True) as client:
+        connection = client.connection
         connection.send_command("EVAL", "redis.call('set', KEYS[1], 1) while true do end", 1, "key")
         with anyio.fail_after(60):
             while (await cluster.status()).healthy:
@@ -295,3 +296,39 @@ async def test_a_node_that_was_added_stays_unless_the_handle_is_older(cluster, r
     await cluster.reset()
     await assert_pristine(cluster)
     assert len((await valkey_bootstrap.attach(cluster.name, state_root=str(root))).nodes) == 6
+
+
+# The command.
+
+
+def test_the_command_brings_back_the_first_data_and_keeps_the_shape(rig, tmp_path):
+    (tmp_path / "seed.txt").write_text("SET seed 1\n")
+    rig.ok("--nodes", 1, "--from", tmp_path / "seed.txt")
+    rig.ok("scale", "--nodes", 2, "--replicas", 0)
+    rig.fill()
+    rig.kill(rig.node(1))
+    rig.ok("reset", rig.name)
+    rig.assert_well()
+    assert sum(rig.ask(node["name"], "DBSIZE") for node in rig.nodes()) == 1
+    assert len(rig.nodes()) == 2
+
+
+def test_the_command_asks_for_data_that_an_older_version_has_not_noted(processes):
+    processes.ok("--nodes", 1)
+    processes.fill()
+    file = processes.folder / "cluster.json"
+    record = json.loads(file.read_text())
+    del record["sources"]
+    file.write_text(json.dumps(record))
+    processes.error(2, "unknown-sources", "reset", processes.name)
+    assert processes.kept()
+    processes.ok("reset", processes.name, "--empty")
+    assert processes.ask(processes.node(0), "DBSIZE") == 0
+
+
+def test_the_command_of_run_finds_its_cluster_in_another_state_folder(command, tmp_path):
+    (tmp_path / "valkey.toml").write_text("nodes = 1\n")
+    config = ("--config", tmp_path / "valkey.toml")
+    elsewhere = ("--state-root", tmp_path / "elsewhere")
+    name = json.loads(command.ok("run", *elsewhere, *config, "--", *command.argv("reset", *config, "--json")))["name"]
+    assert name.startswith("vb-")

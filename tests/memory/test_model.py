@@ -24,6 +24,7 @@ STEPS = [
     "set maxclients=10", "set appendonly=no", "set appendonly=yes",
     "set maxmemory=100 maxmemory-policy=allkeys-lru", "scale --nodes 2 --allow-eviction",
     "set --generate-password", "set --retire-old", f"upgrade --server {NEW.path}", "load seed", "load other",
+    "reset --from other", "restart --dry-run",
     "scale --nodes 4", "scale --nodes 6", "add-node", "remove-node shop4 --fewer-replicas",
     "reshard --to shop0 --count 3", "rebalance --threshold 0",
     "crash shop0", "crash shop5", "election",

@@ -227,6 +227,8 @@ async def faults(cluster: valkey_bootstrap.Cluster, same: blocking.Cluster) -> N
         same.slot_held(key=b"k"),
     ):
         assert_type(same.kill("valkey4").successors, Mapping[str, str])
+    async with same.killed(0) as fault:
+        assert_type(fault, valkey_bootstrap.Fault)
     for cause in (same.freeze, same.cut, same.partition, same.fill_memory, same.hold_slot):
         assert_type(cause(key="order:1", timeout=5), valkey_bootstrap.Fault)
     assert_type(await cluster.heal(), valkey_bootstrap.Status)

@@ -35,3 +35,7 @@ def test_fixtures(
     assert_type(valkey_cluster_factory(), blocking.Cluster)
     assert_type(valkey_cluster_factory(valkey_bootstrap.ClusterSpec(), nodes=3, replicas=0), blocking.Cluster)
     valkey_cluster_factory(node=3)  # type: ignore[call-arg]  # pyright: ignore[reportCallIssue]
+
+
+def test_the_cluster_of_run(valkey_run_cluster: blocking.Cluster) -> None:
+    valkey_run_cluster.reset(from_=["seed.txt"])

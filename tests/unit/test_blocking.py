@@ -48,7 +48,7 @@ def test_functions_have_the_same_signature(name: str) -> None:
 def test_methods_have_the_same_signature(name: str) -> None:
     ours, theirs = getattr(blocking.Cluster, name), getattr(api.Cluster, name)
     assert parameters(ours) == parameters(theirs)
-    assert results(ours) == results(theirs)
+    assert results(ours).replace("FaultBlock", "Iterator[Fault]") == results(theirs)
     assert not inspect.iscoroutinefunction(ours)
 
 

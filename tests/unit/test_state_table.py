@@ -12,7 +12,7 @@ def lasting(condition, subject=""):
 
 
 def test_every_command_has_a_row_or_a_reason():
-    with_row = {row.split()[0] for row in TABLE} - {"reset"}  # `reset` is only in the API
+    with_row = {row.split()[0] for row in TABLE}
     assert with_row | WITHOUT_ROW.keys() == VERBS.keys()
     assert with_row.isdisjoint(WITHOUT_ROW)
 

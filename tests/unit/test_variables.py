@@ -13,8 +13,8 @@ def test_the_variables_of_all_commands_are_known() -> None:
     commands = [cli.get_command(click.Context(cli), verb) for verb in VERBS]
     found = [each.envvar or () for command in commands if command for each in command.params]
     names = {name for each in found for name in ([each] if isinstance(each, str) else each)}
-    # These two belong to no flag.
-    assert names | {f"{PREFIX}PASSWORD", f"{PREFIX}PROGRAM"} == {f"{PREFIX}{each}" for each in VARIABLES}
+    without_flag = {f"{PREFIX}PASSWORD", f"{PREFIX}PROGRAM", f"{PREFIX}RUN"}
+    assert names | without_flag == {f"{PREFIX}{each}" for each in VARIABLES}
 
 
 @pytest.mark.parametrize(

@@ -15,6 +15,7 @@ from valkey_bootstrap.errors import NodeFailed, UsageError
 from valkey_bootstrap.guard import shown_command
 from valkey_bootstrap.operations.lookup.cluster_query import is_address, misplaced
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
+from valkey_bootstrap.released import REFUSED_AFTER_COMMAND
 
 if TYPE_CHECKING:
     from valkey_bootstrap.api import Cluster
@@ -46,7 +47,7 @@ def call(
     The exit code is 5 if a node refused the command or did not answer.
     """
     frame = ClusterFrame(flags, *nodes)
-    late = late_options(command, typed(), _own_flags())
+    late = late_options(command, typed(), REFUSED_AFTER_COMMAND)
     if late:
         raise late
     if command and is_address(command[0]):
@@ -85,12 +86,6 @@ def call(
     )
     if any(answer.error for answer in answers):
         raise Exit(NodeFailed.exit_code)
-
-
-def _own_flags() -> set[str]:
-    """Return the long options of `call`, and -c. Other options with one letter may be arguments of server commands."""
-    found = {flag for each in call.params for flag in each.opts if flag.startswith("--")}
-    return {*found, *options.CLUSTER_FLAGS}
 
 
 def _answers_text(answers: Sequence[Answer], stdout: style.Style) -> Iterator[str]:

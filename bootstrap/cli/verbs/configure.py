@@ -19,9 +19,12 @@ from valkey_bootstrap.planning.text import listing, plural
 
 if TYPE_CHECKING:
     from valkey_bootstrap.api import Cluster
+    from valkey_bootstrap.events import Reporter
     from valkey_bootstrap.operations.maintain.configure import Settings
     from valkey_bootstrap.operations.maintain.user_listing import User
     from valkey_bootstrap.operations.observe.status import Status
+    from valkey_bootstrap.operations.state.preview import Preview
+    from valkey_bootstrap.reconcile.deployment import Deployment
 
 _TIMEOUT = options.timeout_option("Give up if a server has not joined again after this many seconds.")
 
@@ -45,25 +48,28 @@ _TIMEOUT = options.timeout_option("Give up if a server has not joined again afte
 )  # fmt: skip
 @click.option("--keep-users", is_flag=True, help="Store the users that all nodes have now, also at restarts.")
 @click.option("--node", metavar="NODE", help="With --keep-users: give all nodes the users of this node.")
+@click.option("--dry-run", is_flag=True, help="Only check the changes, and print them with the restarts they need.")
 @_TIMEOUT
 @options.where_options
 @options.output_options("text", "json", quiet="Print only the result.")
-def set_values(timeout: float, **flags: Any) -> None:
+def set_values(dry_run: bool, timeout: float, **flags: Any) -> None:
     """Change settings, users or the password on all nodes, and keep them at restarts. Without any, list them.
 
-    One node tries first. If it refuses, nothing is changed. Settings that servers only take when they start are made
-    by restarting one after the other, as `restart` does. Users need no restart.
+    One node tries first. If it refuses, nothing is changed. For a setting that servers only take when they start, they
+    restart one after the other, as with `restart`. Users need no restart.
 
     A new password takes two steps: give it with --password-file, and run --retire-old when all clients use it.
     """
     request = _SetRequest.take(flags)
     request.check()
     frame = ClusterFrame(flags, *filter(None, [request.node]))
-    if request.acl_file or request.keep_users:
+    if dry_run and request.changes:
+        preview = frame.on_deployment(lambda found: _preview(found, request, frame.reporter(found)))
+        frame.show_preview(preview, f'Changes of "{preview.name}"')
+    elif request.acl_file or request.keep_users:
         _set_users(frame, request, timeout)
-    elif request.new_password or request.generate or request.retire_old:
-        password = read_first_line(request.new_password) if request.new_password else None
-        _set_password(frame, password, retire=request.retire_old)
+    elif request.about_password:
+        _set_password(frame, request.read_password(), retire=request.retire_old)
     elif request.settings or request.unset:
         _set_settings(frame, request, timeout)
     else:
@@ -90,10 +96,25 @@ class _SetRequest:
         """Remove the request from a command's flags."""
         pairs = [word.partition("=") for word in flags["words"] if "=" in word]
         flags["settings"] = {key.strip().lower(): value for key, _, value in pairs}
+        flags["unset"] = tuple(key.lower() for key in flags["unset"])
         flags["words"] = tuple(word for word in flags["words"] if "=" not in word)
         if len(flags["words"]) > 1:
             raise UsageError("a setting and its value are one word", hint="use KEY=VALUE, such as maxmemory=100mb")
         return cls(**{each.name: flags.pop(each.name) for each in fields(cls)})
+
+    @property
+    def about_password(self) -> bool:
+        return bool(self.new_password or self.generate or self.retire_old)
+
+    @property
+    def changes(self) -> bool:
+        return bool(self.settings or self.unset or self.about_password or self.acl_file or self.keep_users)
+
+    def read_password(self) -> str | None:
+        return read_first_line(self.new_password) if self.new_password else None
+
+    def read_acl(self) -> str | None:
+        return read_text(self.acl_file, code="bad-acl-file") if self.acl_file else None
 
     def check(self) -> None:
         if self.acl_file and (self.new_password or self.generate):
@@ -109,16 +130,31 @@ class _SetRequest:
             raise UsageError("--node needs --keep-users here: all nodes get the same settings", hint=hint)
 
 
+async def _preview(deployment: Deployment, request: _SetRequest, reporter: Reporter) -> Preview:
+    from valkey_bootstrap.operations.maintain.configure import preview_configure
+    from valkey_bootstrap.operations.maintain.passwords import preview_password
+    from valkey_bootstrap.operations.maintain.users import preview_keep_users, preview_users
+
+    acl = request.read_acl()
+    if acl is not None:
+        return await preview_users(deployment, acl, request.new_user, reporter)
+    if request.keep_users:
+        return await preview_keep_users(deployment, request.node, reporter)
+    if request.about_password:
+        return await preview_password(deployment, request.read_password(), reporter, retire=request.retire_old)
+    return await preview_configure(deployment, request.settings, request.unset, reporter)
+
+
 def _set_settings(frame: ClusterFrame, request: _SetRequest, timeout: float) -> None:
-    keys = [key.lower() for key in request.unset]
-    found = frame.on_cluster(
-        lambda cluster: cluster.configure(request.settings, unset=keys, timeout=timeout, observer=frame.progress)
-    )
+    async def work(cluster: Cluster) -> Settings:
+        return await cluster.configure(request.settings, unset=request.unset, timeout=timeout, observer=frame.progress)
+
+    found = frame.on_cluster(work)
     frame.show(found.as_dict(), _settings_table(found))
 
 
 def _set_users(frame: ClusterFrame, request: _SetRequest, timeout: float) -> None:
-    acl = read_text(request.acl_file, code="bad-acl-file") if request.acl_file else None
+    acl = request.read_acl()
 
     async def work(cluster: Cluster) -> Settings:
         if acl is None:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, get_args
 import click
 
 from valkey_bootstrap.cli import options
+from valkey_bootstrap.cli.config_file import ConfigFile
 from valkey_bootstrap.cli.output import OutputOptions
 from valkey_bootstrap.cli.progress import show_warning
 from valkey_bootstrap.cli.verb import ClusterFrame, Frame, refuse_several, take_clusters
@@ -29,7 +30,9 @@ _OF_HOSTING = ("storage", "storage_class", "single_machine", "tool_image")
 OF_FORMAT = {"compose": (*_OF_FILES, "per_node", "base_port"), "kubernetes": (*_OF_FILES, *_OF_SERVERS, *_OF_HOSTING)}
 """The parameters that only some formats have."""
 
-_ALSO_KUBERNETES = ("words", "cluster", "kind", "tls", "format", "quiet", "progress", "color", "verbose")
+_ALSO_KUBERNETES = (
+    "words", "cluster", "config", "kind", "tls", "format", "as_json", "quiet", "progress", "color", "verbose",
+)  # fmt: skip
 
 
 @click.command(short_help="Print code for a client, or a file for Compose or Kubernetes.")
@@ -99,7 +102,7 @@ def export(client: Client, audience: Audience, kind: str, no_files: bool, **flag
         from valkey_bootstrap.exports.compose import compose_file
 
         frame = Frame(flags)
-        spec = _new_cluster(flags, *_OF_FILES, "base_port")
+        spec = _new_cluster(flags, frame.output, *_OF_FILES, "base_port")
         text = compose_file(spec, audience, per_node=bool(flags["per_node"]))
         document = {"name": spec.name, "audience": audience, "compose": text}
     else:
@@ -138,11 +141,17 @@ def _refuse_other_formats(kind: str) -> None:
             raise UsageError(f"{flag} has no effect on a file for Kubernetes", hint=hint)
 
 
-def _new_cluster(flags: dict[str, Any], *fields: str) -> ClusterSpec:
-    names, default = take_clusters(flags)
+def _new_cluster(flags: dict[str, Any], output: OutputOptions, *fields: str) -> ClusterSpec:
+    """Return the cluster of a file. Only these `fields` of the flags and of ``--config`` count."""
+    config: ConfigFile | None = flags["config"]
+    names, default = take_clusters({**flags, "config": None})
     refuse_several(names)
-    given = {"name": next(iter(names), default or None), **{name: flags[name] for name in fields}}
-    spec, _ = options.read_spec(given, OutputOptions())
+    # A switch that is not given must not override the configuration file.
+    given = {name: flags[name] for name in fields if flags[name] is not False}
+    given["name"] = next(iter(names), default or None)
+    if config is not None:
+        given["config"] = config.only({"name", *fields})
+    spec, _ = options.read_spec(given, output)
     return spec
 
 
@@ -152,7 +161,7 @@ def _kubernetes_file(flags: dict[str, Any], output: OutputOptions) -> tuple[str,
     from valkey_bootstrap.planning.build import build_plan
     from valkey_bootstrap.planning.site import Site
 
-    spec = _new_cluster(flags, *_OF_FILES, *_OF_SERVERS, "tls")
+    spec = _new_cluster(flags, output, *_OF_FILES, *_OF_SERVERS, "tls")
     given = {name: flags[name] for name in _OF_HOSTING if flags[name] is not None}
     text = kubernetes_file(spec, Hosting(tuple(_same_flags(spec)), **given))
     for warning in build_plan(spec, replace(Site.assumed(spec), engine=None)).warnings:
@@ -170,6 +179,8 @@ def _same_flags(spec: ClusterSpec) -> Iterator[str]:
     if spec.tls:
         yield "--tls"
     for option in _typed_options():
+        if option.name == "config":
+            yield from (option.flag, str(option.value.path))
         if option.name not in (*_OF_SERVERS, *_OF_HOSTING):
             continue
         if option.value is True:

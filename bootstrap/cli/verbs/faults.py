@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -13,20 +14,39 @@ if TYPE_CHECKING:
     from valkey_bootstrap.api import Cluster
     from valkey_bootstrap.operations.maintain.faults import Fault
 
-_WAITS = """It returns when a replica has taken over from each primary among them, and all other nodes serve clients.
-    Where no replica can take over, it is refused, unless you add --no-wait."""
+_WAITS = (
+    "It returns when a replica has taken over from each primary among them, and all other nodes serve clients. Where no"
+    " replica can take over, it is refused, unless you add --no-wait."
+)
+
+_KEY_OR_NODES = options.apply(
+    options.node_arguments("[NODE]..."),
+    click.option("--key", metavar="KEY", help="Take the primary that has this key, instead of a NODE."),
+)
+_ONLY_KEY = options.apply(
+    # These are not offered. The operation explains why it refuses them.
+    click.argument("node_words", nargs=-1, metavar="--key KEY"),
+    click.option("--node", "nodes", multiple=True, hidden=True),
+    click.option("--key", metavar="KEY", help="A key of the slot.  [required]"),
+)
 
 
-def _command(name: str, summary: str, details: str = _WAITS) -> click.Command:
-    @click.command(name, short_help=summary, help=f"{summary}\n\n{details} `valkey-bootstrap heal` undoes it.")
-    @click.argument("nodes", nargs=-1, metavar="[NODE]...", shell_complete=options.complete_nodes)
+def _command(
+    name: str, summary: str, details: str = "", *, target: Callable[[Any], Any] = _KEY_OR_NODES, waits: bool = True
+) -> click.Command:
+    """Return the command for a fault. `target` adds the flags that say where. `waits`: a replica may take over."""
+    paragraphs = (summary, details, _WAITS if waits else "", "`valkey-bootstrap heal` undoes it.")
+    no_wait = "Do not wait for a takeover, and go on if no replica can take over."
+
+    @click.command(name, short_help=summary, help="\n\n".join(filter(None, paragraphs)))
+    @target
+    @click.option("--no-wait", is_flag=True, hidden=not waits, help=no_wait)
     @options.cluster_option
-    @click.option("--key", metavar="KEY", help="Take the primary that has this key, instead of a NODE.")
-    @click.option("--no-wait", is_flag=True, help="Do not wait for a takeover, and go on if no replica can take over.")
     @options.timeout_option()
     @options.where_options
     @options.output_options("text", "json", quiet="Print only warnings and errors.")
-    def command(nodes: tuple[str, ...], key: str | None, no_wait: bool, timeout: float, **flags: Any) -> None:
+    def command(key: str | None, no_wait: bool, timeout: float, **flags: Any) -> None:
+        nodes = options.take_nodes(flags)
         frame = ClusterFrame(flags, *nodes)
 
         async def work(cluster: Cluster) -> tuple[str, Fault]:
@@ -35,7 +55,7 @@ def _command(name: str, summary: str, details: str = _WAITS) -> click.Command:
                 *nodes, key=key, wait=not no_wait, timeout=timeout, observer=frame.progress
             )
 
-        cluster, fault = frame.on_cluster(work)
+        cluster, fault = frame.on_cluster_to_break(work)
         told = [f"{new} took over from {old}" for old, new in fault.successors.items()]
         frame.show(fault.as_dict(), told=[*told, f"Undo it: `valkey-bootstrap heal {cluster}`"])
 
@@ -48,13 +68,15 @@ cut = _command("cut", "Take the containers of nodes off their network.")
 partition = _command(
     "partition",
     "Keep a group of nodes from the others. Clients reach both.",
-    f"This needs containers, and root on their machine. {_WAITS}",
+    "This needs containers, and root on their machine.",
 )
-fill_memory = _command("fill-memory", "Let nodes refuse writes for lack of memory.", "No key is evicted.")
+fill_memory = _command("fill-memory", "Let nodes refuse writes for lack of memory.", "No key is evicted.", waits=False)
 hold_slot = _command(
     "hold-slot",
     "Leave the slot of a key in the middle of a move.",
     "Clients get ASK for keys that its primary does not have, and TRYAGAIN for several keys of which it has some.",
+    target=_ONLY_KEY,
+    waits=False,
 )
 
 

@@ -8,8 +8,9 @@ import click
 
 from valkey_bootstrap.cli import options
 from valkey_bootstrap.cli.verb import ClusterFrame, no_node
+from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
-from valkey_bootstrap.planning.text import plural
+from valkey_bootstrap.planning.text import listing, plural
 
 if TYPE_CHECKING:
     from valkey_bootstrap.api import Cluster
@@ -28,7 +29,7 @@ def stop(nodes: tuple[str, ...], **flags: Any) -> None:
     async def work(cluster: Cluster) -> tuple[str, tuple[str, ...]]:
         return cluster.name, await cluster.stop(*nodes, observer=frame.progress)
 
-    name, stopped = frame.on_cluster(work)
+    name, stopped = frame.on_cluster_to_break(work)
     what = "Already stopped"
     if stopped:
         what = f'Stopped {plural(len(stopped), "server")} of "{name}"'
@@ -55,39 +56,52 @@ def start(nodes: tuple[str, ...], timeout: float, **flags: Any) -> None:
 @click.command(short_help="Restart the servers of a cluster one by one.")
 @options.cluster_argument()
 @options.node_option("Restart only this node. Repeatable.")
+@click.option("--dry-run", is_flag=True, help="Only print in which order the nodes would restart.")
 @options.timeout_option("Give up if a server has not joined again after this many seconds.")
 @options.where_options
 @options.output_options("text", "json")
-def restart(nodes: tuple[str, ...], timeout: float, **flags: Any) -> None:
+def restart(nodes: tuple[str, ...], dry_run: bool, timeout: float, **flags: Any) -> None:
     """Restart the servers of a cluster one by one, so that the cluster stays available.
 
     Replicas restart first. Each primary hands over to a replica before it stops. The slots of a primary without a
     replica are not available while it restarts.
     """
     frame = ClusterFrame(flags, *nodes, for_one_node="restart --node")
-    status = frame.on_cluster(lambda cluster: cluster.restart(*nodes, timeout=timeout, observer=frame.progress))
-    frame.show_status(status)
+    if dry_run:
+        from valkey_bootstrap.operations.maintain.restart import preview_restart
+
+        preview = frame.on_deployment(lambda found: preview_restart(found, nodes, frame.reporter(found)))
+        frame.show_preview(preview, f'Restart of "{preview.name}"')
+        return
+
+    async def work(cluster: Cluster) -> Status:
+        return await cluster.restart(*nodes, timeout=timeout, observer=frame.progress)
+
+    frame.show_status(frame.on_cluster_to_break(work))
 
 
 @click.command(short_help="Let a replica take over from its primary.")
-@click.argument("node", metavar="NODE", shell_complete=options.complete_nodes, required=False)
+@options.node_arguments("NODE")
 @options.cluster_option
 @options.login_options
 @options.timeout_option()
 @options.where_options
 @options.output_options("text", "json")
-def failover(node: str | None, timeout: float, **flags: Any) -> None:
+def failover(timeout: float, **flags: Any) -> None:
     """Let a replica take over from its primary, and wait until all nodes agree.
 
     NODE is the replica that takes over. If NODE is a primary, its most up-to-date replica takes over. No data is lost
     if the primary runs. If it is dead, writes that the replica had not received are lost.
     """
-    nodes = [node] if node else []
+    nodes = [node for node in options.take_nodes(flags) if node]
+    if len(nodes) > 1:
+        hint = "name one; a cluster needs its flag, -c CLUSTER"
+        raise UsageError(f"one node is expected, and {len(nodes)} are named: {listing(nodes)}", hint=hint)
     frame = ClusterFrame(flags, *nodes)
 
     async def work(cluster: Cluster) -> Status:
-        if not node:
+        if not nodes:
             raise no_node(cluster.nodes)
-        return await cluster.failover(node, timeout=timeout, observer=frame.progress)
+        return await cluster.failover(nodes[0], timeout=timeout, observer=frame.progress)
 
-    frame.show_status(frame.on_cluster(work))
+    frame.show_status(frame.on_cluster_to_break(work))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -21,7 +22,7 @@ if TYPE_CHECKING:
 
 
 @click.command(short_help="Print the logs of the nodes.")
-@click.argument("node", metavar="[NODE]", shell_complete=options.complete_nodes, required=False)
+@options.node_arguments("[NODE]...")
 @options.cluster_option
 @click.option("--follow", "-f", is_flag=True, help="Keep printing new lines until Ctrl-C.")
 @click.option("--tail", type=click.IntRange(min=0), metavar="N", help="Print only the last N lines of each log.")
@@ -34,14 +35,14 @@ if TYPE_CHECKING:
 )
 @options.where_options
 @options.output_options("text", quiet="Print only the logs.")
-def logs(node: str | None, follow: bool, tail: int | None, export: str | None, **flags: Any) -> None:
-    """Print the log of one node, or the logs of all nodes with the name of the node before each line."""
-    nodes = [node] if node else []
+def logs(follow: bool, tail: int | None, export: str | None, **flags: Any) -> None:
+    """Print the log of one node. With several nodes or all of them, each line begins with the name of its node."""
+    nodes = [node for node in options.take_nodes(flags) if node]
     frame = ClusterFrame(flags, *nodes)
 
     async def work(deployment: Deployment) -> None:
         if export is None:
-            await show_logs(deployment, node, follow=follow, tail=tail)
+            await show_logs(deployment, nodes, follow=follow, tail=tail)
             return
         written = await _export(deployment, export)
         frame.output.tell(f"Logs are in {written}" if written else "There are no logs")
@@ -53,17 +54,15 @@ def logs(node: str | None, follow: bool, tail: int | None, export: str | None, *
         frame.on_deployment(work)
 
 
-async def show_logs(deployment: Deployment, ref: str | None, *, follow: bool, tail: int | None) -> None:
+async def show_logs(deployment: Deployment, refs: Sequence[str], *, follow: bool, tail: int | None) -> None:
     from valkey_bootstrap.operations.lookup.find import find_node
     from valkey_bootstrap.operations.lookup.logs import runtime_with_logs
 
     runtime = runtime_with_logs(deployment)
-    if ref is None:
-        nodes = list(deployment.nodes)
+    nodes = [await find_node(deployment, ref) for ref in refs] or list(deployment.nodes)
+    width = 0
+    if len(refs) != 1:
         width = max(len(node.name) for node in nodes)
-    else:
-        nodes = [await find_node(deployment, ref)]
-        width = 0
     if follow:
         await together(partial(follow_log, runtime, deployment.name, node, tail, width) for node in nodes)
         return

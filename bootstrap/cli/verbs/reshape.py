@@ -45,6 +45,7 @@ def _verb_options(cluster: Callable[[F], F]) -> Callable[[F], F]:
 
 @click.command("add-node", short_help="Add nodes to a cluster.")
 @click.argument("new", nargs=-1, metavar="[HOST:PORT[@MACHINE[/ZONE]]]...")
+@click.option("--node", "flagged", multiple=True, metavar="HOST:PORT", help="Name a server by this flag instead.")
 @click.option("--count", type=click.IntRange(min=1), metavar="N", help="Number of servers to start.  [default: 1]")
 @click.option("--primary", is_flag=True, help="Add primaries, and move slots to them.")
 @click.option(
@@ -63,15 +64,17 @@ def add_node(new: tuple[str, ...], count: int | None, primary: bool, replica_of:
     For a cluster that this tool did not create, start the servers yourself, empty and in cluster mode, and give their
     HOST:PORT. The functions and users of the cluster are copied to them.
     """
+    flagged = flags.pop("flagged")
     no_address = next((word for word in new if not is_address(word)), "")
     if no_address:
         hint = f"if you mean the cluster, use {corrected(typed(), no_address, '-c', no_address)}"
         raise UsageError(f"{no_address!r} is not HOST:PORT", code="bad-address", hint=hint)
-    if len(new) == 2 and flags["cluster"] is None and not replica_of:
+    if len(new) == 2 and not (flags["cluster"] or flags["config"] or replica_of):
         # `valkey-cli --cluster add-node` takes the new node, and then one of the cluster.
         member = new[1]
         right = quoted("add-node", "-c", member, *(word for word in typed()[1:] if word != member))
         raise UsageError("the cluster is not given", hint=f"if {member} belongs to it, use {right}")
+    new = (*new, *flagged)
     if new and count is not None:
         raise UsageError("--count cannot be combined with HOST:PORT", hint="leave out --count")
     _change_shape(
@@ -82,11 +85,11 @@ def add_node(new: tuple[str, ...], count: int | None, primary: bool, replica_of:
 
 
 @click.command("remove-node", short_help="Remove nodes from a cluster.")
-@click.argument("nodes", nargs=-1, metavar="NODE...", shell_complete=options.complete_nodes)
+@options.node_arguments("NODE...")
 @click.option("--fewer-replicas", is_flag=True, help="Allow a primary to end up with fewer replicas than planned.")
 @click.option("--lose-data", is_flag=True, help="Remove an unreachable node even if its keys are lost with it.")
 @_verb_options(options.cluster_option)
-def remove_node(nodes: tuple[str, ...], fewer_replicas: bool, lose_data: bool, **flags: Any) -> None:
+def remove_node(fewer_replicas: bool, lose_data: bool, **flags: Any) -> None:
     """Remove nodes from a cluster.
 
     Primaries move their slots to the other primaries first. Their replicas become replicas of the primaries with the
@@ -94,6 +97,7 @@ def remove_node(nodes: tuple[str, ...], fewer_replicas: bool, lose_data: bool, *
 
     Servers that this tool started are deleted. Other servers keep running, but are emptied and reset.
     """
+    nodes = options.take_nodes(flags)
 
     async def remove(cluster: Cluster, how: Changing) -> ShapeChange:
         if not nodes:
@@ -172,7 +176,7 @@ def reshard(
     help="New number of nodes, primaries and replicas together.  [required]",
 )
 @click.option(
-    "--replicas", type=click.IntRange(min=0), metavar="N",
+    "--replicas", type=click.IntRange(min=0), metavar="R",
     help="New number of replicas of each primary.  [default: as now]",
 )  # fmt: skip
 @_verb_options(options.cluster_argument())

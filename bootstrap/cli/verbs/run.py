@@ -16,9 +16,10 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from valkey_bootstrap.cli import created, options, signals
-from valkey_bootstrap.cli.output import OutputOptions
 from valkey_bootstrap.cli.verb import Exit, Frame
 from valkey_bootstrap.errors import BootstrapError, UsageError
+from valkey_bootstrap.operations.lookup.run_cluster import RunCluster
+from valkey_bootstrap.planning.spec import RuntimeKind
 
 if TYPE_CHECKING:
     from anyio.abc import Process
@@ -92,7 +93,8 @@ def run(command: tuple[str, ...], timeout: float, **flags: Any) -> None:
                 **sources,
             ) as cluster:
                 frame.progress.close()
-                code = await _run_child(child, cluster, frame.interruption, frame.output)
+                environment = _environment(cluster, spec.state_root)
+                code = await _run_child(child, cluster, environment, frame)
         except BootstrapError as failure:
             if not code:
                 raise
@@ -110,10 +112,12 @@ def run(command: tuple[str, ...], timeout: float, **flags: Any) -> None:
         raise Exit(exit_code)
 
 
-async def _run_child(child: Child, cluster: Cluster, interruption: signals.Interruption, output: OutputOptions) -> int:
+async def _run_child(child: Child, cluster: Cluster, environment: Mapping[str, str], frame: Frame) -> int:
     """Run the command, and return its exit code. Signals go to the command meanwhile."""
     import anyio.lowlevel
 
+    interruption = frame.interruption
+    output = frame.output
     with interruption.given_to(child.signal):
         # A signal that came before the block has cancelled the work, which ends here. Later ones go to the command.
         await anyio.lowlevel.checkpoint()
@@ -121,16 +125,25 @@ async def _run_child(child: Child, cluster: Cluster, interruption: signals.Inter
         interruption.first_calls(lambda: output.tell(removal))
         if output.talks:
             created.tell_ready(cluster, output, f": running {child}")
-        return await child.run(_environment(cluster))
+        return await child.run(environment)
 
 
-def _environment(cluster: Cluster) -> dict[str, str]:
+def _environment(cluster: Cluster, state_root: str | None) -> dict[str, str]:
     """Return the environment of the command, with the variables that lead to the cluster."""
-    variables = created.variables_of(cluster)
+    variables = created.variables_of(cluster) | _whereabouts(cluster, state_root).as_variable()
     # This program may itself be the command of another `run`. Variables of that outer cluster are removed, also those
     # that have no value for this cluster.
     outer = {name: value for name, value in os.environ.items() if name not in variables}
     return {**outer, **{name: value for name, value in variables.items() if value}}
+
+
+def _whereabouts(cluster: Cluster, state_root: str | None) -> RunCluster:
+    from valkey_bootstrap.reconcile.deployment import managed
+    from valkey_bootstrap.runtimes.claims import root_of
+
+    record = managed(created.creation_of(cluster).deployment).record
+    runtime: RuntimeKind = "process" if record.network is None else "docker"
+    return RunCluster(record.name, runtime, str(root_of(state_root)), record.created_at)
 
 
 class Child:

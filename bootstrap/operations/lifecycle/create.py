@@ -35,14 +35,12 @@ from valkey_bootstrap.operations.security.protection import (
 )
 from valkey_bootstrap.operations.servers.liveness import watching
 from valkey_bootstrap.operations.servers.new_certificates import renew
-from valkey_bootstrap.operations.servers.programs import with_format
 from valkey_bootstrap.operations.servers.starting import start_nodes
-from valkey_bootstrap.operations.state.cluster_state import loading_subject
+from valkey_bootstrap.operations.state.cluster_state import loading_command, loading_subject
 from valkey_bootstrap.operations.state.frame import Change, admit
 from valkey_bootstrap.operations.state.table import Condition, Intent
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.secret_values import SecretValues
-from valkey_bootstrap.planning.server_facts import is_untested
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.reconcile.deployment import Access, Managed, existing_record, record_of
 from valkey_bootstrap.reconcile.rules.views import Views
@@ -192,9 +190,12 @@ class _Creation:
     async def admit(self, record: Record) -> Change[Managed]:
         """Read the state of an existing cluster. Raises `Conflict` if other work has to be finished first."""
         cluster = await open_deployment(record, self.runtime, self.access)
+        subject = loading_subject(await self._source_names())
+        return await admit(cluster, Intent(self.options.command, subject), self.reporter)
+
+    async def _source_names(self) -> tuple[str, ...]:
         sources = self.options.sources
-        names = await sources.full_names() if sources else ()
-        return await admit(cluster, Intent(self.options.command, loading_subject(names)), self.reporter)
+        return await sources.full_names() if sources else ()
 
     async def run_on_free_ports(self, change: Change[Managed] | None, deadline: Deadline) -> Created:
         """Call `run`. If another program takes a planned port or subnet first, call it again with a new plan."""
@@ -251,6 +252,8 @@ class _Creation:
         values = SecretValues.of(old_secrets.files)
         spec = values.conceal_spec(self.spec, record.spec if record else None)
         plan = await plan_here(spec, self.runtime, record, given=options.given, busy=busy_ports)
+        if fresh:
+            plan = replace(plan, sources=await self._source_names())
         known = replace(old_secrets, files={**old_secrets.files, **values.files})
         secrets = protect(plan.spec, options.login, options.certificates, known, exists=not fresh)
         if change is not None:
@@ -271,19 +274,15 @@ class _Creation:
             message = f"the cluster exists, and keeps its data; to add some: {more}"
             self.reporter.emit("note.made", message=message, important=True)
             return None
-        from valkey_bootstrap.operations.transfer.fit import Target, refuse_unfit
+        from valkey_bootstrap.operations.lifecycle.first_data import read_for_plan
 
-        data = await sources.read(self.reporter, self.options.timeout)
-        server = plan.server
-        if data.snapshots and is_untested(server):
-            server = await with_format(server, self.runtime)
-        has_modules = server.brings_modules or any(node.modules for node in plan.nodes)
-        refuse_unfit(data, Target(server, plan.spec.settings, has_modules))
+        data = await read_for_plan(sources, plan, self.runtime, self.reporter, self.options.timeout)
         if data.scripts and not fresh:
+            again = loading_command("reset", plan.name, await sources.full_names())
             raise Conflict(
                 f'some commands for the data of "{plan.name}" may have run, and must not be repeated',
                 code="unfinished",
-                hint=f"first delete the cluster: `valkey-bootstrap delete {plan.name}`",
+                hint=f"delete its keys, and load the data anew: `{again}`",
             )
         return data
 
@@ -295,8 +294,11 @@ class _Creation:
             with self.reporter.phase("network", f"Creating network {name}", f"Created network {name}"):
                 return await prepared(plan, self.runtime)
         plan = await prepared(plan, self.runtime)
-        if decided.record is not None and decided.record.orphan:
-            # The user wants to keep the cluster, and `delete --orphans` must not delete it.
+        record = decided.record
+        if record is None:
+            return plan
+        # The user wants to keep an orphan, and `delete --orphans` must not delete it.
+        if record.orphan or plan.sources not in (None, record.sources):
             await self.runtime.amend(plan)
         return plan
 
@@ -340,12 +342,13 @@ class _Creation:
         return await start_nodes(formation, record, self.runtime, files) > 0
 
     async def _load_data(self, change: Change[Managed], decided: _Decided) -> None:
-        if decided.data is None:
+        if decided.data is None or self.options.sources is None:
             return
         from valkey_bootstrap.operations.transfer.load import LoadOptions, fill
 
         how = LoadOptions(self.options.timeout, disposable=decided.new and not self.options.retain, first_data=True)
         await fill(change.cluster, decided.data, self.reporter, how)
+        self.options.sources.was_loaded = True
         if decided.fresh:
             await change.record(replace(change.stored, loading=None))
         else:

@@ -21,6 +21,7 @@ from valkey_bootstrap.operations.forming.plans import plan_again, plan_with, pre
 from valkey_bootstrap.operations.servers.starting import start_existing
 from valkey_bootstrap.operations.servers.stopping import delete_nodes
 from valkey_bootstrap.operations.state.frame import changing
+from valkey_bootstrap.operations.state.preview import Preview, Step
 from valkey_bootstrap.operations.state.table import Intent
 from valkey_bootstrap.planning.moves import SlotMove
 from valkey_bootstrap.planning.plan import Plan, PlannedNode
@@ -44,6 +45,7 @@ from valkey_bootstrap.runtimes.base import Record, Runtime
 
 if TYPE_CHECKING:
     from valkey_bootstrap.operations.transfer.sources import Sources
+    from valkey_bootstrap.operations.transfer.survey import Data
 
 AGREE_SECONDS = 0.5
 """How long nodes may disagree before the cluster is formed again. After a failover, gossip is sometimes late."""
@@ -62,25 +64,69 @@ async def reset(
 
     A healthy cluster needs one poll and one round of commands. If slots have moved, the same servers are formed into a
     new cluster, and get new node ids. Nodes that were added are removed with their data, and removed ones are created
-    again, also if that change was interrupted. Without `plan`, the record counts. At the end, `sources` are loaded.
+    again, also if that change was interrupted. Without `plan`, the record counts.
+
+    `sources` are read and checked before anything is deleted, and loaded at the end.
     """
     cluster = managed(deployment, "delete their data")
     deadline = Deadline.after(timeout)
     intent = Intent("reset" if plan else "reset after attach")
     # A failed test may have left an operation running.
     async with changing(cluster, intent, reporter, wait_until=deadline.at) as change:
+        data = await _read_checked(change.cluster, sources, reporter, timeout)
+        if sources is not None and not sources.was_loaded:
+            deadline.begin_again()  # the time for reading the data does not count
+            await change.record(replace(change.stored, loading=await sources.full_names()))
         await change.finish_other_work()
         cluster, plan = await _restore_nodes(change.cluster, plan, reporter)
         async with cluster.clients() as clients:
             await _empty_and_repair(cluster, plan, clients, reporter, deadline)
-        if sources is not None:
+        if sources is not None and data is not None:
             from valkey_bootstrap.operations.transfer.load import LoadOptions, fill
 
-            data = await sources.read(reporter, timeout)
-            await fill(cluster, data, reporter, LoadOptions(timeout, disposable=True, emptied=plan.layout))
+            emptied = plan.layout if sources.was_loaded else None
+            await fill(cluster, data, reporter, LoadOptions(timeout, disposable=True, emptied=emptied))
+            sources.was_loaded = True
         if change.stored.loading is not None:
             await change.record(replace(change.stored, loading=None))
     return cluster
+
+
+async def preview_reset(
+    deployment: Deployment, reporter: Reporter, *, timeout: float, sources: Sources | None
+) -> Preview:
+    """Do the checks of `reset` without a plan, and return what it would delete and load."""
+    from valkey_bootstrap.operations.transfer.load import loading_steps
+
+    own = managed(deployment, "delete their data")
+    async with changing(own, Intent("reset after attach"), reporter, dry_run=True) as change:
+        cluster = change.cluster
+        data = await _read_checked(cluster, sources, reporter, timeout)
+        async with cluster.clients() as clients:
+            nodes = answering_nodes(await clients.only(cluster.record.running).poll_patiently())
+    steps = []
+    for name in cluster.addresses:
+        if name not in nodes:
+            steps.append(Step(name, "start it again, and delete its keys"))
+        elif nodes[name].myself.slots:
+            steps.append(Step(name, f"delete {plural(sum(nodes[name].keys.values()), 'key')}"))
+    if data is not None:
+        steps += loading_steps(data)
+    return Preview(cluster.name, tuple(steps))
+
+
+async def _read_checked(cluster: Managed, sources: Sources | None, reporter: Reporter, timeout: float) -> Data | None:
+    """Return the data that the cluster gets. Raises an error for what it could not take."""
+    if sources is None:
+        return None
+    if sources.was_loaded:
+        return await sources.read(reporter, timeout)
+    from valkey_bootstrap.operations.lifecycle.first_data import read_for_plan
+    from valkey_bootstrap.operations.transfer.load import LoadOptions, check_commands
+
+    data = await read_for_plan(sources, await plan_with(cluster), cluster.runtime, reporter, timeout)
+    await check_commands(cluster, data, reporter, LoadOptions(timeout))
+    return data
 
 
 async def _restore_nodes(cluster: Managed, plan: Plan | None, reporter: Reporter) -> tuple[Managed, Plan]:

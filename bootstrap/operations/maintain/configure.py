@@ -3,26 +3,27 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from difflib import get_close_matches
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.errors import BootstrapError, Conflict, UsageError
 from valkey_bootstrap.events import Reporter
-from valkey_bootstrap.guard import HIDDEN, is_secret_name, without_secrets
+from valkey_bootstrap.guard import HIDDEN, harmless, is_secret_name, without_secrets
 from valkey_bootstrap.operations.forming.plans import plan_again, plan_with, prepared
 from valkey_bootstrap.operations.maintain.put_back import OldSettings
-from valkey_bootstrap.operations.maintain.restart import RollingRestart, lone_primaries, refuse_unhealthy
+from valkey_bootstrap.operations.maintain.restart import RollingRestart, lone_primaries, refuse_unhealthy, restart_steps
 from valkey_bootstrap.operations.maintain.user_listing import User, list_users
 from valkey_bootstrap.operations.observe.status import require_answers
 from valkey_bootstrap.operations.security.protection import write_configuration
-from valkey_bootstrap.operations.servers.costly_settings import NewSettings, weigh
+from valkey_bootstrap.operations.servers.costly_settings import NewSettings, weigh, weigh_running
 from valkey_bootstrap.operations.servers.long_waits import finish_anyway
 from valkey_bootstrap.operations.servers.saving import SNAPSHOT, switch_on_appending, write_anew
 from valkey_bootstrap.operations.servers.unsaved_settings import (
+    foretell_losses,
     outdated_nodes,
     set_by_hand,
     warn_of_losses,
@@ -30,6 +31,7 @@ from valkey_bootstrap.operations.servers.unsaved_settings import (
 from valkey_bootstrap.operations.state.cluster_state import ClusterState, is_recorded
 from valkey_bootstrap.operations.state.fault_kinds import MEMORY_SETTINGS
 from valkey_bootstrap.operations.state.frame import Change, changing
+from valkey_bootstrap.operations.state.preview import Preview, Step
 from valkey_bootstrap.operations.state.table import Intent
 from valkey_bootstrap.planning.configuration import (
     DEFAULT_SETTINGS,
@@ -57,6 +59,8 @@ from valkey_bootstrap.reconcile.tuning import read_settings
 from valkey_bootstrap.runtimes.stored_state import UnfinishedSet
 
 _PASSWORD_SETTINGS = ("requirepass", "masterauth", "primaryauth")
+_NUMBER_SETTINGS = ("lfu-log-factor", "lfu-decay-time", "list-compress-depth", "acllog-max-len", "hz")
+"""Some settings that all servers have, and that take only numbers."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -170,9 +174,7 @@ async def configure(
 ) -> Settings:
     """Give all nodes these settings, take back those of `unset`, and record that."""
     own = _own(deployment)
-    refuse_unwritable(given)
-    request = _Request({key: unquoted_value(key, value) for key, value in given.items()}, tuple(unset))
-    _refuse_keys(own.name, request)
+    request = _checked_request(own.name, given, unset)
     async with (
         changing(own, intent_to_set(request.given, request.unset), reporter) as change,
         change.cluster.clients() as clients,
@@ -185,7 +187,8 @@ async def configure(
         settings = with_changes(cluster.spec.settings, request.given, unset)
         after = await _with_settings(before, settings)
         _refuse_appendonly_while_stopped(cluster, settings)
-        await _weigh_request(cluster, request, reporter, timeout)
+        await weigh(cluster, _new_settings(cluster, request), reporter, timeout=timeout)
+        _warn_of_risks(request, reporter)
         await warn_if_served(cluster, reporter)
         if cluster.record.running:
             await _change_running(before, after, request)
@@ -193,6 +196,74 @@ async def configure(
             await _change_stopped(before, after)
         await _record_unfinished(change, _other_unfinished(change, request.keys))
         return await _listed(await cluster.refreshed(), await change.final_state())
+
+
+async def preview_configure(
+    deployment: Deployment, given: Mapping[str, str], unset: Collection[str], reporter: Reporter
+) -> Preview:
+    """Do those checks of `configure` that change nothing, and return the changes and the restarts."""
+    own = _own(deployment)
+    request = _checked_request(own.name, given, unset)
+    async with (
+        changing(own, intent_to_set(request.given, request.unset), reporter, dry_run=True) as change,
+        change.cluster.clients() as clients,
+    ):
+        cluster = change.cluster
+        settings = with_changes(cluster.spec.settings, request.given, unset)
+        plan = await plan_with(cluster, settings=settings)
+        _refuse_appendonly_while_stopped(cluster, settings)
+        await weigh_running(cluster, _new_settings(cluster, request), reporter)
+        _warn_of_risks(request, reporter)
+        if not cluster.record.running:
+            reporter.warn("no server runs, so none has checked the settings")
+            return Preview(cluster.name, tuple(_setting_steps(request, {}, request.keys)))
+        survey = await _survey_servers(cluster, clients, request)
+        await _refuse_bad_values(survey)
+        present = await read_settings(survey.first, clients, request.keys) or {}
+        steps = list(_setting_steps(request, present, survey.fixed))
+        async with cluster.runtime.claim(cluster.name):
+            outdated, trying = await _restarts_needed(cluster, settings, request, survey)
+        if trying:
+            views = await clients.poll_patiently()
+            refuse_unhealthy(cluster, views, trying, patient=True)
+            steps += restart_steps(plan, outdated or trying, views)
+            await foretell_losses(change, survey.running.only(trying), request.keys)
+    return Preview(cluster.name, tuple(steps))
+
+
+def _setting_steps(request: _Request, present: Mapping[str, str], at_next_start: Collection[str]) -> Iterator[Step]:
+    def shown(key: str, value: str) -> str:
+        return harmless(_shown(key, value)) or '""'
+
+    for key in (*request.given, *request.unset):
+        text = "gets its default"
+        if key in request.given:
+            text = f"becomes {shown(key, request.given[key])}"
+        if key in at_next_start:
+            text += " when the servers start"
+        if key in present:
+            text += f"; it is {shown(key, present[key])} now"
+        yield Step(key, text)
+
+
+async def _refuse_bad_values(survey: _Survey) -> None:
+    """Let a server check the live values without taking them.
+
+    `CONFIG SET` reads its values in their order, and applies none if one is wrong. So a wrong one comes last.
+    """
+    if not survey.live:
+        return
+    spoiler = next(key for key in _NUMBER_SETTINGS if key not in survey.live)
+    (reply,) = await survey.running.run(survey.first, (*config_set(survey.live), spoiler, "no number"))
+    if isinstance(reply, ServerError) and f"'{spoiler}'" not in reply.text:
+        raise _refusal(survey, reply)
+
+
+def _checked_request(cluster: str, given: Mapping[str, str], unset: Collection[str]) -> _Request:
+    refuse_unwritable(given)
+    request = _Request({key: unquoted_value(key, value) for key, value in given.items()}, tuple(unset))
+    _refuse_keys(cluster, request)
+    return request
 
 
 async def _with_marks(cluster: Managed, request: _Request) -> _Request:
@@ -247,13 +318,15 @@ def _refuse_appendonly_while_stopped(cluster: Managed, settings: Mapping[str, st
         raise Conflict(message, code="not-running", hint=f"start them first: {cluster.command('start')}")
 
 
-async def _weigh_request(cluster: Managed, request: _Request, reporter: Reporter, timeout: float) -> None:
+def _new_settings(cluster: Managed, request: _Request) -> NewSettings:
     def as_command(meant: Mapping[str, str]) -> str:
         unset = [key for key in request.unset if usual_name(key) not in meant]
         return set_command(cluster.name, with_changes(request.given, meant), unset)
 
-    new = NewSettings(request.given, request.unset, cluster.spec.modules, as_command)
-    await weigh(cluster, new, reporter, timeout=timeout)
+    return NewSettings(request.given, request.unset, cluster.spec.modules, as_command)
+
+
+def _warn_of_risks(request: _Request, reporter: Reporter) -> None:
     for key in request.given.keys() & WARNED_SETTINGS.keys():
         reporter.warn(f"{key} {request.given[key]} {WARNED_SETTINGS[key]}")
 
@@ -270,7 +343,7 @@ async def warn_if_served(cluster: Managed, reporter: Reporter) -> None:
 
 async def _change_running(before: RollingRestart, after: RollingRestart, request: _Request) -> None:
     """Change the settings of a cluster in which servers run."""
-    survey = await _survey_servers(after, request)
+    survey = await _survey_servers(after.cluster, after.clients, request)
     old = await _old_settings(before, request, survey)
     earlier = await _record_request(after.change, request, survey)
     try:
@@ -316,10 +389,9 @@ async def _write_snapshots(before: RollingRestart, after: RollingRestart, survey
         await write_anew(SNAPSHOT, after.cluster, survey.running, after.reporter)
 
 
-async def _survey_servers(after: RollingRestart, request: _Request) -> _Survey:
+async def _survey_servers(cluster: Managed, clients: Clients, request: _Request) -> _Survey:
     """Ask the running servers how they can take the settings, and refuse a request that they cannot follow."""
-    cluster = after.cluster
-    running = after.clients.only(cluster.record.running)
+    running = clients.only(cluster.record.running)
     nodes = answering_nodes(await require_answers(cluster, running))
     first = min(nodes, key=lambda name: nodes[name].myself.role == "primary")
     fixed = await _fixed_keys(first, running, [*request.known_values, *request.unknown_defaults])
@@ -332,20 +404,33 @@ async def _survey_servers(after: RollingRestart, request: _Request) -> _Survey:
     return _Survey(running, nodes, first, fixed, values.reveal_settings(live))
 
 
-async def _try_on_one_node(before: RollingRestart, after: RollingRestart, request: _Request, survey: _Survey) -> _Trial:
-    """Let one node take the settings: by a restart if that is needed, otherwise by `CONFIG SET`."""
-    outdated_in = partial(outdated_nodes, after.cluster, survey.running, after.plan.spec.settings)
+class _Restarts(NamedTuple):
+    """The nodes that have to restart, and those of which one restarts first. Both are empty if `CONFIG SET` does it."""
+
+    outdated: list[str]
+    candidates: list[str]
+
+
+async def _restarts_needed(
+    cluster: Managed, settings: Mapping[str, str], request: _Request, survey: _Survey
+) -> _Restarts:
+    outdated_in = partial(outdated_nodes, cluster, survey.running, settings)
     outdated = await outdated_in(survey.fixed)
     if survey.fixed:
-        stopped = [name for name in after.cluster.addresses if name not in survey.views]
+        stopped = [name for name in cluster.addresses if name not in survey.views]
         outdated += stopped
-
     if outdated:
-        candidates = outdated
-    elif await outdated_in(request.unknown_defaults):
+        return _Restarts(outdated, outdated)
+    if await outdated_in(request.unknown_defaults):
         # No command tells the default of a setting, so a server is restarted without it, and then asked.
-        candidates = [survey.first]
-    else:
+        return _Restarts([], [survey.first])
+    return _Restarts([], [])
+
+
+async def _try_on_one_node(before: RollingRestart, after: RollingRestart, request: _Request, survey: _Survey) -> _Trial:
+    """Let one node take the settings: by a restart if that is needed, otherwise by `CONFIG SET`."""
+    outdated, candidates = await _restarts_needed(after.cluster, after.plan.spec.settings, request, survey)
+    if not candidates:
         await _try_live(after.cluster, survey)
         return _Trial(survey.live)
 
@@ -361,12 +446,15 @@ async def _try_live(cluster: Managed, survey: _Survey) -> None:
     if not survey.live:
         return
     reply = (await survey.running.run(survey.first, config_set(survey.live)))[0]
-    if not isinstance(reply, ServerError):
-        await _refuse_lockout(cluster, survey)
-        return
+    if isinstance(reply, ServerError):
+        raise _refusal(survey, reply)
+    await _refuse_lockout(cluster, survey)
+
+
+def _refusal(survey: _Survey, reply: ServerError) -> UsageError:
     key, _, reason = re.sub(r".*argument '(.*?)'\) - ", r"\1\n", reply.text).rpartition("\n")
     what = f"{key}={_shown(key, survey.live[key])}" if key in survey.live else "the settings"
-    raise UsageError(f"{survey.first} refuses {what}: {reason}; nothing was changed", code="bad-setting")
+    return UsageError(f"{survey.first} refuses {what}: {reason}; nothing was changed", code="bad-setting")
 
 
 async def _refuse_lockout(cluster: Managed, survey: _Survey) -> None:

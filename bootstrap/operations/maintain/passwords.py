@@ -31,6 +31,7 @@ from valkey_bootstrap.operations.security.protection import (
 )
 from valkey_bootstrap.operations.servers.unsaved_users import compare_users
 from valkey_bootstrap.operations.state.frame import Change, changing
+from valkey_bootstrap.operations.state.preview import Preview, Step
 from valkey_bootstrap.operations.state.table import Intent
 from valkey_bootstrap.planning.configuration import ACL_FILE
 from valkey_bootstrap.planning.plan import Plan
@@ -54,6 +55,27 @@ async def change_password(deployment: Deployment, password: str | None, reporter
             return await _set_first_password(change, password)
         await _add_password(change, plan, password)
         return await with_stored_login(change.cluster)
+
+
+async def preview_password(
+    deployment: Deployment, password: str | None, reporter: Reporter, *, retire: bool
+) -> Preview:
+    """Do the checks of `change_password` or of `retire_old_password`, and return what would change."""
+    own = managed(deployment, "change their password")
+    with_user(own.spec, Login(password))
+    intent = Intent("set --retire-old") if retire else _intent(password)
+    async with changing(own, intent, reporter, dry_run=True) as change, change.cluster.clients() as clients:
+        await require_answers(change.cluster, clients)
+    user = change.cluster.spec.user
+    if retire and not change.stored.two_passwords:
+        return Preview(own.name, ())
+    if retire:
+        text = "loses its old password; clients that are logged in stay so"
+    elif user is None:
+        text = "gets a password, which new connections need at once"
+    else:
+        text = "gets a new password; the old one works until --retire-old"
+    return Preview(own.name, (Step(user or DEFAULT_USER, text),))
 
 
 def _intent(password: str | None) -> Intent:

@@ -12,7 +12,7 @@ import anyio
 from valkey_bootstrap.errors import BootstrapError, Conflict
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.forming.formation import Deadline, Formation
-from valkey_bootstrap.operations.forming.plans import plan_again
+from valkey_bootstrap.operations.forming.plans import plan_again, plan_with
 from valkey_bootstrap.operations.lookup.find import find_node
 from valkey_bootstrap.operations.maintain.going_back import drop_newer_files, end_without_saving
 from valkey_bootstrap.operations.observe.status import Status, make_status, not_healthy, not_in_time
@@ -24,8 +24,9 @@ from valkey_bootstrap.operations.servers.long_waits import finish_anyway
 from valkey_bootstrap.operations.servers.programs import check_program
 from valkey_bootstrap.operations.servers.starting import start_existing
 from valkey_bootstrap.operations.servers.stopping import stop_if_running
-from valkey_bootstrap.operations.servers.unsaved_settings import warn_of_losses
+from valkey_bootstrap.operations.servers.unsaved_settings import foretell_losses, warn_of_losses
 from valkey_bootstrap.operations.state.frame import Change, changing
+from valkey_bootstrap.operations.state.preview import Preview, Step
 from valkey_bootstrap.operations.state.table import Intent
 from valkey_bootstrap.planning.configuration import NODES_FILE, saves_nothing
 from valkey_bootstrap.planning.plan import Plan
@@ -54,14 +55,36 @@ async def restart(deployment: Deployment, refs: Sequence[str | int], reporter: R
     ):
         cluster = change.cluster
         views = await clients.poll_patiently()
-        named = [(await find_node(cluster, ref)).name for ref in refs]
-        names = list(dict.fromkeys(named or answering_nodes(views)))
-        refuse_unhealthy(cluster, views, names)
+        names = await _nodes_to_restart(cluster, refs, views)
         rolling = RollingRestart(change, cluster, await plan_again(cluster, reporter), clients, timeout)
         await rolling.check(names, views)
         await warn_of_losses(change, clients.only(answering_nodes(views).keys() & names))
         views = await rolling.run(names)
         return make_status(cluster, await change.final_state(), views)
+
+
+async def preview_restart(deployment: Deployment, refs: Sequence[str | int], reporter: Reporter) -> Preview:
+    """Do the checks of `restart`, and return what would happen to each node."""
+    async with (
+        changing(managed(deployment), Intent("restart"), reporter, dry_run=True) as change,
+        change.cluster.clients() as clients,
+    ):
+        cluster = change.cluster
+        views = await clients.poll_patiently()
+        names = await _nodes_to_restart(cluster, refs, views)
+        plan = await plan_with(cluster)
+        await check_program(plan, names, cluster.record, cluster.runtime, clients, reporter)
+        steps = restart_steps(plan, names, views)
+        await _warn_of_refused_writes(names, views, clients, reporter)
+        await foretell_losses(change, clients.only(answering_nodes(views).keys() & names))
+    return Preview(cluster.name, steps)
+
+
+async def _nodes_to_restart(cluster: Managed, refs: Sequence[str | int], views: Views) -> list[str]:
+    named = [(await find_node(cluster, ref)).name for ref in refs]
+    names = list(dict.fromkeys(named or answering_nodes(views)))
+    refuse_unhealthy(cluster, views, names)
+    return names
 
 
 def refuse_unhealthy(cluster: Managed, views: Views, names: Collection[str], *, patient: bool = False) -> None:
@@ -132,6 +155,27 @@ def lone_primaries(plan: Plan, names: Collection[str], views: Views) -> list[str
     return alone
 
 
+def restart_steps(plan: Plan, names: Collection[str], views: Views) -> tuple[Step, ...]:
+    """Return these nodes in the order in which they restart, each with what happens to it."""
+    at_once, following = restart_order(names, views)
+    alone = lone_primaries(plan, names, views)
+
+    def describe(name: str) -> str:
+        if name in alone:
+            return "restarts in place: it has no replica, so its slots are away for 2 s and the time to load its data"
+        if name in at_once or not answering_nodes(views)[name].myself.slots:
+            return "restarts"
+        return f"hands over to {best_replica(name, views) or 'its replica'}, and restarts"
+
+    return tuple(Step(name, describe(name)) for name in (*at_once, *following))
+
+
+async def _warn_of_refused_writes(names: Collection[str], views: Views, clients: Clients, reporter: Reporter) -> None:
+    nodes = answering_nodes(views)
+    replicas = replicas_left(current_layout(nodes), names, in_turn=True)
+    await warn_of_refused_writes(replicas, "while a server restarts", clients.only(nodes), reporter)
+
+
 @dataclass(frozen=True, slots=True)
 class RollingRestart:
     """Restarts servers so that they run as `plan` says. `timeout` counts for each of them.
@@ -162,13 +206,8 @@ class RollingRestart:
             self.reporter.warn(f"{listing(alone)} has no replica: its slots are not available during the restart")
         elif alone:
             self.reporter.warn(f"{listing(alone)} have no replica: their slots are not available during the restart")
-        await self._warn_of_refused_writes(names, views)
+        await _warn_of_refused_writes(names, views, self.clients, self.reporter)
         await load_secrets(self.plan, self.cluster, self.clients.only(record.running), starting=())
-
-    async def _warn_of_refused_writes(self, names: Collection[str], views: Views) -> None:
-        nodes = answering_nodes(views)
-        replicas = replicas_left(current_layout(nodes), names, in_turn=True)
-        await warn_of_refused_writes(replicas, "while a server restarts", self.clients.only(nodes), self.reporter)
 
     async def run(self, names: Collection[str]) -> Views:
         """Restart servers, and return the views of the last poll. A primary first hands over to its best replica."""

@@ -12,9 +12,12 @@ from valkey_bootstrap.errors import BootstrapError, Conflict, RuntimeUnavailable
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.forming import plans
 from valkey_bootstrap.operations.forming.plans import plan_with, prepared
-from valkey_bootstrap.operations.maintain.restart import RollingRestart, lone_primaries, refuse_unhealthy, restart_order
+from valkey_bootstrap.operations.maintain.restart import (
+    RollingRestart,
+    refuse_unhealthy,
+    restart_steps,
+)
 from valkey_bootstrap.operations.observe.status import Status, make_status
-from valkey_bootstrap.operations.reshape.failover import best_replica
 from valkey_bootstrap.operations.security.protection import write_configuration
 from valkey_bootstrap.operations.servers.programs import Succession
 from valkey_bootstrap.operations.servers.unsaved_settings import warn_of_losses
@@ -101,7 +104,7 @@ async def upgrade(
         survey = await _survey_servers(upgraded, target, clients)
         old = await _with_old_server(cluster)
         _refuse_unsafe(change, survey, lacks_server=old is None or _needs_other_server(cluster.record, survey))
-        steps = _describe_steps(survey)
+        steps = restart_steps(survey.plan, survey.outdated, survey.views)
         if survey.outdated:
             survey.succession.warn_if_irreversible(reporter)
         server = str(survey.plan.server)
@@ -207,22 +210,6 @@ def _refuse_unsafe(change: Change[Managed], survey: _Survey, *, lacks_server: bo
 
 def _file_names(paths: Collection[str]) -> set[str]:
     return {PurePath(path).name for path in paths}
-
-
-def _describe_steps(survey: _Survey) -> tuple[tuple[str, str], ...]:
-    """Return the nodes in the order in which they restart, each with what happens to it."""
-    views = survey.views
-    at_once, following = restart_order(survey.outdated, views)
-    alone = lone_primaries(survey.plan, survey.outdated, views)
-
-    def describe(name: str) -> str:
-        if name in alone:
-            return "restarts in place: it has no replica, so its slots are away for 2 s and the time to load its data"
-        if name in at_once or not answering_nodes(views)[name].myself.slots:
-            return "restarts"
-        return f"hands over to {best_replica(name, views) or 'its replica'}, and restarts"
-
-    return tuple((name, describe(name)) for name in (*at_once, *following))
 
 
 async def _check_restarts(after: RollingRestart, survey: _Survey) -> None:

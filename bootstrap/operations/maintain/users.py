@@ -35,10 +35,12 @@ from valkey_bootstrap.operations.servers.unsaved_users import (
     LOST_USERS_FILE,
     NodeUsers,
     compare_users,
+    kind_of_change,
     restoring_advice,
     warn_of_replaced_users,
 )
 from valkey_bootstrap.operations.state.frame import Change, changing
+from valkey_bootstrap.operations.state.preview import Preview, Step
 from valkey_bootstrap.operations.state.table import Intent
 from valkey_bootstrap.planning.configuration import ACL_FILE, CONFIG_FILE
 from valkey_bootstrap.planning.plan import Plan
@@ -68,6 +70,30 @@ async def set_users(
         async with _with_a_running_server(change, timeout) as restart:
             await _replace_users(restart, acl, user or restart.cluster.spec.user or DEFAULT_USER)
         return await with_stored_login(await change.cluster.refreshed())
+
+
+async def preview_users(deployment: Deployment, acl: str, user: str | None, reporter: Reporter) -> Preview:
+    """Do the checks of `set_users`, and return the users that would change."""
+    own = _own(deployment)
+    with_user(own.spec, Login(acl=acl))
+    line_numbers(acl)
+    async with changing(own, Intent("set --acl-file"), reporter, dry_run=True) as change:
+        cluster = change.cluster
+        _check_new_user(cluster, user)
+        if not cluster.record.running:
+            message = f'no server of "{cluster.name}" runs, and only a server can check the users'
+            raise Conflict(message, code="not-running", hint=f"start them first: {cluster.command('start')}")
+        async with cluster.clients() as clients:
+            running = clients.only(cluster.record.running)
+            await require_answers(cluster, running)
+            before = await compare_users(cluster, running.names[0], running)
+            _, wanted = await _users_of_file(cluster, running, before, acl, user or cluster.spec.user or DEFAULT_USER)
+    return Preview(cluster.name, _user_steps(before.present, wanted))
+
+
+def _user_steps(old: Users, new: Users) -> tuple[Step, ...]:
+    users = NodeUsers(present=new, saved=old, written=old)
+    return tuple(Step(name, f"is {kind_of_change(users, name)}") for name in users.changed)
 
 
 def _check_new_user(cluster: Managed, user: str | None) -> None:
@@ -118,8 +144,7 @@ async def _replace_users(restart: RollingRestart, acl: str, user: str) -> None:
     compared = {name: await compare_users(cluster, name, running) for name in running.names}
     before = compared[running.names[0]]
     old_user = cluster.spec.user or DEFAULT_USER
-    written = named_users(acl) | missing_users(acl, user, before.to_store[old_user])
-    wanted = await _tried_users(cluster, running, written, line_numbers(acl), user, before.present[old_user])
+    written, wanted = await _users_of_file(cluster, running, before, acl, user)
     await cluster.runtime.store_secrets(cluster.name, {LOST_USERS_FILE: b""})
     await warn_of_replaced_users(cluster, compared, wanted, change.reporter)
 
@@ -142,6 +167,15 @@ async def _replace_users(restart: RollingRestart, acl: str, user: str) -> None:
             await store_users(cluster, plan, running, written)
             await cluster.runtime.store_secrets(cluster.name, given_acl_mark(acl))
     await _prove_login(replace(restart, cluster=cluster, plan=plan), switched=user != old_user)
+
+
+async def _users_of_file(
+    cluster: Managed, running: Clients, before: NodeUsers, acl: str, user: str
+) -> tuple[Users, Users]:
+    """Return the users that an ACL file leads to: as they are written, and as servers list them."""
+    old_user = cluster.spec.user or DEFAULT_USER
+    written = named_users(acl) | missing_users(acl, user, before.to_store[old_user])
+    return written, await _tried_users(cluster, running, written, line_numbers(acl), user, before.present[old_user])
 
 
 async def _check_nodes(cluster: Managed, plan: Plan, running: Clients) -> None:
@@ -219,6 +253,28 @@ async def keep_users(deployment: Deployment, ref: str | int | None, reporter: Re
                     await give_users(running, model.present)
                 await store_users(cluster, plan, running, users)
         return cluster
+
+
+async def preview_keep_users(deployment: Deployment, ref: str | int | None, reporter: Reporter) -> Preview:
+    """Do the checks of `keep_users`, and return how the stored users would change."""
+    async with changing(_own(deployment), Intent("set --keep-users"), reporter, dry_run=True) as change:
+        cluster = change.cluster
+        if not cluster.record.running:
+            raise await _nothing_runs(cluster)
+        async with cluster.clients() as clients:
+            running = clients.only(cluster.record.running)
+            await require_answers(cluster, running)
+            compared = {name: await compare_users(cluster, name, running) for name in running.names}
+            model = compared[running.names[0]] if ref is None else await _of_node(cluster, compared, ref)
+            await _check_own_user(cluster, running, model)
+    disputed = disputed_names({name: users.present for name, users in compared.items()})
+    steps = {name: f"was {kind_of_change(model, name)} by hand, which is stored" for name in model.changed}
+    for name in disputed:
+        if ref is None:
+            steps[name] = "is not stored, since the nodes differ in it"
+        else:
+            steps[name] = f"becomes on all nodes what it is on {ref}"
+    return Preview(cluster.name, tuple(Step(name, text) for name, text in sorted(steps.items())))
 
 
 async def _nothing_runs(cluster: Managed) -> Conflict:

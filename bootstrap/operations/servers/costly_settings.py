@@ -79,6 +79,15 @@ async def weigh(cluster: Managed, new: NewSettings, reporter: Reporter, *, timeo
                 await write_anew(files, cluster, running, reporter)
 
 
+async def weigh_running(cluster: Managed, new: NewSettings, reporter: Reporter) -> None:
+    """Do what `weigh` does, for a dry run: no server is started, and no file is written."""
+    recorded = Case(cluster.spec.settings, len(cluster.nodes), cluster.spec.replicas_each)
+    async with cluster.clients() as clients:
+        census = await take_census(clients.only(cluster.record.running))
+        cases = await _cases(recorded, census, cluster, clients)
+    _refuse_or_warn([new.applied_to(case) for case in cases], new, reporter)
+
+
 async def _cases(recorded: Case, census: Census, cluster: Managed, clients: Clients) -> list[Case]:
     """Return each server with the settings that it has now, and with those of its next start."""
     present, _ = await run_per_node(census, partial(read_settings, clients=clients, keys=judged_settings()))

@@ -8,7 +8,7 @@ from contextlib import suppress
 from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.guard import is_secret_name
 from valkey_bootstrap.operations.servers.saving import cannot_save, shows_full_disk, switch_on_appending
-from valkey_bootstrap.operations.servers.unsaved_users import warn_of_lost_users
+from valkey_bootstrap.operations.servers.unsaved_users import foretell_lost_users, warn_of_lost_users
 from valkey_bootstrap.operations.state.cluster_state import ClusterState
 from valkey_bootstrap.operations.state.frame import Change
 from valkey_bootstrap.planning.configuration import (
@@ -139,6 +139,22 @@ async def warn_of_losses(
     found = await set_by_hand(change.cluster, change.state, stopping, needs_disk=restarts)
     await _save_as_recorded(change, stopping, found)
     await warn_of_lost_users(change.cluster, stopping, change.reporter)
+    _warn_of_lost_settings(change, found, replaced)
+
+
+async def foretell_losses(change: Change[Managed], stopping: Clients, replaced: Collection[str] = ()) -> None:
+    """Name what `warn_of_losses` would, for a dry run. Nothing is saved."""
+    cluster = change.cluster
+    # The servers rewrite their configuration files to show their settings, which no other command must meet.
+    async with cluster.runtime.claim(cluster.name):
+        found = await set_by_hand(cluster, change.state, stopping)
+        await foretell_lost_users(cluster, stopping, change.reporter)
+    _warn_of_lost_settings(change, found, replaced)
+
+
+def _warn_of_lost_settings(
+    change: Change[Managed], found: Mapping[str, Mapping[str, str]], replaced: Collection[str]
+) -> None:
     lost = {key: value for values in found.values() for key, value in values.items() if key not in replaced}
     if lost:
         was, it = ("was", "it") if len(lost) == 1 else ("were", "them")

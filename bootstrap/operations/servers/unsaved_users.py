@@ -87,10 +87,28 @@ async def compare_all(cluster: Managed, clients: Clients) -> dict[str, NodeUsers
 
 async def warn_of_lost_users(cluster: Managed, stopping: Clients, reporter: Reporter) -> None:
     """Name the changes of users that servers lose when they stop."""
-    losing = {name: users for name, users in (await compare_all(cluster, stopping)).items() if users.changed}
+    losing = await _changed_users(cluster, stopping)
     if losing:
-        keep = f"to keep such changes, first run `valkey-bootstrap set {cluster.name} --keep-users`"
-        await _warn(cluster, losing, keep, reporter)
+        await _warn(cluster, losing, _how_to_keep(cluster), reporter)
+
+
+async def foretell_lost_users(cluster: Managed, stopping: Clients, reporter: Reporter) -> None:
+    """Name what `warn_of_lost_users` would, for a dry run. No file is written."""
+    losing = await _changed_users(cluster, stopping)
+    if losing:
+        reporter.warn(f"{_loss_text(losing)}; {_how_to_keep(cluster)}")
+
+
+async def _changed_users(cluster: Managed, clients: Clients) -> dict[str, NodeUsers]:
+    return {name: users for name, users in (await compare_all(cluster, clients)).items() if users.changed}
+
+
+def _how_to_keep(cluster: Managed) -> str:
+    return f"to keep such changes, first run `valkey-bootstrap set {cluster.name} --keep-users`"
+
+
+def _loss_text(losing: Mapping[str, NodeUsers]) -> str:
+    return f"changes of users on {listing(list(losing), 3)} will be lost: {describe_changes(losing)}"
 
 
 async def warn_of_replaced_users(
@@ -115,8 +133,7 @@ async def _warn(cluster: Managed, losing: Mapping[str, NodeUsers], advice: str, 
     except RuntimeUnavailable as error:
         # A full disk must not keep servers from stopping.
         restoring = f"they cannot be brought back: {error.message}"
-    where = listing(list(losing), 3)
-    reporter.warn(f"changes of users on {where} will be lost: {describe_changes(losing)}; {advice}; {restoring}")
+    reporter.warn(f"{_loss_text(losing)}; {advice}; {restoring}")
 
 
 def _with_all_changes(cluster: Managed, by_node: Mapping[str, NodeUsers]) -> Users:

@@ -179,8 +179,11 @@ def loading_advice(name: str, sources: Collection[str]) -> str:
     """Say how to load the rest of a new cluster's data. Of a cluster of e9f1d8c, the sources are not known."""
     if not sources:
         return "repeat `create` with its --from"
-    command = shlex.join(["valkey-bootstrap", "create", name, *(f"--from={source}" for source in sources)])
-    return f"finish it: `{command}`"
+    return f"finish it: `{loading_command('create', name, sources)}`"
+
+
+def loading_command(verb: str, name: str, sources: Collection[str]) -> str:
+    return shlex.join(["valkey-bootstrap", verb, name, *(f"--from={source}" for source in sources)])
 
 
 def _two_passwords(name: str, newest: str | None) -> Lasting:

@@ -8,7 +8,7 @@ checks that the data has arrived.
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import asdict, dataclass, field
 from typing import Any, NamedTuple
@@ -19,6 +19,7 @@ from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.state.cluster_state import loading_subject
 from valkey_bootstrap.operations.state.frame import changing
+from valkey_bootstrap.operations.state.preview import Preview, Step
 from valkey_bootstrap.operations.state.table import Intent
 from valkey_bootstrap.operations.transfer.check_script import check_permissions, check_script
 from valkey_bootstrap.operations.transfer.command_table import CommandTable
@@ -43,12 +44,12 @@ from valkey_bootstrap.operations.transfer.survey import Commands, Data, Snapshot
 from valkey_bootstrap.planning.layout import Layout
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
 from valkey_bootstrap.planning.site import ServerInfo
-from valkey_bootstrap.planning.slots import SlotRange
+from valkey_bootstrap.planning.slots import SlotRange, gaps
 from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.reconcile.abilities import with_formats
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment
-from valkey_bootstrap.reconcile.rules.views import NodeView, Silent
+from valkey_bootstrap.reconcile.rules.views import NodeView, Silent, answering_nodes
 from valkey_bootstrap.reconcile.tuning import read_settings
 
 
@@ -98,19 +99,47 @@ class LoadOptions:
 
 async def load(deployment: Deployment, sources: Sources, reporter: Reporter, options: LoadOptions) -> Loaded:
     """Check all sources against every primary, and then load them."""
-    intent = Intent("load", loading_subject(await sources.full_names()))
-    async with changing(deployment, intent, reporter) as change:
-        cluster = change.cluster
-        async with cluster.clients() as clients:
-            await _refuse_blind_user(clients)
-            owners = await with_formats(await slot_owners(cluster, clients), clients)
-            targets = [await _read_target(name, view, clients) for name, view in owners.items()]
-        data = await sources.read(reporter, options.timeout)
-        for target in targets:
-            refuse_unfit(data, target)
-        result = await fill(cluster, data, reporter, options)
+    async with changing(deployment, await _intent(sources), reporter) as change:
+        data = await _read_fitting(change.cluster, sources, reporter, options.timeout)
+        result = await fill(change.cluster, data, reporter, options)
         await change.note_data_loaded()
     return result
+
+
+async def preview_load(deployment: Deployment, sources: Sources, reporter: Reporter, options: LoadOptions) -> Preview:
+    """Do the checks of `load`, and return what it would load."""
+    async with changing(deployment, await _intent(sources), reporter, dry_run=True) as change:
+        data = await _read_fitting(change.cluster, sources, reporter, options.timeout)
+        await check_commands(change.cluster, data, reporter, options)
+    return Preview(deployment.name, tuple(loading_steps(data)))
+
+
+def loading_steps(data: Data) -> Iterator[Step]:
+    for part in data.parts:
+        if isinstance(part, Commands):
+            yield Step(part.name, f"run {plural(part.outline.total, 'command')}")
+            continue
+        for snapshot, contents in part.files.items():
+            text = f"load {plural(contents.keys.total(), 'key')}"
+            if snapshot.functions:
+                text += f" and {plural(len(snapshot.functions), 'function library', 'function libraries')}"
+            yield Step(snapshot.name, text)
+
+
+async def _intent(sources: Sources) -> Intent:
+    return Intent("load", loading_subject(await sources.full_names()))
+
+
+async def _read_fitting(cluster: Deployment, sources: Sources, reporter: Reporter, timeout: float) -> Data:
+    """Return the data of some sources. Raises `UsageError` unless every primary can take it."""
+    async with cluster.clients() as clients:
+        await _refuse_blind_user(clients)
+        owners = await with_formats(await slot_owners(cluster, clients), clients)
+        targets = [await _read_target(name, view, clients) for name, view in owners.items()]
+    data = await sources.read(reporter, timeout)
+    for target in targets:
+        refuse_unfit(data, target)
+    return data
 
 
 async def _refuse_blind_user(clients: Clients) -> None:
@@ -134,8 +163,7 @@ async def fill(cluster: Deployment, data: Data, reporter: Reporter, options: Loa
     async with cluster.clients() as clients, AsyncExitStack() as stack:
         shards = await _find_shards(cluster, clients, options.emptied)
         primaries = Primaries(clients, {name: shard.slots for name, shard in shards.items()}, options.timeout)
-        table = await CommandTable.read(primaries, {name for each in data.scripts for name in each.outline.commands})
-        filling = _Filling(cluster, primaries, table, reporter, options)
+        filling = _Filling(cluster, primaries, await _command_table(primaries, data), reporter, options)
         if options.emptied is None:
             await filling.check(data)
         if has_large_values(data):
@@ -148,6 +176,23 @@ async def fill(cluster: Deployment, data: Data, reporter: Reporter, options: Loa
         hint = f"correct and load only these: {'; '.join(filling.failures)}"
         raise NodeFailed(message, code="refused", hint=hint)
     return filling.result
+
+
+async def check_commands(cluster: Deployment, data: Data, reporter: Reporter, options: LoadOptions) -> None:
+    """Do only the first step of `fill`: raise an error for what the servers will refuse.
+
+    One running server is enough for that, since it is not asked about keys.
+    """
+    async with cluster.clients() as clients:
+        nodes = answering_nodes(await clients.poll_patiently())
+        if not nodes:
+            return
+        primaries = Primaries(clients, {min(nodes): gaps(())}, options.timeout)
+        await _Filling(cluster, primaries, await _command_table(primaries, data), reporter, options).check(data)
+
+
+async def _command_table(primaries: Primaries, data: Data) -> CommandTable:
+    return await CommandTable.read(primaries, {name for each in data.scripts for name in each.outline.commands})
 
 
 class _Shard(NamedTuple):
@@ -214,7 +259,7 @@ class _Filling:
         if self.options.disposable:
             return f"{cause}, and begin again"
         if self.options.first_data and sequel.has_run_commands:
-            return f"{cause}; then delete the cluster, and begin again: {self.cluster.command('delete')}"
+            return f"{cause}; then delete its keys, and load the data anew: {self.cluster.command('reset')}"
         return sequel.advice(error, cause)
 
     async def _load_part(self, part: Snapshots | Commands, sequel: Sequel) -> None:

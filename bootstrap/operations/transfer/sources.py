@@ -21,10 +21,14 @@ from valkey_bootstrap.reconcile.deployment import Access
 
 @dataclass(slots=True)
 class Sources:
-    """Paths of files and folders, or HOST:PORT and URLs of servers, to which `access` connects."""
+    """Paths of files and folders, or HOST:PORT and URLs of servers, to which `access` connects.
+
+    `was_loaded` says that their cluster has taken the data before, so that it needs no checks the next time.
+    """
 
     places: Sequence[str] = field(repr=False)
     access: Access
+    was_loaded: bool = False
     _data: Data | None = None
 
     async def full_names(self) -> tuple[str, ...]:

@@ -38,12 +38,15 @@ def prepare_network(api: APIClient, images: Images, plan: Plan, owner: int | Non
     facts = _facts(images, plan)
     if existing is None:
         created_at = datetime.now(UTC).isoformat()
+        sources = plan.sources
         for record in list_records(api, plan.name):
             # Only the network was removed. The cluster is older than this process.
             created_at = record.created_at
             owner = None
+            sources = record.sources
+        recorded = replace(fill_symbols(plan, facts), sources=sources)
         with engine_errors(f"create the network {plan.network.name}"):
-            _make_network(api, plan.network, fill_symbols(plan, facts), created_at, owner)
+            _make_network(api, plan.network, recorded, created_at, owner)
     return facts
 
 

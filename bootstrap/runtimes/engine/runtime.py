@@ -28,7 +28,7 @@ from valkey_bootstrap.planning.plan import Facts, Plan, PlannedNode
 from valkey_bootstrap.planning.site import EnginePlace, ServerInfo, Site
 from valkey_bootstrap.planning.spec import DEFAULT_IMAGE, Pull
 from valkey_bootstrap.runtimes.base import NOTHING, STOP_SECONDS, Action, Record, Secrets, Vantage
-from valkey_bootstrap.runtimes.claims import claimed, default_root
+from valkey_bootstrap.runtimes.claims import claimed, root_of
 from valkey_bootstrap.runtimes.dialling import LocalVantage
 from valkey_bootstrap.runtimes.ending import await_end
 from valkey_bootstrap.runtimes.engine import locks
@@ -92,7 +92,7 @@ class EngineRuntime:
         pull: Pull = "missing",
         owner: int | None = None,
     ) -> None:
-        self._root = Path(root).expanduser().absolute() if root is not None else default_root()
+        self._root = root_of(root)
         self._given_image = image
         self._pull = pull
         self._owner = owner

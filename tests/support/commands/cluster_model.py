@@ -98,8 +98,8 @@ class ClusterModel:
         outcome = self.world.attempt(lambda: action(*words), killed) or "killed"
         self.history.append(outcome)
         if (verb, outcome) == ("reset", "killed"):
-            # No command line can finish a reset, so the program has to call it again.
-            assert self.take("reset") == "done", str(self)
+            # Only the same reset finishes one that was killed.
+            assert self.take(step) in ("done", "refused"), str(self)
         return outcome
 
     def _run(self, verb, *words):
@@ -144,13 +144,14 @@ class ClusterModel:
     def _load(self, source):
         outcome = self._run("load", self.stage.write_source(source))
         if outcome == "done":
-            # Without append-only files, a crash may lose what was written since the last snapshot.
-            if all(server.settings["appendonly"] == "yes" for server in self.world.servers):
-                self.keys |= SOURCES[source]
+            self._expect_keys_of(source)
             self.half_loaded &= source != "seed"
         return outcome
 
-    def _reset(self):
+    def _reset(self, *words):
+        if words:
+            return self._reset_by_command(*words)
+
         async def reset_as_planned():
             await reset(await _deployment(), self.first_plan, Reporter(NAME), timeout=SECONDS)
 
@@ -162,6 +163,22 @@ class ClusterModel:
             self.keys = kept
             return "refused"
         return outcome
+
+    def _reset_by_command(self, flag, source):
+        self.keys, kept = {}, self.keys
+        outcome = self._run("reset", flag, self.stage.write_source(source))
+        assert outcome != "failed", str(self)
+        if outcome == "refused":
+            self.keys = kept
+            return outcome
+        self.half_loaded = False
+        self._expect_keys_of(source)
+        return outcome
+
+    def _expect_keys_of(self, source):
+        # Without append-only files, a crash may lose what was written since the last snapshot.
+        if all(server.settings["appendonly"] == "yes" for server in self.world.servers):
+            self.keys |= SOURCES[source]
 
     def _serve(self):
         """Stop the servers, as the end of their container does, and run `serve` until the cluster is up."""
@@ -237,8 +254,8 @@ class ClusterModel:
         advice = _first_advice(world, status)
         while advice is not None:
             assert len(pasted) < ROUNDS_OF_ADVICE, "\n".join([str(self), "The advice:", *pasted])
-            if advice.startswith("delete "):
-                return "deleted"
+            if advice.startswith("reset "):
+                return "begun anew"
             done = world(*shlex.split(advice))
             pasted.append(f"$ {advice}\n{done.stderr}")
             advice = _next_advice(world, done)

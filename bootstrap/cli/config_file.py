@@ -1,0 +1,86 @@
+"""Reads the file of ``--config``, which describes a cluster for a whole team."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from valkey_bootstrap.cli.given_files import read_config
+from valkey_bootstrap.errors import UsageError
+from valkey_bootstrap.planning.spec import SPEC_FLAGS, parse_spec
+from valkey_bootstrap.planning.text import listing
+
+
+@dataclass(frozen=True, slots=True)
+class ConfigFile:
+    """What a configuration file says.
+
+    Args:
+        fields: the fields of a specification. They are not checked yet, since flags may replace them.
+        sources: the data of the cluster, as a command in this folder has to name it. None if the file names none.
+        warnings: one for each line that has no effect.
+    """
+
+    path: Path
+    fields: Mapping[str, Any]
+    sources: tuple[str, ...] | None
+    warnings: tuple[str, ...]
+
+    @classmethod
+    def read(cls, path: Path) -> ConfigFile:
+        fields, warnings = read_config(path)
+        if "state_root" in fields:
+            raise UsageError(
+                f"`{path}` cannot set state_root: commands without this file would not find the cluster",
+                code="bad-config",
+                hint="use --state-root or VALKEY_BOOTSTRAP_STATE_ROOT instead",
+            )
+        sources = None
+        if "from" in fields:
+            sources = _sources(path, fields.pop("from"))
+        return cls(path, fields, sources, warnings)
+
+    def only(self, names: Collection[str]) -> ConfigFile:
+        """Return the file without the other fields, of which a warning tells. Unknown ones stay, and are refused."""
+        others = [name for name in self.fields if name in SPEC_FLAGS and name not in names]
+        fields = {name: value for name, value in self.fields.items() if name not in others}
+        if self.sources:
+            others.append("from")
+        warnings = self.warnings
+        if others:
+            warnings = (*warnings, f"these fields of `{self.path}` have no effect here: {listing(others, 20)}")
+        return ConfigFile(self.path, fields, None, warnings)
+
+    def cluster_name(self) -> str:
+        """Return the name of the cluster, "" if the file has none.
+
+        Raises:
+            SpecError: the file has unknown fields. One of them may be a mistyped `name`.
+        """
+        relevant = {name: value for name, value in self.fields.items() if name == "name" or name not in SPEC_FLAGS}
+        spec = parse_spec(relevant)
+        return spec.name if "name" in self.fields else ""
+
+
+def _sources(file: Path, value: Any) -> tuple[str, ...]:
+    places = value if isinstance(value, list) else [value]
+    if not all(isinstance(place, str) and place and "\0" not in place for place in places):
+        hint = 'write from = "seed.txt", or from = ["dump.rdb", "seed.txt"]'
+        raise UsageError(f"`from` in `{file}` is neither a path nor a list of paths", code="bad-config", hint=hint)
+    # A pipe is in no folder.
+    folder = Path(os.path.realpath(file)).parent if file.is_file() else Path.cwd()
+    return tuple(_seen_from_here(place, folder) for place in places)
+
+
+def _seen_from_here(place: str, folder: Path) -> str:
+    """Return a source with the path that it has outside of the file's folder. Other sources stay as they are."""
+    path = folder / os.path.expanduser(place)  # noqa: PTH111 - `Path` raises an error for an unknown user
+    is_server_or_input = ":" in place or place == "-"
+    if is_server_or_input and not os.path.lexists(path):
+        return place
+    if path.is_relative_to(Path.cwd()) and not is_server_or_input:
+        return str(path.relative_to(Path.cwd()))
+    return str(path)

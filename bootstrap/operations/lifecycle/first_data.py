@@ -1,0 +1,23 @@
+"""Reads the data with which a cluster begins: at its creation, and after a reset."""
+
+from __future__ import annotations
+
+from valkey_bootstrap.events import Reporter
+from valkey_bootstrap.operations.servers.programs import with_format
+from valkey_bootstrap.operations.transfer.fit import Target, refuse_unfit
+from valkey_bootstrap.operations.transfer.sources import Sources
+from valkey_bootstrap.operations.transfer.survey import Data
+from valkey_bootstrap.planning.plan import Plan
+from valkey_bootstrap.planning.server_facts import is_untested
+from valkey_bootstrap.runtimes.base import Runtime
+
+
+async def read_for_plan(sources: Sources, plan: Plan, runtime: Runtime, reporter: Reporter, timeout: float) -> Data:
+    """Return the data of some sources. Raises `UsageError` unless the planned servers, which need not run, take it."""
+    data = await sources.read(reporter, timeout)
+    server = plan.server
+    if data.snapshots and is_untested(server):
+        server = await with_format(server, runtime)
+    has_modules = server.brings_modules or any(node.modules for node in plan.nodes)
+    refuse_unfit(data, Target(server, plan.spec.settings, has_modules))
+    return data

@@ -1,0 +1,28 @@
+"""The result of a dry run: the steps that a command would take."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+from valkey_bootstrap.planning.plan import FORMAT_VERSION
+
+
+class Step(NamedTuple):
+    """What a command would do to a node, a setting, a user or a source, in words."""
+
+    subject: str
+    text: str
+
+
+@dataclass(frozen=True, slots=True)
+class Preview:
+    """The steps of a command that has passed its checks, in their order. `name` is that of the cluster."""
+
+    name: str
+    steps: tuple[Step, ...]
+
+    def as_dict(self) -> dict[str, Any]:
+        """Return the JSON form."""
+        steps = [step._asdict() for step in self.steps]
+        return {"format_version": FORMAT_VERSION, "name": self.name, "dry_run": True, "steps": steps}

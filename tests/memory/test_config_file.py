@@ -1,0 +1,82 @@
+"""One configuration file names the cluster and its data for all commands."""
+
+import click
+import pytest
+
+from valkey_bootstrap.cli.app import VERBS, cli
+from valkey_bootstrap.cli.config_file import ConfigFile
+
+
+@pytest.fixture
+def file(tmp_path):
+    project = tmp_path / "project"
+    project.mkdir()
+    (project / "seed.txt").write_text("SET seed 1\n")
+    (project / "valkey.toml").write_text('name = "shop"\nnodes = 3\nfrom = "seed.txt"\n')
+    return project / "valkey.toml"
+
+
+def names(command):
+    return command.ok("list", "--quiet").split()
+
+
+def test_every_command_that_takes_a_cluster_takes_the_file():
+    for verb in VERBS:
+        flags = {flag for each in cli.get_command(click.Context(cli), verb).params for flag in each.opts}
+        assert ("--config" in flags) == ("--cluster" in flags), verb
+
+
+def test_the_file_says_which_cluster_and_which_data(command, file):
+    command.ok("create", "other", "--nodes", 1)
+    assert "Ran 1 command" in command("create", "--config", file).stderr
+    assert command.json("status", "--config", file)["name"] == "shop"
+    assert command.json("status", "other", "--config", file)["name"] == "other"
+    (file.parent / "more.txt").write_text("SET more 1\n")
+    file.write_text('name = "shop"\nfrom = ["seed.txt", "more.txt"]\n')
+    assert command.json("reset", "--config", file)["sources"] == [
+        str(file.parent / "seed.txt"),
+        str(file.parent / "more.txt"),
+    ]
+    command.ok("delete", "--config", file)
+    assert names(command) == ["other"]
+
+
+def test_a_flag_replaces_the_data_of_the_file(command, file, tmp_path):
+    (tmp_path / "own.txt").write_text("SET own 1\n")
+    command.ok("create", "--config", file, "--from", tmp_path / "own.txt")
+    assert command.json("reset", "shop")["sources"] == [str(tmp_path / "own.txt")]
+
+
+def test_the_variable_of_the_file_counts_only_for_new_clusters(command, file, monkeypatch):
+    command.ok("create", "other", "--nodes", 1)
+    monkeypatch.setenv("VALKEY_BOOTSTRAP_CONFIG", str(file))
+    assert command.json("status")["name"] == "other"
+    assert "(which-cluster)" in command.fails(2, "reset")
+
+
+def test_nothing_is_deleted_if_the_file_may_mean_another_cluster(command, file, monkeypatch):
+    command.ok("create", "--nodes", 1)
+    file.write_text('nmae = "shop"\n')
+    assert "did you mean name?" in command.fails(2, "delete", "--config", file)
+    file.write_text('name = "shop"\n')
+    monkeypatch.setenv("VALKEY_BOOTSTRAP_NAME", "valkey")
+    assert "(which-cluster)" in command.fails(2, "delete", "--config", file)
+    assert names(command) == ["valkey"]
+
+
+def test_servers_among_the_sources_stay_as_they_are(file):
+    file.write_text('from = ["db:6379", "redis://db/1", "/seed.rdb", "../seed.txt"]\n')
+    assert ConfigFile.read(file).sources == ("db:6379", "redis://db/1", "/seed.rdb", f"{file.parent}/../seed.txt")
+
+
+@pytest.mark.parametrize("value", ["1", '""', '["a", 2]', "{ a = 1 }"])
+def test_from_has_to_be_text(command, file, value):
+    file.write_text(f"from = {value}\n")
+    assert "(bad-config)" in command.fails(2, "create", "--config", file)
+
+
+def test_an_exported_file_follows_it_and_says_what_it_leaves_out(command, file):
+    done = command("export", "--format", "compose", "--config", file)
+    assert "  shop:" in done.stdout
+    assert "NODES: 3" in done.stdout
+    assert "have no effect here: from" in done.stderr

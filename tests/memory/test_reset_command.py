@@ -1,0 +1,79 @@
+"""`reset` brings back the data that a cluster was created from, and deletes nothing if it cannot."""
+
+import pytest
+
+
+@pytest.fixture
+def seed(tmp_path):
+    file = tmp_path / "seed.txt"
+    file.write_text("SET seed 1\n")
+    return file
+
+
+def keys(command):
+    nodes = command.servers.simulation.nodes.values()
+    return {key for node in nodes for key in node.data.get("db0", ())}
+
+
+def test_it_reads_the_sources_anew_from_any_folder(command, seed, monkeypatch):
+    monkeypatch.chdir(seed.parent)
+    command.ok("create", "shop", "--nodes", 3, "--from", "seed.txt")
+    command.fill()
+    seed.write_text("SET newer 1\n")
+    monkeypatch.chdir("/")
+    assert command.json("reset", "shop")["sources"] == [str(seed)]
+    assert keys(command) == {"newer"}
+
+
+def test_what_scale_and_set_have_changed_stays(command, seed):
+    command.ok("create", "shop", "--nodes", 3, "--from", seed)
+    command.ok("scale", "--nodes", 4)
+    command.ok("set", "timeout=300")
+    command.fill()
+    command.ok("reset", "shop")
+    assert keys(command) == {"seed"}
+    assert [bool(node["slots"]) for node in command.json("status")["nodes"]] == [True] * 4
+    assert command.json("set")["settings"]["timeout"] == "300"
+
+
+def test_other_data_counts_only_once(command, seed, tmp_path):
+    (tmp_path / "other.txt").write_text("SET other 1\n")
+    command.ok("create", "shop", "--nodes", 3, "--from", seed)
+    for flags, expected in ((("--from", tmp_path / "other.txt"), {"other"}), (("--empty",), set()), ((), {"seed"})):
+        command.ok("reset", "shop", *flags)
+        assert keys(command) == expected
+
+
+def test_a_cluster_that_was_created_empty_needs_no_flag(command):
+    command.ok("create", "shop", "--nodes", 3)
+    command.fill()
+    command.ok("reset", "shop")
+    assert keys(command) == set()
+
+
+@pytest.mark.parametrize("words", [(), ("127.0.0.1:6379",)])
+def test_only_its_name_says_which_cluster(command, monkeypatch, words):
+    command.ok("create", "shop", "--nodes", 3)
+    command.fill()
+    monkeypatch.setenv("VALKEY_BOOTSTRAP_NAME", "shop")
+    assert "(which-cluster)" in command.fails(2, "reset", *words)
+    assert command.kept()
+
+
+def test_a_source_that_is_gone_costs_no_key(command, seed):
+    command.ok("create", "shop", "--nodes", 3, "--from", seed)
+    seed.unlink()
+    error = command.fails(2, "reset", "shop")
+    assert "`valkey-bootstrap reset shop --from SOURCE`" in error
+    assert "`valkey-bootstrap reset shop --empty`" in error
+    assert keys(command) == {"seed"}
+    assert not command.json("status")["unfinished"]
+
+
+def test_a_reset_that_is_killed_leaves_no_cluster_that_seems_ready(command, seed):
+    command.ok("create", "shop", "--nodes", 3, "--from", seed)
+    assert command.killed_after(9, "reset", "shop")
+    assert "not loaded completely" in command.json("status")["unfinished"]
+    assert f"`valkey-bootstrap reset shop --from={seed}`" in command.fails(4, "create", "shop", "--from", seed)
+    command.ok("reset", "shop")
+    assert (keys(command), bool(command.json("status")["unfinished"])) == ({"seed"}, False)

@@ -1,0 +1,71 @@
+"""What people type from habit works, and `--help` offers nothing else."""
+
+import json
+import re
+
+import click
+import pytest
+
+from valkey_bootstrap.cli.app import HEADINGS, VERBS, cli
+
+
+@pytest.mark.parametrize("verb", VERBS)
+def test_the_flags_that_people_expect(verb):
+    parameters = cli.get_command(click.Context(cli), verb).params
+    flags = {flag for each in parameters for flag in each.opts}
+    has_json = any("--output" in each.opts and "json" in each.type.choices for each in parameters)
+    takes_nodes = any(
+        isinstance(each, click.Argument) and "NODE" in each.metavar for each in parameters if each.metavar
+    )
+    assert ("--json" in flags) == has_json
+    assert "--node" in flags or not takes_nodes
+
+
+def test_json(command):
+    command.ok("--nodes", 3)
+    assert json.loads(command.ok("status", "--json")) == command.json("status")
+    assert "cannot be combined" in command.fails(2, "create", "--json", "--output", "env")
+
+
+@pytest.mark.parametrize("word", ["--json", "--config", "--dry-run"])
+def test_new_flags_stay_arguments_of_the_command_that_is_sent(command, word):
+    command.ok("--nodes", 1)
+    command.ok("call", "SET", "key", word)
+    (node,) = command.servers.simulation.nodes.values()
+    assert node.data["db0"] == {"key": word}
+
+
+def test_a_node_by_its_flag(command):
+    command.ok("create", "shop", "--nodes", 6)
+    command.ok("create", "other", "--nodes", 1)
+    assert command.json("failover", "--node", "shop3")["nodes"][3]["role"] == "primary"
+    assert command.json("kill", "--node", "shop4", "shop5")["nodes"] == ["shop5", "shop4"]
+    command.ok("heal", "shop")
+    assert len(command.json("remove-node", "--node", "shop5", "--fewer-replicas")["nodes"]) == 5
+    assert "one node is expected" in command.fails(2, "failover", "shop0", "--node", "shop1")
+
+
+def test_load_takes_the_cluster_first_unless_a_file_has_its_name(command, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "seed.txt").write_text("SET seed 1\n")
+    command.ok("create", "shop", "--nodes", 1)
+    assert command.json("load", "shop", "seed.txt")["commands"] == 1
+    (tmp_path / "shop").write_text("SET shop 1\n")
+    assert command.json("load", "shop", "seed.txt")["commands"] == 2
+
+
+def test_the_help_begins_with_all_commands_under_headings(command):
+    text = command.ok("--help")
+    assert re.findall(r"^(\w+):$", text, re.MULTILINE) == [*HEADINGS, "Options", "Examples"]
+    assert re.findall(r"^  ([a-z-]+)  ", text.partition("Options:")[0], re.MULTILINE) == list(VERBS)
+
+
+@pytest.mark.parametrize("verb", VERBS)
+def test_the_help_of_a_command_is_clean(command, verb):
+    description, _, flags = command.ok(verb, "--help").partition("Options:")
+    assert not re.search(r"\S  +\S", description)
+    assert not re.search(r"\w-\n|x[<>]=", description + flags)
+
+
+def test_the_help_offers_no_node_where_it_is_refused(command):
+    assert "NODE" not in command.ok("hold-slot", "--help")
