@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+import os
 import re
 import subprocess
 import sys
@@ -16,6 +18,7 @@ import pytest
 import yaml
 
 from tests.support.asking import nodes_known_to
+from tests.support.clients.libraries import CLIENTS, node_program
 from tests.support.doc_reader import EXAMPLES, PROJECT, Reader, run_suite
 from tests.support.engine.containers import image_of
 from tests.support.needs import PROGRAMS, program, skip_or_fail
@@ -104,6 +107,59 @@ def test_the_tests_in_the_documentation(reader: Reader) -> None:
     done = run_suite(reader, reader.folder, "-o", "asyncio_default_fixture_loop_scope=function")
     assert done.returncode == 0, done.stdout + done.stderr
     assert "5 passed" in done.stdout
+
+
+# Projects whose tests run under `run`.
+
+
+def command_in_readme(folder: Path) -> str:
+    """The last line of the commands in a project's README. Those before it install packages."""
+    return (folder / "README.md").read_text().split("```")[1].splitlines()[-1]
+
+
+def test_the_django_project(reader: Reader) -> None:
+    folder = reader.copy("django_shop")
+    plugins = {
+        "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
+        "PYTEST_PLUGINS": "valkey_bootstrap.pytest_plugin,pytest_django.plugin",
+    }
+    done = reader.run("bash", "-c", command_in_readme(folder), cwd=folder, more=plugins)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert re.search(r"= 3 passed in ", done.stdout)
+
+
+def test_the_node_js_project(reader: Reader) -> None:
+    folder = reader.copy("node_shop")
+    needed = json.loads((folder / "package.json").read_text())["dependencies"]
+    assert needed.items() <= json.loads((CLIENTS / "package.json").read_text())["dependencies"].items()
+    (folder / "node_modules").symlink_to(CLIENTS / "node_modules")
+    path = f"{Path(node_program()).parent}:{reader.env()['PATH']}"
+    done = reader.run("bash", "-c", command_in_readme(folder), cwd=folder, more={"PATH": path})
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert "pass 3" in done.stdout
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("package", ["limits[redis]", "celery[redis]", "redis==5.*"])
+def test_the_wheel_beside_the_packages_of_an_application(reader: Reader, package: str) -> None:
+    own = reader.folder / "venv" / "bin"
+
+    def run(*argv: str | Path, cwd: Path | None = None) -> str:
+        done = reader.run(*argv, cwd=cwd, more={"PYTHONPATH": "", "PATH": f"{own}:{os.environ['PATH']}"})
+        assert done.returncode == 0, done.stdout + done.stderr
+        return done.stdout
+
+    run(sys.executable, "-m", "venv", own.parent)
+    run(own / "pip", "install", package, "django", "pytest-django", "pytest-asyncio")
+    before = set(run(own / "pip", "freeze").splitlines())
+    run(own / "pip", "install", PROJECT)
+    assert before <= set(run(own / "pip", "freeze").splitlines()), "a package of the application was replaced"
+    run(own / "pip", "check")
+    for words in (("--nodes", "5", "--replicas", "1", "--base-port", "auto"), ("status",), ("doctor",), ("delete",)):
+        run(own / "python", "-m", "bootstrap", *words)
+    assert "6 passed" in run(own / "pytest", cwd=reader.copy("pytest_suite"))
+    project = reader.copy("django_shop")
+    assert "3 passed" in run("bash", "-c", command_in_readme(project), cwd=project)
 
 
 # The script.

@@ -1,0 +1,1 @@
+"""A shop that keeps its stock in a Valkey cluster."""

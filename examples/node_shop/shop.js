@@ -1,0 +1,22 @@
+// A shop that keeps its stock in a Valkey cluster. The whole process shares one client.
+
+import { createCluster } from "redis";
+
+const addresses = (process.env.VALKEY_CLUSTER_NODES ?? "127.0.0.1:6379").split(",");
+
+export const client = createCluster({
+  rootNodes: addresses.map((address) => ({ url: `redis://${address}` })),
+  // Ask the other nodes for the new primary when a lost one has not come back for this many milliseconds.
+  topologyRefreshOnReconnectionAttemptStrategy: 200,
+});
+// Without a listener, a lost connection ends the program.
+client.on("error", (error) => console.error(error.message));
+
+export async function count(product) {
+  return Number(await client.get(`stock:${product}`));
+}
+
+// Returns how many are left.
+export function takeOne(product) {
+  return client.decr(`stock:${product}`);
+}
