@@ -145,10 +145,16 @@ def test_a_copy_that_is_cut_off_again_and_again(command):
     small = ("--set", "client-output-buffer-limit=replica 256kb 256kb 0", "--set", "repl-backlog-size=16kb")
     primary, replica = own(command, "--nodes", 2, "--replicas", 1, "--set", "repl-diskless-sync-delay=0", *small)
     ask(primary, "CONFIG", "SET", "rdb-key-save-delay", 100_000)
-    for attempt in range(2, 5):
+
+    def has_begun_anew():
+        if ask(primary, "INFO", "stats")["sync_full"] >= 4:
+            return True
+        # This cuts a copy off only if its snapshot has begun, and not that of the copy before.
         ask(primary, "SET", "large", "x" * 900_000)
-        until(lambda attempt=attempt: ask(primary, "INFO", "stats")["sync_full"] >= attempt)
-        until(lambda: ask(primary, "INFO", "persistence")["rdb_bgsave_in_progress"])
+        return False
+
+    until(has_begun_anew)
+    until(lambda: ask(primary, "INFO", "persistence")["rdb_bgsave_in_progress"])
     first, second, *_ = report(command)["steps"]
     assert first["text"].endswith("`valkey-bootstrap set valkey 'client-output-buffer-limit=replica 256mb 0 0'`")
     assert second["text"].endswith("`valkey-bootstrap wait valkey`")

@@ -467,8 +467,8 @@ def test_container_addresses_seen_from_another_machine(theirs: Theirs) -> None:
         document = json.loads(command("doctor", *where, "-o", "json").stdout)
         assert document["remap"] == {f"{a}:6379": b for a, b in zip(addresses, where, strict=True)}
         # What is printed to paste works: real client libraries write and read through it, on every node.
-        keys = dict(zip(SNIPPETS, ("key", "a", "b", "c", "d"), strict=True))
-        for client in SNIPPETS if THOROUGH else ("redis-py", "glide", "ioredis"):  # the others are forks of these
+        keys = dict(zip(SNIPPETS, ("key", "a", "b", "c", "d", "e"), strict=True))
+        for client in SNIPPETS if THOROUGH else ("redis-py", "glide", "node-redis", "ioredis"):  # and their forks
             key = keys[client]
             text = snippet_of(case.printed("--client", client).splitlines())
             argv = snippet_command(client, text.replace('"key"', f'"{key}"'), sys.executable)

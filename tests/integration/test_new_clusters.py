@@ -230,7 +230,8 @@ def test_local_servers_are_detached_private_and_only_on_loopback(made):
         assert stat.S_IMODE(each.stat().st_mode) == 0o700, each
     own = [path for path in folder.rglob("*") if path.name in OWN_FILES]
     assert [stat.S_IMODE(path.stat().st_mode) for path in own] == [0o600] * (1 + 3 * 6)
-    sockets = [each for server in servers for each in server.net_connections("inet")]
+    pids = {server.pid for server in servers}
+    sockets = [each for each in psutil.net_connections("inet") if each.pid in pids]
     listening = sorted(tuple(each.laddr) for each in sockets if each.status == psutil.CONN_LISTEN)
     assert listening == [("127.0.0.1", port + offset) for offset in (0, 10000) for port in made.ports]
 

@@ -262,7 +262,7 @@ async def test_clients_of_the_api_start_with_any_node_and_map_addresses() -> Non
     deployment = Deployment("valkey", None, Access(connector), nodes)
     client = valkey_bootstrap.Cluster(deployment).client()
     here = [("127.0.0.1", 7000 + index) for index in range(6)]
-    assert {(node.host, node.port) for node in client.startup_nodes} == set(here)
+    assert {(node.host, node.port) for node in client.nodes_manager.startup_nodes.values()} == set(here)
     remap = client.nodes_manager.remap_host_port
     assert [remap(node.addresses.meet.host, node.port) for node in plan.nodes] == here
     assert remap("elsewhere", 7000) == ("elsewhere", 7000)
