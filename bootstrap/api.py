@@ -24,7 +24,7 @@ from valkey_bootstrap.planning.plan import Node, Plan
 from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.slots import merge
 from valkey_bootstrap.planning.spec import SPEC_FLAGS, ClusterSpec, Pull, RuntimeKind, SpecFields
-from valkey_bootstrap.reconcile.deployment import Access, Deployment, resolve_node
+from valkey_bootstrap.reconcile.deployment import Access, Deployment, managed, resolve_node
 from valkey_bootstrap.reconcile.nodes import Credentials
 from valkey_bootstrap.released import takes_of, takes_old_login
 from valkey_bootstrap.runtimes import list_clusters
@@ -213,6 +213,8 @@ class Cluster(Handle):
     """
 
     _shared = False
+    _resets_to_record = False
+    """Whether `reset` loads the sources that the record names, as the command does. The pytest plugin sets this."""
 
     _on_disruption: ClassVar[list[Callable[[Deployment], None]]] = []
     """Functions that are called before servers are broken, stopped or exchanged. The pytest plugin adds one."""
@@ -520,10 +522,17 @@ class Cluster(Handle):
         from valkey_bootstrap.operations.lifecycle.reset import reset
 
         plan = self._first.plan if self._first else None
-        sources = self._sources if from_ is None else sources_of(from_, from_login)
+        sources = self._first_sources(from_login) if from_ is None else sources_of(from_, from_login)
         reporter = Reporter(self.name, observer)
         self._deployment = await reset(self._deployment, plan, reporter, timeout=timeout, sources=sources)
         self.created = self._first
+
+    def _first_sources(self, login: Credentials | str | None) -> Sources | None:
+        if self._resets_to_record and not (self._sources and self._sources.was_loaded):
+            from valkey_bootstrap.operations.lifecycle.first_data import recorded_sources
+
+            self._sources = sources_of(recorded_sources(managed(self._deployment).record), login)
+        return self._sources
 
     async def stop(self, *nodes: str | int, observer: Observer | None = None) -> tuple[str, ...]:
         """Stop the servers of a managed cluster. Their data stays, and `start` starts them again.

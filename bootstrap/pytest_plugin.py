@@ -431,17 +431,15 @@ def valkey_run_cluster(request: pytest.FixtureRequest) -> Cluster:
 
     Nothing empties it unasked. Its `reset` brings back the data that it was created from.
     """
-    from valkey_bootstrap import UsageError, api, blocking
+    from valkey_bootstrap import UsageError, blocking
     from valkey_bootstrap.operations.lookup.run_cluster import run_cluster
-    from valkey_bootstrap.reconcile.deployment import managed
 
     of_run = run_cluster()
     if of_run is None:
         hint = "start the tests with `valkey-bootstrap run -- pytest`; without it, use the fixture `valkey_cluster`"
         raise UsageError("`valkey_run_cluster` needs the cluster of `run`", code="no-such-cluster", hint=hint)
     cluster = blocking.attach(of_run.name, runtime=of_run.runtime, state_root=of_run.state_root)
-    running = cluster._running  # noqa: SLF001 - after `attach`, a reset would load no data
-    running._sources = api.sources_of(managed(running._deployment).record.sources or ())  # noqa: SLF001
+    cluster._running._resets_to_record = True  # noqa: SLF001
     _pool_of(request.config).of_run = cluster
     return cluster
 

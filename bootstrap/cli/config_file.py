@@ -10,7 +10,7 @@ from typing import Any
 
 from valkey_bootstrap.cli.given_files import read_config
 from valkey_bootstrap.errors import UsageError
-from valkey_bootstrap.planning.spec import SPEC_FLAGS, parse_spec
+from valkey_bootstrap.planning.spec import SPEC_FLAGS, ClusterSpec, parse_spec
 from valkey_bootstrap.planning.text import listing
 
 
@@ -54,15 +54,14 @@ class ConfigFile:
             warnings = (*warnings, f"these fields of `{self.path}` have no effect here: {listing(others, 20)}")
         return ConfigFile(self.path, fields, None, warnings)
 
-    def cluster_name(self) -> str:
-        """Return the name of the cluster, "" if the file has none.
+    def whereabouts(self) -> ClusterSpec:
+        """Return a specification with only the name and the runtime of the file.
 
         Raises:
             SpecError: the file has unknown fields. One of them may be a mistyped `name`.
         """
-        relevant = {name: value for name, value in self.fields.items() if name == "name" or name not in SPEC_FLAGS}
-        spec = parse_spec(relevant)
-        return spec.name if "name" in self.fields else ""
+        others = SPEC_FLAGS.keys() - {"name", "runtime"}
+        return parse_spec({name: value for name, value in self.fields.items() if name not in others})
 
 
 def _sources(file: Path, value: Any) -> tuple[str, ...]:

@@ -6,6 +6,7 @@ import os
 import sys
 import termios
 from contextlib import suppress
+from copy import deepcopy
 from typing import Any
 
 _INPUT_MODES = 0
@@ -27,35 +28,42 @@ class Keyboard:
         return self._before is not None
 
     def take(self) -> None:
-        """Let keys arrive at once, and not be shown. Ctrl-C and Ctrl-Z stay signals."""
-        if self.is_taken or not _is_in_foreground():
+        """Let keys arrive at once, and not be shown. Ctrl-C and Ctrl-Z stay signals.
+
+        If this process has had the terminal before and is in the background now, the system stops it until `fg`.
+        """
+        if self._before is None and _is_in_foreground():
+            self._before = termios.tcgetattr(sys.stdin)
+        if self._before is None:
             return
-        self._before = termios.tcgetattr(sys.stdin)
-        attributes = termios.tcgetattr(sys.stdin)
+        attributes = deepcopy(self._before)
         attributes[_LOCAL_MODES] &= ~(termios.ECHO | termios.ICANON)
         attributes[_CHARACTERS][termios.VMIN] = 0
         attributes[_CHARACTERS][termios.VTIME] = 0
         # Ctrl-S would freeze the screen, and Ctrl-\ end the program before it has restored the terminal.
         attributes[_INPUT_MODES] &= ~termios.IXON
         attributes[_CHARACTERS][termios.VQUIT] = os.fpathconf(sys.stdin.fileno(), "PC_VDISABLE")
-        termios.tcsetattr(sys.stdin, termios.TCSANOW, attributes)
+        _set_attributes(attributes)
 
     def give_back(self) -> None:
         """Restore the terminal. Keys that were not read are dropped, so that the shell does not run them."""
-        if self._before is not None:
-            # The terminal may have been closed.
-            with suppress(termios.error):
-                termios.tcsetattr(sys.stdin, termios.TCSAFLUSH, self._before)
-            self._before = None
+        if self._before is not None and _is_in_foreground():
+            _set_attributes(self._before)
 
     def pressed(self) -> bytes:
         """Return the keys since the last call, without waiting."""
-        if not self.is_taken:
+        if not (self.is_taken and _is_in_foreground()):
             return b""
         try:
             return os.read(sys.stdin.fileno(), _MOST_BYTES)
         except OSError:
             return b""  # the terminal was closed
+
+
+def _set_attributes(attributes: list[Any]) -> None:
+    # The terminal may have been closed, or a signal ends this process while it waits in the background.
+    with suppress(termios.error):
+        termios.tcsetattr(sys.stdin, termios.TCSAFLUSH, attributes)
 
 
 def _is_in_foreground() -> bool:

@@ -262,7 +262,7 @@ def cluster_option(function: F, text: str = _NAME_OR_ADDRESS) -> F:
         _option(
             *CLUSTER_FLAGS, "cluster", field="name", metavar="CLUSTER", help=text, shell_complete=complete_clusters
         ),
-        # It has no variable: in earlier versions, that changed nothing for these commands.
+        # Its variable does not count here. Scripts that set it for `create` must not get another cluster.
         click.option(
             "--config", type=click.Path(dir_okay=False, path_type=Path), metavar="FILE", callback=_read_config_file,
             help="Take the cluster that this configuration file describes.",

@@ -33,7 +33,7 @@ from valkey_bootstrap.operations.lookup.cluster_query import (
     with_option,
 )
 from valkey_bootstrap.operations.lookup.run_cluster import run_cluster
-from valkey_bootstrap.planning.spec import ClusterSpec
+from valkey_bootstrap.planning.spec import RuntimeKind
 from valkey_bootstrap.planning.text import listing
 
 if TYPE_CHECKING:
@@ -158,35 +158,14 @@ class ClusterFrame(Frame):
         # A command without flags for a login refuses external servers, and does not connect to them.
         self._only_managed = "password_file" not in flags
         self._credentials = options.take_credentials(flags)
-        self._runtime = flags.pop("runtime")
-        self._state_root = flags.pop("state_root")
+        self._runtime, self._state_root = take_place(flags, self.query)
         self._external: tuple[str, ...] = ()
-        self._look_where_run_looks()
-
-    def _look_where_run_looks(self) -> None:
-        """The command of `run` finds its cluster without the flags that `run` was given."""
-        of_run = run_cluster()
-        if of_run is None or is_typed("state_root"):
-            return
-        names_its_node = not self.query.clusters and any(map(KnownCluster(of_run.name).has, self.query.nodes))
-        if self.query.name == of_run.name or names_its_node:
-            self._state_root = of_run.state_root
-            if not is_typed("runtime"):
-                self._runtime = of_run.runtime
+        self._warns_of_other_cluster = not (given or default)
 
     def on_cluster_to_break(self, work: Callable[[Cluster], Awaitable[T]]) -> T:
-        """Do what `on_cluster` does. Under `run`, warn of another cluster than its own: no test would notice."""
-        from valkey_bootstrap.api import Cluster
-
-        async def warn_and_work(deployment: Deployment) -> T:
-            of_run = run_cluster()
-            if of_run is not None and not of_run.is_same(deployment):
-                self.reporter(deployment).warn(
-                    f'"{deployment.name}" is not the cluster of `run`; for that one use -c {of_run.name}'
-                )
-            return await work(Cluster(deployment))
-
-        return self.on_deployment(warn_and_work)
+        """Do what `on_cluster` does. Under `run`, warn of another cluster than its own, even if it is named."""
+        self._warns_of_other_cluster = True
+        return self.on_cluster(work)
 
     def on_cluster(
         self, work: Callable[[Cluster], Awaitable[T]], *, every_seed: bool = False, leave_hint: str = ""
@@ -220,7 +199,34 @@ class ClusterFrame(Frame):
         deployment = await open_found(found, access, every_seed=every_seed)
         # Now that external servers answer at these addresses, no managed cluster can get them.
         self._external = found if isinstance(found, tuple) else ()
+        self._warn_unless_of_run(deployment)
         return deployment
+
+    def _warn_unless_of_run(self, deployment: Deployment) -> None:
+        """The tests that `run` has started would not notice that they work on another cluster."""
+        of_run = run_cluster()
+        if self._warns_of_other_cluster and of_run is not None and not of_run.is_same(deployment):
+            self._warns_of_other_cluster = False
+            message = f'"{deployment.name}" is not the cluster of `run`; for that one use -c {of_run.name}'
+            self.reporter(deployment).warn(message)
+
+
+def take_place(flags: dict[str, Any], query: ClusterQuery) -> tuple[RuntimeKind, str | None]:
+    """Remove the runtime and the state folder from a command's flags, and return where to look for a cluster.
+
+    The command of `run` finds its cluster without the flags that `run` was given.
+    """
+    runtime = flags.pop("runtime")
+    state_root = flags.pop("state_root")
+    of_run = run_cluster()
+    if of_run is None or is_typed("state_root"):
+        return runtime, state_root
+    names_its_node = not query.clusters and any(map(KnownCluster(of_run.name).has, query.nodes))
+    if query.name != of_run.name and not names_its_node:
+        return runtime, state_root
+    if not is_typed("runtime"):
+        runtime = of_run.runtime
+    return runtime, of_run.state_root
 
 
 def take_clusters(flags: dict[str, Any]) -> tuple[tuple[str, ...], str]:
@@ -228,6 +234,7 @@ def take_clusters(flags: dict[str, Any]) -> tuple[tuple[str, ...], str]:
 
     Returns:
         The given clusters, and the one that the environment names. The latter counts if the command line names none.
+        If the file of ``--config`` names the cluster, its runtime becomes the default in `flags`.
     """
     words = flags.pop("words", ())
     named = flags.pop("cluster")
@@ -243,24 +250,28 @@ def take_clusters(flags: dict[str, Any]) -> tuple[tuple[str, ...], str]:
     config: ConfigFile | None = flags.pop("config")
     if config is not None and not given:
         given = (_cluster_of(config, default),)
+        if not (is_typed("runtime") or from_environment("runtime")):
+            flags["runtime"] = config.whereabouts().runtime
     return given, default
 
 
 def _cluster_of(config: ConfigFile, of_variable: str) -> str:
     """Return the name of the cluster that `create` or `run` has made of a configuration file."""
-    of_file = config.cluster_name()
-    if of_file and of_variable not in ("", of_file):
-        # `create` has taken the variable, if it was set then.
-        variable = options.environment("name")
-        raise UsageError(
-            f'`{config.path}` names the cluster "{of_file}", but {variable} names "{of_variable}"',
-            code="which-cluster",
-            hint=f"say which one: {with_option(typed(), '-c', 'NAME')}",
-        )
-    if of_file or of_variable:
-        return of_file or of_variable
+    of_file = config.whereabouts().name
     of_run = run_cluster()
-    return of_run.name if of_run else ClusterSpec().name
+    if "name" not in config.fields:
+        return of_run.name if of_run else of_variable or of_file
+    # A cluster may have been created from this file under another name.
+    if of_run is not None and of_run.name != of_file:
+        raise _two_names(config, of_file, f'`run` has the cluster "{of_run.name}"')
+    if of_variable not in ("", of_file):
+        raise _two_names(config, of_file, f'{options.environment("name")} names "{of_variable}"')
+    return of_file
+
+
+def _two_names(config: ConfigFile, name: str, other: str) -> UsageError:
+    hint = f"say which one: {with_option(typed(), '-c', 'NAME')}"
+    return UsageError(f'`{config.path}` names the cluster "{name}", but {other}', code="which-cluster", hint=hint)
 
 
 def refuse_several(given: Sequence[str]) -> None:

@@ -490,6 +490,27 @@ def test_the_cluster_of_run_has_its_own_fixture(suite: Suite, tmp_path: Path) ->
     assert re.search(r"test_the_wrong_cluster\n.*use the fixture `valkey_run_cluster`", warning)
 
 
+def test_the_fixture_of_run_does_not_empty_a_cluster_whose_data_it_cannot_bring_back(suite: Suite) -> None:
+    suite.write(
+        "test_it.py",
+        """
+        import pytest
+        from valkey_bootstrap import UsageError
+
+        def test_it(valkey_run_cluster):
+            with pytest.raises(UsageError, match="created from a pipe"):
+                valkey_run_cluster.reset()
+            assert valkey_run_cluster.call("GET", "seed")[0].reply == "1"
+        """,
+    )
+    where = ("--state-root", suite.command.root, "--runtime", "process")
+    argv = [*suite.command.argv("run", *where, "--nodes", 1, "--from", "-", "--"), *suite.argv()]
+    done = subprocess.run(
+        argv, input="SET seed 1\n", cwd=suite.folder, env=suite.env(), capture_output=True, text=True, check=False
+    )
+    assert "1 passed" in done.stdout, done.stdout + done.stderr
+
+
 def test_without_run_its_fixture_says_what_to_do(suite: Suite) -> None:
     suite.write("test_it.py", "def test_it(valkey_run_cluster): pass")
     assert "hint: start the tests with `valkey-bootstrap run -- pytest`" in suite(code=1)

@@ -332,3 +332,20 @@ def test_the_command_of_run_finds_its_cluster_in_another_state_folder(command, t
     elsewhere = ("--state-root", tmp_path / "elsewhere")
     name = json.loads(command.ok("run", *elsewhere, *config, "--", *command.argv("reset", *config, "--json")))["name"]
     assert name.startswith("vb-")
+
+
+def test_the_command_checks_the_data_of_a_stopped_cluster_before_it_deletes_a_key(processes, tmp_path):
+    processes.ok("--nodes", 2, "--replicas", 1)
+    processes.fill()
+    processes.ok("stop")
+    seed = tmp_path / "seed.txt"
+    seed.write_text("SETT seed 1\n")
+    assert "none has checked" in processes.stderr("reset", processes.name, "--from", seed, "--dry-run")
+    processes.error(5, "refused", "reset", processes.name, "--from", seed)
+    assert not processes.running()
+    processes.ok("start")
+    assert processes.kept()
+    processes.ok("stop")
+    seed.write_text("SET seed 1\n")
+    processes.ok("reset", processes.name, "--from", seed)
+    assert processes.ask(processes.node(0), "DBSIZE") == 1

@@ -5,6 +5,7 @@ import pytest
 
 from valkey_bootstrap.cli.app import VERBS, cli
 from valkey_bootstrap.cli.config_file import ConfigFile
+from valkey_bootstrap.operations.lookup.run_cluster import RunCluster
 
 
 @pytest.fixture
@@ -80,3 +81,14 @@ def test_an_exported_file_follows_it_and_says_what_it_leaves_out(command, file):
     assert "  shop:" in done.stdout
     assert "NODES: 3" in done.stdout
     assert "have no effect here: from" in done.stderr
+
+
+def test_under_run_the_file_leads_to_no_other_cluster(command, file, monkeypatch):
+    command.ok("create", "--config", file)
+    command.ok("create", "tests", "--config", file)
+    (variable,) = RunCluster("tests", "process", "/", "").as_variable().items()
+    monkeypatch.setenv(*variable)
+    assert '`run` has the cluster "tests"' in command.fails(2, "reset", "--config", file)
+    file.write_text("nodes = 3\n")
+    monkeypatch.setenv("VALKEY_BOOTSTRAP_NAME", "shop")
+    assert command.json("reset", "--config", file)["name"] == "tests"

@@ -63,7 +63,7 @@ def set_values(dry_run: bool, timeout: float, **flags: Any) -> None:
     request = _SetRequest.take(flags)
     request.check()
     frame = ClusterFrame(flags, *filter(None, [request.node]))
-    if dry_run and request.changes:
+    if dry_run:
         preview = frame.on_deployment(lambda found: _preview(found, request, frame.reporter(found)))
         frame.show_preview(preview, f'Changes of "{preview.name}"')
     elif request.acl_file or request.keep_users:
@@ -106,10 +106,6 @@ class _SetRequest:
     def about_password(self) -> bool:
         return bool(self.new_password or self.generate or self.retire_old)
 
-    @property
-    def changes(self) -> bool:
-        return bool(self.settings or self.unset or self.about_password or self.acl_file or self.keep_users)
-
     def read_password(self) -> str | None:
         return read_first_line(self.new_password) if self.new_password else None
 
@@ -142,6 +138,8 @@ async def _preview(deployment: Deployment, request: _SetRequest, reporter: Repor
         return await preview_keep_users(deployment, request.node, reporter)
     if request.about_password:
         return await preview_password(deployment, request.read_password(), reporter, retire=request.retire_old)
+    if not (request.settings or request.unset):
+        raise UsageError("--dry-run needs a change to check", hint="add one, such as maxmemory=100mb")
     return await preview_configure(deployment, request.settings, request.unset, reporter)
 
 

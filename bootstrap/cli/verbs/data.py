@@ -75,6 +75,8 @@ def load(sources: Sequence[str], replace: bool, keep_going: bool, dry_run: bool,
     SOURCE is a folder of `save`, a snapshot such as dump.rdb, HOST:PORT or the URL of a running server or cluster, a
     file of commands, or `-` for standard input. Files may be packed with gzip. Sources are loaded in this order and are
     not changed. All are checked before anything is loaded.
+
+    The first word counts as CLUSTER only if it is the name of one, and of no file. Otherwise use -c.
     """
     login = options.take_source_login(flags)
     if len(sources) > 1 and _is_cluster(sources[0], flags):

@@ -10,7 +10,7 @@ import click
 
 from valkey_bootstrap.cli import options, style
 from valkey_bootstrap.cli.signals import report
-from valkey_bootstrap.cli.verb import Frame, take_clusters, typed
+from valkey_bootstrap.cli.verb import Frame, take_clusters, take_place, typed
 from valkey_bootstrap.errors import BootstrapError, UsageError
 from valkey_bootstrap.operations.lookup.cluster_query import ClusterQuery, no_cluster, similar_name
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
@@ -27,9 +27,7 @@ from valkey_bootstrap.runtimes.base import Record
 @click.option("--dry-run", is_flag=True, help="Only print which clusters would be deleted.")
 @options.where_options
 @options.output_options("text", "json", quiet="Print only warnings and errors.")
-def delete(
-    all_: bool, orphans: bool, dry_run: bool, runtime: RuntimeKind, state_root: str | None, **flags: Any
-) -> None:
+def delete(all_: bool, orphans: bool, dry_run: bool, **flags: Any) -> None:
     """Delete clusters with their servers, data and logs. The command does not ask for confirmation.
 
     Without a name, it deletes the only cluster.
@@ -40,6 +38,8 @@ def delete(
     given, default = take_clusters(flags)
     if sum((bool(given), all_, orphans)) > 1:
         raise UsageError("the name of a cluster, --all and --orphans cannot be combined", hint="give only one of them")
+    # With several names, all are looked for in the usual place.
+    runtime, state_root = take_place(flags, ClusterQuery(given if len(given) == 1 else ()))
     deletion = _Deletion(runtime, state_root, dry_run=dry_run)
     if all_ or orphans:
         frame.run(lambda: deletion.delete_listed(only_orphans=orphans))

@@ -10,15 +10,15 @@ import click
 from valkey_bootstrap.cli import options
 from valkey_bootstrap.cli.config_file import ConfigFile
 from valkey_bootstrap.cli.verb import ClusterFrame, typed
-from valkey_bootstrap.errors import UsageError
+from valkey_bootstrap.errors import BootstrapError, UsageError
 from valkey_bootstrap.operations.lookup.cluster_query import with_option
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
 from valkey_bootstrap.planning.text import listing
 
 if TYPE_CHECKING:
     from valkey_bootstrap.operations.state.preview import Preview
+    from valkey_bootstrap.operations.transfer.sources import Sources
     from valkey_bootstrap.reconcile.deployment import Deployment
-    from valkey_bootstrap.runtimes.base import Record
 
 
 @click.command(short_help="Delete all keys, and load the cluster's first data again.")
@@ -40,6 +40,8 @@ def reset(given: tuple[str, ...], empty: bool, dry_run: bool, timeout: float, **
 
     The sources are read and checked before a key is deleted. If the file of --config has `from`, that counts.
     """
+    from valkey_bootstrap.operations.lifecycle import reset as operation
+
     if given and empty:
         raise UsageError("--from and --empty cannot be combined", hint="give only one of them")
     config: ConfigFile | None = flags["config"]
@@ -47,34 +49,36 @@ def reset(given: tuple[str, ...], empty: bool, dry_run: bool, timeout: float, **
     frame = ClusterFrame(flags)
     _require_name(frame.query.clusters, frame.query.name)
 
-    async def work(deployment: Deployment) -> Preview | Sequence[str]:
-        from valkey_bootstrap import api
-        from valkey_bootstrap.operations.lifecycle.reset import preview_reset
-        from valkey_bootstrap.reconcile.deployment import managed
+    async def read_sources(deployment: Deployment) -> Sources | None:
+        from valkey_bootstrap.api import sources_of
 
-        places: Sequence[str] = given
-        if not (given or empty):
-            places = _usual_sources(managed(deployment).record, config)
         try:
-            if dry_run:
-                sources = api.sources_of(places, login)
-                return await preview_reset(deployment, frame.reporter(deployment), timeout=timeout, sources=sources)
-            cluster = api.Cluster(deployment)
-            await cluster.reset(from_=places, from_login=login, timeout=timeout, observer=frame.progress)
-        except UsageError as error:
-            if error.code == "bad-source":
-                error.message += "; no key was deleted"
-                error.hint = error.hint if given else _ask_for_data()
+            sources = sources_of(given if given or empty else _usual_sources(deployment, config), login)
+            if sources is not None:
+                await sources.read(frame.reporter(deployment), timeout)
+        except BootstrapError as error:
+            error.message += "; no key was deleted"
+            if not given:
+                error.hint = _ask_for_data(error)
             raise
-        return places
+        return sources
 
-    result = frame.on_deployment(work)
-    if not isinstance(result, Sequence):
-        frame.show_preview(result, f'Reset of "{result.name}"')
-        return
+    async def preview(deployment: Deployment) -> Preview:
+        sources = await read_sources(deployment)
+        return await operation.preview_reset(deployment, frame.reporter(deployment), timeout=timeout, sources=sources)
+
+    async def work(deployment: Deployment) -> Sequence[str]:
+        sources = await read_sources(deployment)
+        await operation.reset(deployment, None, frame.reporter(deployment), timeout=timeout, sources=sources)
+        return sources.places if sources else ()
+
     name = frame.query.name
-    state = f"has the data of {listing(result)}" if result else "is empty"
-    document = {"format_version": FORMAT_VERSION, "name": name, "sources": result}
+    if dry_run:
+        frame.show_preview(frame.on_deployment(preview), f'Reset of "{name}"')
+        return
+    loaded = frame.on_deployment(work)
+    state = f"has the data of {listing(loaded)}" if loaded else "is empty"
+    document = {"format_version": FORMAT_VERSION, "name": name, "sources": loaded}
     frame.show(document, told=[f'Cluster "{name}" is reset, and {state}'])
 
 
@@ -88,18 +92,20 @@ def _require_name(clusters: Sequence[str], name: str) -> None:
         )
 
 
-def _usual_sources(record: Record, config: ConfigFile | None) -> Sequence[str]:
+def _usual_sources(deployment: Deployment, config: ConfigFile | None) -> Sequence[str]:
     """Return the data that a reset loads if no flag says otherwise."""
+    from valkey_bootstrap.operations.lifecycle.first_data import recorded_sources
+    from valkey_bootstrap.reconcile.deployment import managed
+
     if config is not None and config.sources is not None:
         return config.sources
-    if record.sources is None:
-        message = f'an older version has stored "{record.name}", and has not noted which data it was created from'
-        raise UsageError(message, code="unknown-sources", hint=_ask_for_data())
-    if "-" in record.sources:
-        message = f'"{record.name}" was created from standard input, which cannot be read again'
-        raise UsageError(message, code="unknown-sources", hint=_ask_for_data())
-    return record.sources
+    return recorded_sources(managed(deployment).record)
 
 
-def _ask_for_data() -> str:
-    return f"name the data: {with_option(typed(), '--from', 'SOURCE')}; or load none: {with_option(typed(), '--empty')}"
+def _ask_for_data(error: BootstrapError) -> str:
+    """Return the hint for usual sources that cannot be read. What helps with a server comes first."""
+    other = with_option(typed(), "--from", "SOURCE")
+    question = f"name the data: {other}; or load none: {with_option(typed(), '--empty')}"
+    if error.hint and not isinstance(error, UsageError):
+        return f"{error.hint}; or {question}"
+    return question

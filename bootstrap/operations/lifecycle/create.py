@@ -297,8 +297,9 @@ class _Creation:
         record = decided.record
         if record is None:
             return plan
-        # The user wants to keep an orphan, and `delete --orphans` must not delete it.
-        if record.orphan or plan.sources not in (None, record.sources):
+        has_other_sources = plan.sources not in (None, record.sources)
+        # An orphan loses its owner: the user wants to keep it, and `delete --orphans` must not delete it.
+        if record.orphan or has_other_sources:
             await self.runtime.amend(plan)
         return plan
 

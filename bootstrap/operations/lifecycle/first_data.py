@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import re
+
+from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.servers.programs import with_format
 from valkey_bootstrap.operations.transfer.fit import Target, refuse_unfit
@@ -9,7 +12,21 @@ from valkey_bootstrap.operations.transfer.sources import Sources
 from valkey_bootstrap.operations.transfer.survey import Data
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.server_facts import is_untested
-from valkey_bootstrap.runtimes.base import Runtime
+from valkey_bootstrap.runtimes.base import Record, Runtime
+
+_PIPE = re.compile(r"-$|/proc/\d+/fd/|/dev/fd/")
+"""How the full names of standard input and of pipes begin."""
+
+
+def recorded_sources(record: Record) -> tuple[str, ...]:
+    """Return the sources that a cluster was created from. Raises `UsageError` if they cannot be read again."""
+    if record.sources is None:
+        message = f'an older version has stored "{record.name}", and has not noted which data it was created from'
+    elif any(map(_PIPE.match, record.sources)):
+        message = f'"{record.name}" was created from a pipe, which cannot be read again'
+    else:
+        return record.sources
+    raise UsageError(message, code="unknown-sources", hint="name the data by `from_`, or none by `from_=()`")
 
 
 async def read_for_plan(sources: Sources, plan: Plan, runtime: Runtime, reporter: Reporter, timeout: float) -> Data:

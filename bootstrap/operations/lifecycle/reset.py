@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import TYPE_CHECKING
 
 import anyio
@@ -18,9 +19,10 @@ from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.forming.formation import Deadline, Formation, form_and_prove, hide
 from valkey_bootstrap.operations.forming.plans import plan_again, plan_with, prepared
+from valkey_bootstrap.operations.servers.long_waits import finish_anyway
 from valkey_bootstrap.operations.servers.starting import start_existing
-from valkey_bootstrap.operations.servers.stopping import delete_nodes
-from valkey_bootstrap.operations.state.frame import changing
+from valkey_bootstrap.operations.servers.stopping import delete_nodes, stop_if_running
+from valkey_bootstrap.operations.state.frame import Change, changing
 from valkey_bootstrap.operations.state.preview import Preview, Step
 from valkey_bootstrap.operations.state.table import Intent
 from valkey_bootstrap.planning.moves import SlotMove
@@ -45,7 +47,6 @@ from valkey_bootstrap.runtimes.base import Record, Runtime
 
 if TYPE_CHECKING:
     from valkey_bootstrap.operations.transfer.sources import Sources
-    from valkey_bootstrap.operations.transfer.survey import Data
 
 AGREE_SECONDS = 0.5
 """How long nodes may disagree before the cluster is formed again. After a failover, gossip is sometimes late."""
@@ -73,20 +74,16 @@ async def reset(
     intent = Intent("reset" if plan else "reset after attach")
     # A failed test may have left an operation running.
     async with changing(cluster, intent, reporter, wait_until=deadline.at) as change:
-        data = await _read_checked(change.cluster, sources, reporter, timeout)
         if sources is not None and not sources.was_loaded:
+            await _check_sources(change, sources, timeout)
             deadline.begin_again()  # the time for reading the data does not count
             await change.record(replace(change.stored, loading=await sources.full_names()))
         await change.finish_other_work()
         cluster, plan = await _restore_nodes(change.cluster, plan, reporter)
         async with cluster.clients() as clients:
             await _empty_and_repair(cluster, plan, clients, reporter, deadline)
-        if sources is not None and data is not None:
-            from valkey_bootstrap.operations.transfer.load import LoadOptions, fill
-
-            emptied = plan.layout if sources.was_loaded else None
-            await fill(cluster, data, reporter, LoadOptions(timeout, disposable=True, emptied=emptied))
-            sources.was_loaded = True
+        if sources is not None:
+            await _load(cluster, plan, sources, reporter, timeout)
         if change.stored.loading is not None:
             await change.record(replace(change.stored, loading=None))
     return cluster
@@ -96,37 +93,72 @@ async def preview_reset(
     deployment: Deployment, reporter: Reporter, *, timeout: float, sources: Sources | None
 ) -> Preview:
     """Do the checks of `reset` without a plan, and return what it would delete and load."""
-    from valkey_bootstrap.operations.transfer.load import loading_steps
+    from valkey_bootstrap.operations.lifecycle.first_data import read_for_plan
+    from valkey_bootstrap.operations.transfer.load import LoadOptions, check_commands, loading_steps
 
     own = managed(deployment, "delete their data")
     async with changing(own, Intent("reset after attach"), reporter, dry_run=True) as change:
         cluster = change.cluster
-        data = await _read_checked(cluster, sources, reporter, timeout)
-        async with cluster.clients() as clients:
-            nodes = answering_nodes(await clients.only(cluster.record.running).poll_patiently())
-    steps = []
-    for name in cluster.addresses:
-        if name not in nodes:
-            steps.append(Step(name, "start it again, and delete its keys"))
-        elif nodes[name].myself.slots:
-            steps.append(Step(name, f"delete {plural(sum(nodes[name].keys.values()), 'key')}"))
-    if data is not None:
-        steps += loading_steps(data)
+        steps = await _deleting_steps(cluster)
+        if sources is not None:
+            data = await read_for_plan(sources, await plan_with(cluster), cluster.runtime, reporter, timeout)
+            if data.scripts and not await check_commands(cluster, data, reporter, LoadOptions(timeout)):
+                reporter.warn("no server answers, so none has checked the commands")
+            steps += loading_steps(data)
     return Preview(cluster.name, tuple(steps))
 
 
-async def _read_checked(cluster: Managed, sources: Sources | None, reporter: Reporter, timeout: float) -> Data | None:
-    """Return the data that the cluster gets. Raises an error for what it could not take."""
-    if sources is None:
-        return None
-    if sources.was_loaded:
-        return await sources.read(reporter, timeout)
+async def _deleting_steps(cluster: Managed) -> list[Step]:
+    async with cluster.clients() as clients:
+        nodes = answering_nodes(await clients.only(cluster.record.running).poll_patiently())
+    steps = []
+    for name in cluster.addresses:
+        if name not in nodes:
+            steps.append(Step(name, "bring it back, and delete its keys"))
+        elif nodes[name].myself.slots:
+            steps.append(Step(name, f"delete {plural(sum(nodes[name].keys.values()), 'key')}"))
+    return steps
+
+
+async def _check_sources(change: Change[Managed], sources: Sources, timeout: float) -> None:
+    """Raise an error for data that the cluster could not take. If no server answers, one runs for that moment."""
     from valkey_bootstrap.operations.lifecycle.first_data import read_for_plan
     from valkey_bootstrap.operations.transfer.load import LoadOptions, check_commands
 
+    cluster = change.cluster
+    reporter = change.reporter
     data = await read_for_plan(sources, await plan_with(cluster), cluster.runtime, reporter, timeout)
-    await check_commands(cluster, data, reporter, LoadOptions(timeout))
-    return data
+    check = partial(check_commands, cluster, data, reporter, LoadOptions(timeout))
+    if not data.scripts or await check():
+        return
+    await change.finish_other_work()
+    if cluster.record.running:
+        # If they still do not answer, only a restart helps. `_Repair` does that.
+        await check()
+        return
+    plan = await plan_again(cluster, reporter)
+    name = (plan.replicas or plan.primaries)[0].name
+    async with cluster.clients() as clients:
+        formation = Formation.of(cluster, plan, clients, reporter.warnings_only(), Deadline.after(timeout))
+        try:
+            await start_existing(formation, cluster.runtime, only=[name])
+            await check()
+        finally:
+            stop_again = partial(stop_if_running, cluster, [name], reporter)
+            await finish_anyway(stop_again, reporter, until=f"{name} has stopped again")
+
+
+async def _load(cluster: Managed, plan: Plan, sources: Sources, reporter: Reporter, timeout: float) -> None:
+    from valkey_bootstrap.operations.transfer.load import LoadOptions, fill
+
+    emptied = plan.layout if sources.was_loaded else None
+    data = await sources.read(reporter, timeout)
+    try:
+        await fill(cluster, data, reporter, LoadOptions(timeout, disposable=True, emptied=emptied))
+    except NodeFailed as error:
+        error.hint = f"the keys from before the reset are deleted; {error.hint}"
+        raise
+    sources.was_loaded = True
 
 
 async def _restore_nodes(cluster: Managed, plan: Plan | None, reporter: Reporter) -> tuple[Managed, Plan]:

@@ -116,7 +116,7 @@ def choose_cluster(
     # Case 4: the name of a cluster is given as NODE.
     mistaken = next((node for node in query.nodes if node in names and not node.isdecimal()), "")
     if mistaken:
-        raise _cluster_given_as_node(query.typed, mistaken)
+        raise _cluster_given_as_node(query.typed, mistaken, names_nodes=len(query.nodes) > 1)
 
     # Case 5: the command line does not say which cluster is meant. The default counts.
     if query.default:
@@ -133,8 +133,8 @@ def choose_cluster(
     raise _several_clusters(query.typed, names)
 
 
-def _cluster_given_as_node(typed: Sequence[str], name: str) -> UsageError:
-    if typed and typed[0] not in FOR_ALL_NODES:
+def _cluster_given_as_node(typed: Sequence[str], name: str, *, names_nodes: bool) -> UsageError:
+    if typed and typed[0] not in FOR_ALL_NODES and not names_nodes:
         hint = f"name a node: `valkey-bootstrap status {name}` lists them"
     else:
         right = f"-c {name}"

@@ -59,8 +59,6 @@ from valkey_bootstrap.reconcile.tuning import read_settings
 from valkey_bootstrap.runtimes.stored_state import UnfinishedSet
 
 _PASSWORD_SETTINGS = ("requirepass", "masterauth", "primaryauth")
-_NUMBER_SETTINGS = ("lfu-log-factor", "lfu-decay-time", "list-compress-depth", "acllog-max-len", "hz")
-"""Some settings that all servers have, and that take only numbers."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -247,16 +245,15 @@ def _setting_steps(request: _Request, present: Mapping[str, str], at_next_start:
 
 
 async def _refuse_bad_values(survey: _Survey) -> None:
-    """Let a server check the live values without taking them.
+    """Let a server check the form of the live values without taking them.
 
     `CONFIG SET` reads its values in their order, and applies none if one is wrong. So a wrong one comes last.
     """
-    if not survey.live:
-        return
-    spoiler = next(key for key in _NUMBER_SETTINGS if key not in survey.live)
-    (reply,) = await survey.running.run(survey.first, (*config_set(survey.live), spoiler, "no number"))
-    if isinstance(reply, ServerError) and f"'{spoiler}'" not in reply.text:
-        raise _refusal(survey, reply)
+    for key, value in survey.live.items():
+        spoiler = "timeout" if key == "hz" else "hz"
+        (reply,) = await survey.running.run(survey.first, (*config_set({key: value}), spoiler, "no number"))
+        if isinstance(reply, ServerError) and f"'{spoiler}'" not in reply.text:
+            raise _refusal(survey, reply)
 
 
 def _checked_request(cluster: str, given: Mapping[str, str], unset: Collection[str]) -> _Request:

@@ -178,17 +178,18 @@ async def fill(cluster: Deployment, data: Data, reporter: Reporter, options: Loa
     return filling.result
 
 
-async def check_commands(cluster: Deployment, data: Data, reporter: Reporter, options: LoadOptions) -> None:
+async def check_commands(cluster: Deployment, data: Data, reporter: Reporter, options: LoadOptions) -> bool:
     """Do only the first step of `fill`: raise an error for what the servers will refuse.
 
-    One running server is enough for that, since it is not asked about keys.
+    Any server can tell that, since it is not asked about keys. Return False if none answers.
     """
     async with cluster.clients() as clients:
         nodes = answering_nodes(await clients.poll_patiently())
         if not nodes:
-            return
+            return False
         primaries = Primaries(clients, {min(nodes): gaps(())}, options.timeout)
         await _Filling(cluster, primaries, await _command_table(primaries, data), reporter, options).check(data)
+    return True
 
 
 async def _command_table(primaries: Primaries, data: Data) -> CommandTable:
