@@ -35,7 +35,7 @@ from filelock import FileLock, Timeout
 from requests import RequestException
 from urllib3.exceptions import HTTPError
 
-from valkey_bootstrap.runtimes.binaries import wheel_file
+from valkey_bootstrap.runtimes.binaries import read_version, wheel_file
 
 DEFAULT_TAG = "valkey/valkey:9.1"
 INPUTS = "valkey-bootstrap.inputs"
@@ -260,10 +260,11 @@ def is_binary(program: Path) -> bool:
 def recipe_of(server: Path, cli: Path | None, *, debian: bool = False) -> Recipe:
     """Return the recipe for an image with these binaries. They get the names that they have in official images."""
     text = output_of(server, "--version")
-    known = re.match(r"(Valkey|Redis) server v=([\d.]+)", text)
+    known = read_version(text)
     if known is None:
         raise Failure(f"{server} is no Valkey and no Redis server: {first_line(text)}", "give the path of a server")
-    product, version = known[1].lower(), known[2]
+    product, numbers = known
+    version = ".".join(map(str, numbers))
     files: dict[str, bytes | str] = {**({} if debian else SETTINGS), **needed_by(server, debian=debian)}
     files[f"/usr/local/bin/{product}-server"] = server.read_bytes()
     if cli is not None:

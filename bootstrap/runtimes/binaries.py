@@ -105,10 +105,11 @@ def _read_server(path: str) -> ServerInfo:
 
 def read_version(text: str) -> tuple[Literal["valkey", "redis"], Version] | None:
     """Return the flavour and version from the output of ``--version``, or None if no server printed it."""
-    match = re.search(r"(?P<flavor>Valkey|Redis) server v=(?P<version>\S+)", text)
+    # Valkey 7.2 does not say its name.
+    match = re.search(r"(?P<beginning>Valkey server|Redis server|^Server) v=(?P<version>\S+)", text, re.MULTILINE)
     if match is None:
         return None
     version = parse_version(match["version"])
-    if match["flavor"] == "Valkey":
-        return "valkey", version
-    return "redis", version
+    if match["beginning"] == "Redis server":
+        return "redis", version
+    return "valkey", version

@@ -10,6 +10,7 @@ from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.site import Host, Site
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.runtimes import binaries
+from valkey_bootstrap.runtimes.binaries import read_version
 from valkey_bootstrap.runtimes.records import differences, dump_record, load_record
 
 
@@ -41,3 +42,8 @@ def test_a_server_in_an_image_with_modules_gets_them(
     assert binaries.find_server(str(server)).modules == (), "other servers have a folder of this name, too"
     (tmp_path / binaries.MODULES_LOADER).touch()
     assert binaries.find_server(str(server)).modules == (f"{modules}/libjson.so", f"{modules}/libsearch.so")
+
+
+def test_valkey_7_2_does_not_say_its_name():
+    assert read_version("Server v=7.2.7 sha=00000000:0 malloc=libc bits=64 build=65f5") == ("valkey", (7, 2, 7))
+    assert read_version("Other Server v=7.2.7") is None
