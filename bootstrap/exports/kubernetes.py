@@ -29,6 +29,7 @@ from valkey_bootstrap.planning.spec import (
     replica_counts,
 )
 from valkey_bootstrap.planning.text import plural
+from valkey_bootstrap.runtimes.binaries import MODULES
 from valkey_bootstrap.runtimes.trial_runs import ACCEPTED
 
 _SETTINGS = {
@@ -60,6 +61,7 @@ class Hosting:
     storage_class: str | None = None
     single_machine: bool = False
     tool_image: str = TOOL_IMAGE
+    openshift: bool = False
 
 
 def kubernetes_file(spec: ClusterSpec, hosting: Hosting) -> str:
@@ -86,6 +88,7 @@ def kubernetes_file(spec: ClusterSpec, hosting: Hosting) -> str:
         flavor="redis" if "redis" in image.rpartition("/")[2] else "valkey",
         memory=_memory_quantity(spec),
         settings=list(_config_lines(spec)),
+        module_folders=MODULES,
         bus_protection=BUS_PROTECTION,
         accepted=ACCEPTED,
     )

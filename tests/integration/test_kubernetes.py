@@ -7,6 +7,7 @@ from __future__ import annotations
 import json
 import re
 import secrets
+import shutil
 import subprocess
 import sys
 import time
@@ -16,7 +17,7 @@ from itertools import dropwhile, takewhile
 import pytest
 
 from tests.support.certificates import CLIENT, SERVER, Owner
-from tests.support.engine.image import BASE, IMAGE, build_image
+from tests.support.engine.image import ALPINE_BUNDLE, BASE, IMAGE, build_alpine_bundle, build_image
 from tests.support.engine.kubernetes import ZONES, Kubernetes, kubernetes
 from tests.support.paths import PROJECT
 from tests.support.waiting import until
@@ -24,6 +25,8 @@ from tests.support.waiting import until
 pytestmark = [pytest.mark.servers, pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(900)]
 
 API_ALONE = pytest.mark.xdist_group("kubernetes")
+DELETING_SECONDS = 180
+"""The longest time that the manual allows for deleting a cluster. Without a way out, a primary would wait for a day."""
 MISTYPED = "valkey-bootstrap-test:debain"
 
 
@@ -110,6 +113,15 @@ class Deployed:
         print(f"\n{event}, {nodes} nodes, {time.monotonic() - began:.0f} s: {seen}")
         assert seen["lost"] == 0
 
+    def create(self, nodes: int) -> None:
+        self.ok(self.commands("A Valkey cluster of"))
+        self.settle(nodes)
+
+    def delete_namespace(self) -> None:
+        began = time.monotonic()
+        self.ok(f"kubectl delete namespace {self.namespace} --timeout={DELETING_SECONDS}s")
+        print(f"\nnamespace deleted, {self.flags}, {time.monotonic() - began:.0f} s")
+
     def delete(self) -> None:
         self.ok(self.commands("Delete it."))
         until(lambda: not self.ok("kubectl get all,pvc,secret,pdb -o name"), 120)
@@ -160,8 +172,9 @@ def test_only_what_has_to_roll_out_changes(api_server):
 @pytest.fixture(scope="module")
 def machines(tmp_path_factory, engine):
     build_image()
-    with kubernetes(tmp_path_factory.mktemp("kubernetes"), [BASE, IMAGE]) as made:
-        made.add_disks(50)
+    build_alpine_bundle(tmp_path_factory.mktemp("bundle"))
+    with kubernetes(tmp_path_factory.mktemp("kubernetes"), [BASE, IMAGE, ALPINE_BUNDLE]) as made:
+        made.add_disks(100)
         yield made
 
 
@@ -322,3 +335,71 @@ def test_tls_without_a_password_on_a_single_machine(machines):
     finally:
         cluster.ok("kubectl uncordon machine2 machine3")
     cluster.delete()
+
+
+# Deleting.
+
+
+@on_machines
+@pytest.mark.parametrize(("nodes", "replicas"), [(6, 1), (9, 2), (3, 0)])
+def test_deleting_the_namespace(machines, nodes, replicas):
+    cluster = Deployed(machines, f"--nodes {nodes} --replicas {replicas}")
+    cluster.create(nodes)
+    cluster.delete_namespace()
+
+
+@on_machines
+def test_deleting_only_the_stateful_sets(machines):
+    cluster = Deployed(machines, "--nodes 6")
+    cluster.create(6)
+    began = time.monotonic()
+    cluster.ok(f"kubectl delete statefulset --all --cascade=foreground --timeout={DELETING_SECONDS}s")
+    print(f"\nStatefulSets deleted, {time.monotonic() - began:.0f} s")
+    assert cluster.pods() == {}
+    cluster.delete_namespace()
+
+
+@on_machines
+def test_a_last_copy_outlasts_the_wait_for_new_pods_until_its_namespace_is_deleted(machines):
+    """With a single shard, no other server shows that the cluster is still wanted."""
+    cluster = Deployed(machines, "--nodes 2 --replicas 1")
+    cluster.create(2)
+    cluster.export(f"--image {MISTYPED}")
+    cluster.ok("kubectl apply -f valkey.yaml")
+    assert "timed out" in machines.run("kubectl wait --for=delete pod/valkey-a-0 --timeout=150s").stderr
+    assert "ImagePull" in cluster.ok("kubectl get pod valkey-b-0")
+    assert "OK" in cluster.tool("call SET key value")
+    cluster.delete_namespace()
+
+
+# Other files and images.
+
+
+@on_machines
+def test_the_file_applies_over_that_of_an_earlier_version(machines):
+    cluster = Deployed(machines, "--nodes 6")
+    shutil.copy(PROJECT / "tests/released/kubernetes/e9f1d8c.yaml", machines.folder / "valkey.yaml")
+    cluster.create(6)
+    with cluster.writing("the file of this version", 6):
+        cluster.export()
+        cluster.ok(cluster.commands("Another image or setting"))
+    cluster.delete_namespace()
+
+
+@on_machines
+def test_an_image_with_busybox_and_modules_under_the_user_ids_of_openshift(machines):
+    cluster = Deployed(machines, f"--nodes 4 --replicas 1 --image {ALPINE_BUNDLE} --openshift")
+    file = machines.folder / "valkey.yaml"
+    assert not re.search("runAsUser|runAsGroup|fsGroup", file.read_text())
+    # This is what OpenShift adds when it admits a pod.
+    assigned = "runAsNonRoot: true, runAsUser: 1000680000, fsGroup: 1000680000"
+    file.write_text(file.read_text().replace("runAsNonRoot: true", assigned))
+    cluster.ok(cluster.commands("A Valkey cluster of").split("\n", 1)[1])
+    cluster.settle(4)
+    assert cluster.tool("call MODULE LIST").count("/usr/lib/valkey/tiny.so") == 4
+    with cluster.writing("all pods with BusyBox deleted", 4):
+        cluster.ok("kubectl delete pods -l component=node --timeout=5m")
+    probes = "for _ in 1 2 3; do sh /etc/valkey/node.sh ready; done"
+    cluster.ok(f"kubectl exec valkey-a-0 -- sh -c '{probes}'")
+    until(lambda: "Z" not in cluster.ok("kubectl exec valkey-a-0 -- ps -o stat"))
+    cluster.delete_namespace()

@@ -9,6 +9,7 @@ import pytest
 import yaml
 
 from tests.support.commands.in_memory import Memory
+from tests.support.paths import PROJECT
 
 EXPORT = ("export", "--format", "kubernetes")
 
@@ -70,3 +71,21 @@ def test_too_few_primaries_cause_a_warning(command: Memory) -> None:
 )
 def test_refusals(command: Memory, words: tuple[str, ...], text: str) -> None:
     assert text in command.fails(2, *words)
+
+
+def test_the_flag_for_openshift_leaves_out_all_user_ids(command: Memory) -> None:
+    ids = "runAsUser|runAsGroup|fsGroup"
+    assert re.search(ids, command.ok(*EXPORT))
+    text = command.ok(*EXPORT, "--openshift")
+    assert not re.search(ids, text)
+    assert "--openshift" in text.splitlines()[1]
+
+
+def test_what_kubernetes_cannot_change_is_as_in_the_file_of_an_earlier_version(command: Memory) -> None:
+    old = (PROJECT / "tests/released/kubernetes/e9f1d8c.yaml").read_text()
+    _, _, *words, _, _ = shlex.split(old.splitlines()[1])
+    new = command.ok(*words)
+    assert objects(new, "Job") == objects(old, "Job")
+    for kind in ("StatefulSet", "Deployment"):
+        for name, before in objects(old, kind).items():
+            assert objects(new, kind)[name]["spec"] | {"template": None} == before["spec"] | {"template": None}

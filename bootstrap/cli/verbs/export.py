@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 _OF_FILES = ("nodes", "replicas")
 _OF_SERVERS = ("image", "memory", "settings", "modules", "insecure")
-_OF_HOSTING = ("storage", "storage_class", "single_machine", "tool_image")
+_OF_HOSTING = ("storage", "storage_class", "single_machine", "openshift", "tool_image")
 OF_FORMAT = {"compose": (*_OF_FILES, "per_node", "base_port"), "kubernetes": (*_OF_FILES, *_OF_SERVERS, *_OF_HOSTING)}
 """The parameters that only some formats have."""
 
@@ -78,6 +78,9 @@ _ALSO_KUBERNETES = (
     "--single-machine", is_flag=True, default=None,
     help="In Kubernetes: let the nodes of a shard share a machine, as kind and minikube need it.",
 )  # fmt: skip
+@click.option(
+    "--openshift", is_flag=True, default=None, help="In Kubernetes: name no user ids, since OpenShift assigns its own."
+)
 @click.option("--insecure", is_flag=True, default=None, help="In Kubernetes: use no password.")
 @click.option("--tool-image", metavar="IMAGE", help=f"In Kubernetes: image of this tool.  [default: {TOOL_IMAGE}]")
 @options.login_options

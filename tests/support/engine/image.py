@@ -4,23 +4,45 @@ from __future__ import annotations
 
 import subprocess
 from functools import cache
+from pathlib import Path
 
 from tests.support.engine.containers import PROJECT, docker_cli
 from tests.support.needs import cli_path, find_server, require_root
+from tests.support.server_module import build_module
 
 BASE = "valkey-bootstrap-test:debian"
 """Stands for the official image of Valkey, which cannot be pulled everywhere."""
 IMAGE = "valkey-bootstrap-test:cluster"
+ALPINE_BUNDLE = "valkey-bootstrap-test:alpine-bundle"
+
+
+def make_base(tag: str, version: str) -> str:
+    """Make a Debian with a server, which stands for its official image."""
+    require_root()
+    programs = filter(None, (find_server(version), cli_path()))
+    command = [str(PROJECT / "scripts" / "engine"), "image", "--debian", tag, *programs]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=600, check=False)
+    assert done.returncode == 0, done.stderr
+    return tag
 
 
 @cache
 def build_image() -> str:
-    require_root()
-    programs = filter(None, (find_server("valkey-9.1"), cli_path()))
-    command = [str(PROJECT / "scripts" / "engine"), "image", "--debian", BASE, *programs]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=600, check=False)
-    assert done.returncode == 0, done.stderr
+    make_base(BASE, "valkey-9.1")
     docker_cli("build", "--build-arg", f"BASE={BASE}", "--tag", IMAGE, str(PROJECT), timeout=600)
     # Remove the image that had this name before.
     docker_cli("image", "prune", "--force", "--filter", "label=org.opencontainers.image.title=valkey-bootstrap")
     return IMAGE
+
+
+def build_alpine_bundle(folder: Path) -> str:
+    """Make an image that is like valkey-bundle:alpine: BusyBox, an entry point, and modules that this would load."""
+    module = build_module(folder)
+    (folder / "Dockerfile").write_text(f"""\
+FROM {BASE}
+RUN apt-get update && apt-get install --yes busybox && busybox --install -s /usr/local/bin
+RUN touch /usr/local/bin/bundle-docker-entrypoint.sh
+COPY {module.name} /usr/lib/valkey/tiny.so
+""")
+    docker_cli("build", "--tag", ALPINE_BUNDLE, str(folder), timeout=600)
+    return ALPINE_BUNDLE

@@ -28,6 +28,8 @@ ZONES = {1: "north", 2: "south", 3: "west"}
 """Machine -> its zone."""
 PAUSE = "valkey-bootstrap-test:pause"
 """The image of the container that holds the namespaces of a pod."""
+_PAUSE = ["sh", "-c", "trap exit TERM; sleep infinity & wait"]
+"""As the real program does, the shell collects processes that have lost their parent."""
 ENVIRONMENT = {"PATH": f"{INSTALLED / 'bin'}:{Path(sys.executable).parent}:/usr/sbin:/usr/bin:/sbin:/bin"}
 
 _API_SERVER = f"""
@@ -217,7 +219,7 @@ def kubernetes(folder: Path, images: Sequence[str] = ()) -> Iterator[Kubernetes]
     try:
         if images:
             (folder / "pause").mkdir()
-            (folder / "pause/Dockerfile").write_text(f'FROM {images[0]}\nENTRYPOINT ["sleep", "infinity"]\n')
+            (folder / "pause/Dockerfile").write_text(f"FROM {images[0]}\nENTRYPOINT {json.dumps(_PAUSE)}\n")
             docker_cli("build", "--tag", PAUSE, str(folder / "pause"))
             docker_cli("save", "--output", str(folder / "images.tar"), PAUSE, *images, timeout=600)
         until(lambda: made.run("kubectl get --raw /readyz; kubectl get namespace default").returncode == 0, 240)
