@@ -1,17 +1,18 @@
 # A whole Valkey cluster in one container: docs/image.md.
-# The base is any official image of Valkey with Debian, or another Debian image with a Valkey server and /data.
+# The base is any official image of Valkey or Redis with Debian, or another Debian image with a server and /data.
 ARG BASE=valkey/valkey:9.1
 
 FROM $BASE AS python
 USER root
-# Every user may write to /data, also if it is a tmpfs, which gets the mode of the folder.
+# Every user may write to /data, also if it is a tmpfs, which gets the mode of the folder. The usual certificate
+# authorities are for servers that others run: the base has none.
 RUN apt-get update \
-    && apt-get install --yes --no-install-recommends python3 \
+    && apt-get install --yes --no-install-recommends ca-certificates python3 \
     && rm -rf /var/lib/apt/lists/* /var/cache/apt/* \
     && chmod 1777 /data
 
 FROM python AS package
-RUN apt-get update && apt-get install --yes --no-install-recommends ca-certificates python3-venv
+RUN apt-get update && apt-get install --yes --no-install-recommends python3-venv
 # Another index than PyPI: --build-arg PIP_INDEX_URL=https://...
 ARG PIP_INDEX_URL
 ENV PIP_PYTHON=/opt/valkey-bootstrap/bin/python PIP_NO_CACHE_DIR=1 PIP_NO_COMPILE=1 PIP_ROOT_USER_ACTION=ignore

@@ -6,6 +6,18 @@ permissions:
   contents: read
 
 jobs:
+  action: # for any language, and for several servers; later steps find the cluster by VALKEY_URL
+    runs-on: ubuntu-latest
+    strategy:
+      matrix:
+        version: ["8.1", "9.1", redis-8]
+    steps:
+      - uses: actions/checkout@v6
+      - uses: OWNER/valkey-bootstrap@main
+        with:
+          version: ${{ matrix.version }}
+      - run: npm ci && npm test
+
   one-command: # a cluster for one command, which finds it by VALKEY_URL; it is deleted afterwards
     runs-on: ubuntu-latest
     steps:

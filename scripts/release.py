@@ -27,6 +27,7 @@ def outdated(repository: str) -> dict[Path, str]:
         # The tag stays: it is the version of Valkey.
         r"(ghcr\.io/[\w./-]+|\bvalkey-bootstrap)(?=:\d+\.\d)": f"ghcr.io/{repository.lower()}",
         r"git\+https://github\.com/OWNER/valkey-bootstrap": "valkey-bootstrap",
+        r"(?<=uses: )[\w.-]+/[\w.-]+(?=@main)": repository,
         r"'\.\[embedded\]'": "'valkey-bootstrap[embedded]'",
         r"(?m)^# Until the first release,.*\n": "",
         r"(?m)^Until the first release,.*\n(.+\n)*\n": "",  # the whole paragraph
@@ -42,7 +43,7 @@ def outdated(repository: str) -> dict[Path, str]:
 
 
 def prepare(tag: str, repository: str) -> None:
-    """Print the name of the image and the notes of the release, and give PyPI links that work there."""
+    """Print the name of the images without a tag, and the notes of the release, and give PyPI links that work there."""
     version = tomllib.loads(PROJECT.read_text())["project"]["version"]
     if tag != f"v{version}":
         sys.exit(f"error: the tag is {tag}, and the version in pyproject.toml is {version}")
@@ -62,7 +63,7 @@ def prepare(tag: str, repository: str) -> None:
     urls = f'[project.urls]\nSource = "{page}"\nChangelog = "{page}/blob/HEAD/CHANGELOG.md"\n\n'
     PROJECT.write_text(PROJECT.read_text().replace("[project.scripts]", f"{urls}[project.scripts]"))
 
-    (image,) = re.findall(r'(?m)^TOOL_IMAGE = "(.+)"', SPEC.read_text())
+    (image,) = re.findall(r'(?m)^TOOL_IMAGE = "(.+):.+"', SPEC.read_text())
     print(f"image={image}")
     # GitHub shows every line break of the notes, also those within a sentence.
     print("notes<<END", re.sub(r"\n +(?! |-)", " ", notes[1].strip()), "END", sep="\n")

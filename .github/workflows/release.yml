@@ -18,8 +18,11 @@ jobs:
     outputs:
       image: ${{ steps.release.outputs.image }}
       notes: ${{ steps.release.outputs.notes }}
+      lines: ${{ steps.lines.outputs.lines }}
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+      - id: lines
+        run: lines=$(scripts/release_image.py lines) && echo "lines=$lines" >> "$GITHUB_OUTPUT"
       - id: release
         run: scripts/release.py prepare "$GITHUB_REF_NAME" "$GITHUB_REPOSITORY" >> "$GITHUB_OUTPUT"
       - run: scripts/run --version && .venv/bin/hatchling build # scripts/run installs the locked hatchling
@@ -29,32 +32,9 @@ jobs:
           path: dist
           overwrite: true # when this job runs again
 
-  image:
-    needs: package
-    strategy:
-      matrix:
-        include:
-          - {runner: ubuntu-latest, processor: amd64}
-          - {runner: ubuntu-24.04-arm, processor: arm64}
-    runs-on: ${{ matrix.runner }}
-    permissions:
-      contents: read
-      packages: write
-    env:
-      IMAGE: ${{ needs.package.outputs.image }}-${{ matrix.processor }}
-    steps:
-      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
-      - run: >-
-          docker build --tag "$IMAGE"
-          --label "org.opencontainers.image.source=https://github.com/$GITHUB_REPOSITORY" .
-      - run: docker run --rm --entrypoint valkey-bootstrap "$IMAGE" run --nodes 6 --replicas 1 -- true
-      - run: docker login --username "$GITHUB_ACTOR" --password-stdin ghcr.io <<< "$TOKEN" && docker push "$IMAGE"
-        env:
-          TOKEN: ${{ github.token }}
-
-  # PyPI takes no version twice. So it comes after everything that can fail because of the code.
+  # PyPI takes no version twice. So it comes after the tests, which also build an image and run its cluster.
   pypi:
-    needs: [tests, package, image]
+    needs: [tests, package]
     runs-on: ubuntu-latest
     environment: pypi
     permissions:
@@ -68,19 +48,31 @@ jobs:
         with:
           skip-existing: true # when this job runs again
 
+  # Nothing waits for these jobs, so a line that fails holds back neither the other lines nor the release.
+  images:
+    name: image ${{ matrix.line.tag }}
+    needs: [package, pypi]
+    strategy:
+      fail-fast: false
+      matrix:
+        line: ${{ fromJSON(needs.package.outputs.lines) }}
+    permissions:
+      contents: read
+      packages: write
+    uses: ./.github/workflows/image.yml
+    with:
+      repository: ${{ needs.package.outputs.image }}
+      line: ${{ matrix.line.tag }}
+      push: ${{ !matrix.line.needs_consent || vars.PUBLISH_REDIS_IMAGES == 'true' }}
+
   release:
     needs: [package, pypi]
     runs-on: ubuntu-latest
     permissions:
       contents: write
-      packages: write
     env:
       GH_TOKEN: ${{ github.token }}
       GH_REPO: ${{ github.repository }}
-      IMAGE: ${{ needs.package.outputs.image }}
       NOTES: ${{ needs.package.outputs.notes }}
     steps:
-      - run: |
-          docker login --username "$GITHUB_ACTOR" --password-stdin ghcr.io <<< "$GH_TOKEN"
-          docker buildx imagetools create --tag "$IMAGE" --tag "$IMAGE-$GITHUB_REF_NAME" "$IMAGE"-{amd64,arm64}
       - run: gh release create "$GITHUB_REF_NAME" --verify-tag --notes "$NOTES"

@@ -27,3 +27,20 @@ jobs:
           docker run --rm --privileged --cgroupns host --volume /var/lib/docker
           --volume "$PWD:$PWD" --workdir "$PWD" --user root mambaorg/micromamba:2-debian12
           bash -c 'scripts/programs; exec .ci/run ${{ matrix.part }}'
+
+  action:
+    runs-on: ubuntu-latest
+    timeout-minutes: 15
+    steps:
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+      - id: cluster
+        uses: ./
+        with:
+          version: "9.1"
+          nodes: 6
+          replicas: 1
+          password: only for this job
+          data: examples/node_shop/seed.txt
+      - run: valkey-bootstrap call --cluster "$NODES" GET stock:tea | grep -w 10
+        env:
+          NODES: ${{ steps.cluster.outputs.nodes }}

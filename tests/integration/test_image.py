@@ -21,7 +21,7 @@ from redis.asyncio.cluster import RedisCluster as AsyncRedisCluster
 from tests.support.asking import ask
 from tests.support.clients.libraries import LIBRARIES, keys_through, printed_by, snippet_command
 from tests.support.engine.containers import MOUNTS, PROJECT, docker_cli
-from tests.support.engine.image import BASE, IMAGE, build_image
+from tests.support.engine.image import BASE, IMAGE, build_image, make_base
 from tests.support.needs import THOROUGH, program
 from tests.support.network.free_ports import free_block
 from tests.support.waiting import until
@@ -138,6 +138,33 @@ def test_a_mounted_folder_is_loaded_at_the_first_start(image, tmp_path):
 def test_the_data_may_be_in_memory(image: str, user: int) -> None:
     words = ("--rm", "--read-only", "--tmpfs", "/data", "--user", str(user), "--entrypoint", "sh")
     assert docker_cli("run", *words, image, "-c", "test -w /data && test -w ~ && echo yes") == "yes\n"
+
+
+def test_it_trusts_the_usual_authorities(served: Served) -> None:
+    code = "import ssl; print(ssl.create_default_context().get_ca_certs())"
+    assert "ISRG Root X1" in docker_cli("exec", served.name, "python", "-c", code)
+
+
+@pytest.mark.sampled("valkey-9.1")
+@pytest.mark.parametrize(("version", "line"), [("valkey-8.1", "8.1"), ("valkey-9.1", "9.1"), ("redis-8.8", "redis-8")])
+def test_a_release_builds_and_proves_the_image_of_a_line(image: str, version: str, line: str) -> None:
+    base = BASE if version == "valkey-9.1" else make_base(f"{BASE}-{version}", version)
+    done = release_image("build", line, f"{IMAGE}-{line}", base)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert f"6 nodes of {version.replace('-', ' ')}." in done.stdout
+    docker_cli("image", "rm", f"{IMAGE}-{line}")
+
+
+@pytest.mark.thorough
+def test_an_image_with_another_server_than_its_line_is_not_proven(image: str) -> None:
+    done = release_image("build", "9.2", f"{IMAGE}-9.2", BASE)
+    docker_cli("image", "rm", f"{IMAGE}-9.2")
+    assert done.returncode == 1
+    assert "no server of the line 9.2" in done.stderr
+
+
+def release_image(*words: str) -> subprocess.CompletedProcess[str]:
+    return subprocess.run([PROJECT / "scripts/release_image.py", *words], capture_output=True, text=True, check=False)
 
 
 def test_what_needs_an_engine_says_so(served: Served) -> None:

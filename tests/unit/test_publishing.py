@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import shutil
 import subprocess
@@ -45,11 +46,13 @@ def test_a_release_says_what_is_published(checkout: Path) -> None:
     assert f'TOOL_IMAGE = "{PUBLISHED}"' in (checkout / "bootstrap/planning/spec.py").read_text()
     assert f"6379-6384:6379-6384 {PUBLISHED}\n" in (checkout / "docs/image.md").read_text()
     assert "pip install pytest valkey-bootstrap\n" in (checkout / "examples/github-actions.yml").read_text()
+    assert f"uses: {REPOSITORY}@main\n" in (checkout / "examples/github-actions.yml").read_text()
     readme = (checkout / "README.md").read_text()
     assert "\n## Install\n\nActivate" in readme
     assert "\npip install 'valkey-bootstrap[embedded]' pytest\n" in readme
     done = release(checkout, "prepare", "v1.2.3", REPOSITORY)
-    assert done.stdout == f"image={PUBLISHED}\nnotes<<END\n- Two lines.\n- One.\nEND\n", done.stderr
+    image = PUBLISHED.removesuffix(":9.1")
+    assert done.stdout == f"image={image}\nnotes<<END\n- Two lines.\n- One.\nEND\n", done.stderr
     readme = (checkout / "README.md").read_text()
     assert set(re.findall(r"\]\((?!#)(.+?/v1.2.3/|.+?)", readme)) == {
         f"https://github.com/{REPOSITORY}/blob/v1.2.3/", f"https://raw.githubusercontent.com/{REPOSITORY}/v1.2.3/",
@@ -74,3 +77,12 @@ def test_a_wrong_release_is_refused(checkout: Path, tag: str, repository: str, e
 def test_a_release_without_notes_is_refused(checkout: Path, changelog: str) -> None:
     (checkout / "CHANGELOG.md").write_text(changelog)
     assert "CHANGELOG.md says nothing about 1.2.3" in release(checkout, "prepare", "v1.2.3", REPOSITORY).stderr
+
+
+def test_the_manual_names_the_lines_that_a_release_builds() -> None:
+    done = subprocess.run([PROJECT / "scripts/release_image.py", "lines"], capture_output=True, text=True, check=True)
+    lines = json.loads(done.stdout)
+    table = (PROJECT / "docs/image.md").read_text().partition("## Server versions")[2].partition("\n## ")[0]
+    rows = [re.findall(r"`(.+?)`", row.split("|")[2]) for row in table.splitlines() if row.startswith("| ")][1:]
+    assert rows == [[line["tag"] for line in lines if line["needs_consent"] == redis] for redis in (False, True)]
+    assert TOOL_IMAGE.rpartition(":")[2] in rows[0]

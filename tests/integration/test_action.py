@@ -1,0 +1,96 @@
+"""The GitHub Action, run as a runner does it: from its own folder, with inputs and files for its results."""
+
+import os
+import secrets
+import subprocess
+from pathlib import Path
+
+import pytest
+import yaml
+from redis.cluster import RedisCluster
+
+from tests.support.engine.containers import image_of
+from tests.support.paths import PROJECT
+from valkey_bootstrap import blocking
+from valkey_bootstrap.planning.spec import DEFAULT_IMAGE
+
+pytestmark = [pytest.mark.servers, pytest.mark.docker]
+
+ACTION = yaml.safe_load((PROJECT / "action.yml").read_text())
+FILES = ("GITHUB_OUTPUT", "GITHUB_ENV", "GITHUB_PATH")
+
+
+class Job:
+    def __init__(self, workspace: Path):
+        self.workspace = workspace
+        self.name = f"action-{secrets.token_hex(4)}x"
+        self.environment = {name: text for name, text in os.environ.items() if not name.startswith("VALKEY_")}
+        self.environment |= {name: str(workspace / name) for name in FILES}
+        self.environment |= {
+            "GITHUB_ACTION_PATH": str(PROJECT),
+            "RUNNER_TEMP": str(workspace / "temporary"),
+            "XDG_STATE_HOME": str(workspace / "state"),
+        }
+
+    def use_action(self, **given):
+        inputs = {name: each["default"] for name, each in ACTION["inputs"].items()}
+        inputs |= {"name": self.name, "port": "auto", **given}
+        (step,) = ACTION["runs"]["steps"]
+        values = {"${{ inputs." + name + " }}": value for name, value in inputs.items()}
+        variables = {name: values[expression] for name, expression in step["env"].items()}
+        return self.run(step["run"], variables)
+
+    def run(self, script, variables):
+        command = ["bash", "-eo", "pipefail", "-c", script]
+        environment = self.environment | variables
+        return subprocess.run(command, cwd=self.workspace, env=environment, capture_output=True, text=True, check=False)
+
+    def written(self, file):
+        return dict(line.split("=", 1) for line in (self.workspace / file).read_text().splitlines())
+
+    def later_step(self, script):
+        path = (self.workspace / "GITHUB_PATH").read_text().strip()
+        done = self.run(script, self.written("GITHUB_ENV") | {"PATH": f"{path}:/usr/bin:/bin"})
+        assert done.returncode == 0, done.stderr
+        return done.stdout
+
+
+@pytest.fixture
+def job(tmp_path, engine):
+    made = Job(tmp_path)
+    yield made
+    blocking.delete(made.name, runtime="docker", state_root=str(tmp_path / "state" / "valkey-bootstrap"))
+
+
+def test_inputs_become_a_cluster_that_later_steps_can_use(job):
+    password = "it's $(not) code"
+    (job.workspace / "a seed.txt").write_text("SET first 1\n")
+    (job.workspace / "more.txt").write_text("INCR first\n")
+    data = "a seed.txt\n\n  more.txt\n"
+    done = job.use_action(version=image_of("valkey-8.1"), nodes="2", replicas="1", password=password, data=data)
+    assert done.returncode == 0, done.stderr
+    outputs = job.written("GITHUB_OUTPUT")
+    assert outputs.keys() == ACTION["outputs"].keys()
+    assert outputs["nodes"].split(",")[0] == f"{outputs['host']}:{outputs['port']}"
+    with RedisCluster.from_url(outputs["url"], password=password) as client:
+        assert client.incr("first") == 3
+        assert [len(client.get_primaries()), len(client.get_replicas())] == [1, 1]
+    assert password not in done.stdout + done.stderr + str(job.written("GITHUB_ENV"))
+    assert job.later_step('cat "$VALKEY_PASSWORD_FILE"') == password
+    job.later_step('valkey-bootstrap reset "$VALKEY_CLUSTER_NAME"')
+    assert job.later_step('valkey-bootstrap call -c "$VALKEY_CLUSTER_NAME" GET first').split()[-1] == "2"
+
+
+def test_the_default_is_the_default_image(job):
+    done = job.use_action(nodes="1")
+    assert done.returncode == 0, done.stderr
+    assert DEFAULT_IMAGE in done.stderr
+
+
+@pytest.mark.parametrize(("version", "image"), [("8.99", "valkey/valkey:8.99"), ("redis-7.99", "redis:7.99")])
+def test_a_version_that_cannot_be_had_fails_the_step(job, version, image):
+    job.environment["VALKEY_BOOTSTRAP_PULL"] = "never"
+    done = job.use_action(version=version)
+    assert done.returncode == 3
+    assert f"the image {image} is missing" in done.stderr
+    assert not (job.workspace / "GITHUB_OUTPUT").exists()
