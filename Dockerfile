@@ -44,8 +44,7 @@ ENV PATH=/opt/valkey-bootstrap/bin:$PATH \
     # As in the official image, a password is up to the user: docs/image.md publishes ports on 127.0.0.1 only.
     VALKEY_BOOTSTRAP_INSECURE=1
 LABEL org.opencontainers.image.title="valkey-bootstrap" \
-    org.opencontainers.image.description="A whole Valkey cluster in one container, for development and tests" \
-    org.opencontainers.image.licenses="MIT"
+    org.opencontainers.image.description="A whole Valkey cluster in one container, for development and tests"
 # What is mounted there is loaded at the first start.
 RUN mkdir -p /docker-entrypoint-initdb.d
 USER 999:999

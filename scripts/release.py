@@ -43,7 +43,7 @@ def outdated(repository: str) -> dict[Path, str]:
 
 
 def prepare(tag: str, repository: str) -> None:
-    """Print the name of the images without a tag, and the notes of the release, and give PyPI links that work there."""
+    """Print the name and the tag of the default image and the release's notes, and give PyPI links that work there."""
     version = tomllib.loads(PROJECT.read_text())["project"]["version"]
     if tag != f"v{version}":
         sys.exit(f"error: the tag is {tag}, and the version in pyproject.toml is {version}")
@@ -63,8 +63,9 @@ def prepare(tag: str, repository: str) -> None:
     urls = f'[project.urls]\nSource = "{page}"\nChangelog = "{page}/blob/HEAD/CHANGELOG.md"\n\n'
     PROJECT.write_text(PROJECT.read_text().replace("[project.scripts]", f"{urls}[project.scripts]"))
 
-    (image,) = re.findall(r'(?m)^TOOL_IMAGE = "(.+):.+"', SPEC.read_text())
+    ((image, line),) = re.findall(r'(?m)^TOOL_IMAGE = "(.+):(.+)"', SPEC.read_text())
     print(f"image={image}")
+    print(f"line={line}")
     # GitHub shows every line break of the notes, also those within a sentence.
     print("notes<<END", re.sub(r"\n +(?! |-)", " ", notes[1].strip()), "END", sep="\n")
 

@@ -17,6 +17,7 @@ jobs:
       contents: read
     outputs:
       image: ${{ steps.release.outputs.image }}
+      line: ${{ steps.release.outputs.line }}
       notes: ${{ steps.release.outputs.notes }}
       lines: ${{ steps.lines.outputs.lines }}
     steps:
@@ -32,9 +33,21 @@ jobs:
           path: dist
           overwrite: true # when this job runs again
 
-  # PyPI takes no version twice. So it comes after the tests, which also build an image and run its cluster.
+  # The package names the image of one line, in the files that `export` prints. This job only proves that image.
+  named-image:
+    needs: package
+    permissions:
+      contents: read
+      packages: write
+    uses: ./.github/workflows/image.yml
+    with:
+      repository: ${{ needs.package.outputs.image }}
+      line: ${{ needs.package.outputs.line }}
+      push: false
+
+  # PyPI takes no version twice. So it comes after everything that can fail because of the code.
   pypi:
-    needs: [tests, package]
+    needs: [tests, package, named-image]
     runs-on: ubuntu-latest
     environment: pypi
     permissions:
@@ -48,10 +61,10 @@ jobs:
         with:
           skip-existing: true # when this job runs again
 
-  # Nothing waits for these jobs, so a line that fails holds back neither the other lines nor the release.
+  # Nothing waits for these jobs, so a line that fails holds back no other.
   images:
     name: image ${{ matrix.line.tag }}
-    needs: [package, pypi]
+    needs: [tests, package]
     strategy:
       fail-fast: false
       matrix:

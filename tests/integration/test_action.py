@@ -82,9 +82,11 @@ def test_inputs_become_a_cluster_that_later_steps_can_use(job):
 
 
 def test_the_default_is_the_default_image(job):
+    job.environment["VALKEY_PASSWORD_FILE"] = "of an earlier cluster"
     done = job.use_action(nodes="1")
     assert done.returncode == 0, done.stderr
     assert DEFAULT_IMAGE in done.stderr
+    assert [name for name, value in job.written("GITHUB_ENV").items() if not value] == ["VALKEY_PASSWORD_FILE"]
 
 
 @pytest.mark.parametrize(("version", "image"), [("8.99", "valkey/valkey:8.99"), ("redis-7.99", "redis:7.99")])

@@ -361,13 +361,16 @@ def test_deleting_only_the_stateful_sets(machines):
 
 @on_machines
 def test_a_last_copy_outlasts_the_wait_for_new_pods_until_its_namespace_is_deleted(machines):
-    """With a single shard, no other server shows that the cluster is still wanted."""
+    """With a single shard, no other server shows that the cluster is still wanted. Then the tools go, too."""
     cluster = Deployed(machines, "--nodes 2 --replicas 1")
     cluster.create(2)
     cluster.export(f"--image {MISTYPED}")
     cluster.ok("kubectl apply -f valkey.yaml")
-    assert "timed out" in machines.run("kubectl wait --for=delete pod/valkey-a-0 --timeout=150s").stderr
+    for tools, seconds in ((1, 30), (0, 120)):
+        cluster.ok(f"kubectl scale deploy/valkey-tools --replicas={tools}")
+        assert "timed out" in machines.run(f"kubectl wait --for=delete pod/valkey-a-0 --timeout={seconds}s").stderr
     assert "ImagePull" in cluster.ok("kubectl get pod valkey-b-0")
+    cluster.ok("kubectl scale deploy/valkey-tools --replicas=1; kubectl rollout status deploy/valkey-tools")
     assert "OK" in cluster.tool("call SET key value")
     cluster.delete_namespace()
 

@@ -52,7 +52,7 @@ def test_a_release_says_what_is_published(checkout: Path) -> None:
     assert "\npip install 'valkey-bootstrap[embedded]' pytest\n" in readme
     done = release(checkout, "prepare", "v1.2.3", REPOSITORY)
     image = PUBLISHED.removesuffix(":9.1")
-    assert done.stdout == f"image={image}\nnotes<<END\n- Two lines.\n- One.\nEND\n", done.stderr
+    assert done.stdout == f"image={image}\nline=9.1\nnotes<<END\n- Two lines.\n- One.\nEND\n", done.stderr
     readme = (checkout / "README.md").read_text()
     assert set(re.findall(r"\]\((?!#)(.+?/v1.2.3/|.+?)", readme)) == {
         f"https://github.com/{REPOSITORY}/blob/v1.2.3/", f"https://raw.githubusercontent.com/{REPOSITORY}/v1.2.3/",
