@@ -27,6 +27,8 @@ pytestmark = [pytest.mark.servers, pytest.mark.root, pytest.mark.slow, pytest.ma
 API_ALONE = pytest.mark.xdist_group("kubernetes")
 DELETING_SECONDS = 180
 """The longest time that the manual allows for deleting a cluster. Without a way out, a primary would wait for a day."""
+NEXT_LOOK_SECONDS = 360
+"""The time by which Kubernetes has looked again at a namespace in which nothing has changed for a while."""
 MISTYPED = "valkey-bootstrap-test:debain"
 
 
@@ -117,9 +119,9 @@ class Deployed:
         self.ok(self.commands("A Valkey cluster of"))
         self.settle(nodes)
 
-    def delete_namespace(self) -> None:
+    def delete_namespace(self, seconds: int = DELETING_SECONDS) -> None:
         began = time.monotonic()
-        self.ok(f"kubectl delete namespace {self.namespace} --timeout={DELETING_SECONDS}s")
+        self.ok(f"kubectl delete namespace {self.namespace} --timeout={seconds}s")
         print(f"\nnamespace deleted, {self.flags}, {time.monotonic() - began:.0f} s")
 
     def delete(self) -> None:
@@ -188,6 +190,7 @@ def shared(request, machines):
     cluster.settle(nodes)
     yield cluster, nodes
     cluster.ok(f"kubectl config set-context --current --namespace {cluster.namespace}")
+    cluster.export()  # later tests have written other files of this name
     cluster.delete()
 
 
@@ -311,6 +314,9 @@ def test_a_primary_that_restarts_at_once_without_its_data(shared):
 def test_the_data_outlives_the_objects(shared):
     cluster, nodes = shared
     with cluster.writing("deleted and applied again", nodes):
+        # So the resolver still has the old addresses when the new pods start.
+        names = [f"{pod}.{cluster.namespace}.svc" for pod in cluster.pods()]
+        cluster.ok(f"getent hosts {' '.join(names)}")
         cluster.ok("kubectl delete -f valkey.yaml; kubectl apply -f valkey.yaml")
         cluster.ok("kubectl wait --for=condition=complete job/valkey-form --timeout=5m")
 
@@ -372,7 +378,7 @@ def test_a_last_copy_outlasts_the_wait_for_new_pods_until_its_namespace_is_delet
     assert "ImagePull" in cluster.ok("kubectl get pod valkey-b-0")
     cluster.ok("kubectl scale deploy/valkey-tools --replicas=1; kubectl rollout status deploy/valkey-tools")
     assert "OK" in cluster.tool("call SET key value")
-    cluster.delete_namespace()
+    cluster.delete_namespace(NEXT_LOOK_SECONDS)
 
 
 # Other files and images.
@@ -405,4 +411,4 @@ def test_an_image_with_busybox_and_modules_under_the_user_ids_of_openshift(machi
     probes = "for _ in 1 2 3; do sh /etc/valkey/node.sh ready; done"
     cluster.ok(f"kubectl exec valkey-a-0 -- sh -c '{probes}'")
     until(lambda: "Z" not in cluster.ok("kubectl exec valkey-a-0 -- ps -o stat"))
-    cluster.delete_namespace()
+    cluster.delete()

@@ -48,7 +48,8 @@ for n in 1 2 3; do ip route add 10.202.$n.0/24 via 10.201.0.$n; done
 ip route add 10.203.0.0/16 dev switch
 echo nameserver {PLANE} >resolver; echo search cluster.local >>resolver
 mount --bind resolver /etc/resolv.conf
-printf '. {{\\n kubernetes cluster.local {{\\n kubeconfig config tests\\n ttl 30\\n }}\\n cache 30\\n}}\\n' >Corefile
+printf '%s\\n' '. {{' 'kubernetes cluster.local in-addr.arpa {{' 'kubeconfig config tests' 'ttl 30' '}}' \\
+    'cache 30' '}}' >Corefile
 until kubectl get --raw /readyz; do sleep 0.2; done
 coredns >dns.log 2>&1 &
 kube-proxy --kubeconfig config --conntrack-max-per-core 0 >proxy.log 2>&1 &
