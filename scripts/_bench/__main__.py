@@ -13,6 +13,7 @@ from typing import Any
 
 import click
 
+from scripts._bench import machine
 from scripts._bench.cancel import HEADER as CANCEL_HEADER
 from scripts._bench.cancel import Moment, run_cancel
 from scripts._bench.churn import run_churn
@@ -22,10 +23,12 @@ from scripts._bench.encrypted import run_encrypted
 from scripts._bench.failures import Failure
 from scripts._bench.fixture import run_fixture
 from scripts._bench.formation import CASES, TOOLS, Case, Setting, Tool
+from scripts._bench.image import run_image
 from scripts._bench.imports import run_imports
 from scripts._bench.loading import run_loading
+from scripts._bench.page import run_page
 from scripts._bench.resets import run_resets
-from scripts._bench.reshard import run_commands, run_reshard
+from scripts._bench.reshard import Move, run_commands, run_reshard
 from scripts._bench.results import Results, failures, read_results, table, title
 from scripts._bench.series import Series, run_series
 from scripts._bench.status import run_status
@@ -37,6 +40,7 @@ NODES = "3,6,12,24,48,100,200"
 
 runs_option = click.option("--runs", type=click.IntRange(min=1), default=3, show_default=True, help="How often.")
 server_option = click.option("--server", metavar="PATH", help="The server.  [default: as in `create`]")
+cli_option = click.option("--cli", metavar="PATH", help="valkey-cli.  [default: the one on the PATH]")
 image_option = click.option("--image", metavar="IMAGE", help="What containers run.  [default: that of the project]")
 kind_option = click.option(
     "--runtime", "kinds", type=click.Choice(KINDS), multiple=True, default=KINDS, help="Where.  [default: both]"
@@ -59,6 +63,16 @@ def _numbers(_context: click.Context, _parameter: click.Parameter, text: str) ->
     return found
 
 
+def _settings(_context: click.Context, _parameter: click.Parameter, pairs: Sequence[str]) -> dict[str, str]:
+    settings = {}
+    for pair in pairs:
+        key, equals, value = pair.partition("=")
+        if not equals:
+            raise click.BadParameter("write KEY=VALUE")
+        settings[key] = value
+    return settings
+
+
 @click.group(invoke_without_command=True, context_settings={"help_option_names": ["-h", "--help"]})
 @click.option("--nodes", default=NODES, show_default=True, metavar="N,...", callback=_numbers, help="Which sizes.")
 @runs_option
@@ -74,7 +88,10 @@ def _numbers(_context: click.Context, _parameter: click.Parameter, text: str) ->
     "--tool", "tools", type=click.Choice(TOOLS), multiple=True, default=TOOLS, help="What forms them.  [default: both]"
 )
 @server_option
-@click.option("--cli", metavar="PATH", help="valkey-cli.  [default: the one on the PATH]")
+@cli_option
+@click.option(
+    "--set", "settings", multiple=True, metavar="KEY=VALUE", callback=_settings, help="A setting of all servers."
+)
 @click.option("--up", "up_seconds", type=click.FloatRange(min=0), default=3.0, show_default=True, metavar="SECONDS",
               help="How long servers are up in the case `up`.")  # fmt: skip
 @click.option(
@@ -91,7 +108,7 @@ def bench(
     cases: Sequence[Case] = tuple(dict.fromkeys(flags["cases"]))
     tools: Sequence[Tool] = tuple(dict.fromkeys(flags["tools"]))
     cli = find_cli(flags["cli"]) if "valkey-cli" in tools else ""
-    setting = Setting(find_server(flags["server"]).path, cli, flags["up_seconds"])
+    setting = Setting(find_server(flags["server"]).path, cli, flags["up_seconds"], flags["settings"])
 
     def keep(so_far: Results) -> None:
         if json_file is not None:
@@ -103,6 +120,34 @@ def bench(
         for line in failed:
             tell(line)
         sys.exit(1)
+
+
+@bench.command()
+def page() -> None:
+    """Run every measurement that docs/benchmarks.md shows, and write the results into that page."""
+    run_page(tell)
+
+
+@bench.command(name="machine")
+def machine_() -> None:
+    """Name the machine, the date and the programs that are measured."""
+    about = machine.describe()
+    server = machine.version_of(find_server(None).path, "--version")
+    cli = machine.version_of(find_cli(None), "--version")
+    click.echo(f"date      {str(about['date']).partition('T')[0]}")
+    click.echo(f"machine   {about['cores']} cores of {machine.name_processor()}, {machine.count_gibibytes()} GiB")
+    click.echo(f"system    {about['system']} {str(about['kernel']).partition('-')[0]} on {about['architecture']}")
+    click.echo(f"programs  Python {about['python']}, Valkey {server}, valkey-cli {cli}")
+
+
+@bench.command()
+@click.option("--image", "name", default="valkey-bootstrap:9.1", show_default=True, metavar="IMAGE", help="Which one.")
+@click.option("--base", default="valkey/valkey:9.1", show_default=True, metavar="IMAGE", help="What it was built on.")
+@runs_option
+def image(name: str, base: str, runs: int) -> None:
+    """Measure how soon the image of a whole cluster is healthy, its memory and its size."""
+    for line in run_image(name, base, runs, tell):
+        click.echo(line)
 
 
 @bench.command()
@@ -189,32 +234,30 @@ def import_(rounds: int) -> None:
 
 
 @bench.command()
-@click.option(
-    "--keys",
-    default="0,10000,1000000",
-    show_default=True,
-    metavar="N,...",
-    help="How many keys are moved; '' measures only whole commands.",
-)
-@click.option("--command-keys", type=click.IntRange(min=0), default=300_000, show_default=True, metavar="N",
-              help="How many keys the cluster has on which whole commands are measured.")  # fmt: skip
+@click.option("--keys", default="0,10000,1000000", show_default=True, metavar="N,...", help="How many keys are moved.")
 @click.option("--replicas", default=0, show_default=True, help="Of each of the two primaries.")
+@click.option("--slots-at-once", type=click.IntRange(min=1), metavar="N", help="As in `reshard`, for this tool only.")
 @runs_option
-@click.option("--server", "servers", multiple=True, metavar="PATH",
-              help="A server; repeatable.  [default: as in `create`]")  # fmt: skip
-@click.option("--cli", metavar="PATH", help="valkey-cli.  [default: the one on the PATH]")
-def reshard(keys: str, command_keys: int, replicas: int, runs: int, servers: tuple[str, ...], cli: str | None) -> None:
-    """Measure how long 4096 slots take to another primary, beside valkey-cli and the server's own job.
+@server_option
+@cli_option
+def reshard(keys: str, replicas: int, slots_at_once: int | None, runs: int, **programs: str | None) -> None:
+    """Measure how long 4096 slots take to another primary, beside valkey-cli and the server's own job."""
+    server = find_server(programs["server"]).path
+    cli = find_cli(programs["cli"])
+    moves = [Move(int(count), replicas, slots_at_once, server, cli) for count in keys.split(",")]
+    for line in run_reshard(moves, runs, tell):
+        click.echo(line)
 
-    With Valkey 9, also measure the whole command beside valkey-cli with atomic slot migration.
-    """
-    sizes, cli = [int(each) for each in keys.split(",") if each], find_cli(cli)
-    for server in servers or (find_server(None).path,):
-        lines = run_reshard([server], cli, sizes, replicas, runs, tell) if sizes else []
-        if find_server(server).version >= (9,):
-            lines += run_commands(server, cli, command_keys, runs, tell)
-        for line in lines:
-            click.echo(line)
+
+@bench.command(name="reshard-command")
+@click.option("--keys", type=click.IntRange(min=0), default=300_000, show_default=True, help="Of the whole cluster.")
+@runs_option
+@server_option
+@cli_option
+def reshard_command(keys: int, runs: int, server: str | None, cli: str | None) -> None:
+    """Measure the whole command `reshard` beside valkey-cli with atomic slot migration, on Valkey 9."""
+    for line in run_commands(find_server(server).path, find_cli(cli), keys, runs, tell):
+        click.echo(line)
 
 
 @bench.command()
@@ -228,13 +271,14 @@ def status(rounds: int, server: str | None) -> None:
 
 @bench.command()
 @click.option("--keys", type=click.IntRange(min=1), default=1_000_000, show_default=True, help="Of the source.")
-@click.option("--cli", metavar="PATH", help="The valkey-cli to compare with.")
+@runs_option
+@cli_option
 @server_option
 @click.option("--without-cli", is_flag=True, help="Leave out the comparisons with valkey-cli, which take minutes.")
-def data(keys: int, without_cli: bool, cli: str | None, server: str | None) -> None:
+def data(keys: int, runs: int, without_cli: bool, cli: str | None, server: str | None) -> None:
     """Measure `create --from`, `load` and `save` beside valkey-cli, and a reset that loads data."""
     program = find_server(server).path
-    lines = run_loading(program, keys)
+    lines = run_loading(program, keys, runs)
     if not without_cli:
         lines = chain(lines, [""], run_data(program, find_cli(cli), keys))
     for line in lines:

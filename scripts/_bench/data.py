@@ -5,7 +5,7 @@ from __future__ import annotations
 import shlex
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from statistics import median
@@ -35,17 +35,21 @@ def run_data(server: str, cli: str, keys: int) -> Iterator[str]:
                     took.append(run_program(["sh", "-c", f"{line} >/dev/null"], folder).seconds)
                     if (found := sum(answer.reply for answer in cluster.call("DBSIZE", which="primaries"))) != wanted:
                         raise Failure(f"{title}: the cluster has {found} keys instead of {wanted}", "run it again")
-                return f"{title:34} {took[1]:7.2f} {took[0]:11.2f} {took[0] / took[1]:15.1f}"
+                return f"{title:34} {took[1]:7.2f} {took[0]:11.2f} {took[0] / took[1]:15.2f}"
 
             kinds = ("SET key:{0} value", "HSET user:{0} name a age 1", "RPUSH list:{0} a b")
             file = Path(folder, "commands.txt")
             file.write_text("".join(f"{kinds[number % 3].format(number)}\n" for number in range(COMMANDS)))
-            yield row(f"a file of {COMMANDS} commands", f"load {file}", f"{cli} -c -p {first.port} <{file}", COMMANDS)
+            ports = [node.addresses.host.port for node in cluster.nodes[:3]]
+            # `--pipe` follows no redirection. So every primary gets the whole file, and refuses the others' keys.
+            theirs = _side_by_side(f"{cli} -p {port} --pipe <{file} 2>&1" for port in ports)
+            yield row(f"a file of {COMMANDS} commands", f"load {file}", theirs, COMMANDS)
             with _standalone(server, folder, keys) as source:
                 theirs = f"{cli} --cluster import {first} --cluster-from {source} --cluster-copy"
                 yield row(f"a server with {keys} keys", f"load {source}", theirs, keys)
-            ports = [node.addresses.host.port for node in cluster.nodes[:3]]
-            theirs = "".join(f"{cli} -p {port} --rdb {folder}/{port}.rdb >/dev/null & " for port in ports) + "wait"
+            # Otherwise the servers let valkey-cli wait five seconds for its snapshot.
+            cluster.call("CONFIG", "SET", "repl-diskless-sync-delay", "0")
+            theirs = _side_by_side(f"{cli} -p {port} --rdb {folder}/{port}.rdb" for port in ports)
             yield row(f"saving {keys} keys", f"save {folder}/saved.d", theirs, keys, empty=False)
             cluster.reset()
             empty = _reset_milliseconds(cluster)
@@ -56,6 +60,11 @@ def run_data(server: str, cli: str, keys: int) -> Iterator[str]:
             with blocking.cluster(spec, from_=data) as cluster:
                 took = _reset_milliseconds(cluster)
             yield f"a reset with {SEEDED} {title}: {took:.0f} ms, without data {empty:.0f} ms"
+
+
+def _side_by_side(commands: Iterable[str]) -> str:
+    """Return a line for the shell that runs all commands at once, and waits for them."""
+    return "".join(f"{command} >/dev/null & " for command in commands) + "wait"
 
 
 def _reset_milliseconds(cluster: blocking.Cluster) -> float:

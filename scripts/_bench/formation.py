@@ -36,11 +36,13 @@ class Setting:
         server: the path of the server.
         cli: the path of valkey-cli.
         up_seconds: how long servers have run before the tool starts, in the case ``up``.
+        server_settings: further lines of the servers' configuration, the same for both tools.
     """
 
     server: str
     cli: str
     up_seconds: float
+    server_settings: Mapping[str, str]
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,7 +104,10 @@ def measure(case: Case, nodes: int, tool: Tool, setting: Setting) -> Run:
     """Start servers, let a tool form them, and return the result."""
     shape = Shape.of(nodes)
     load = os.getloadavg()[0]
-    with fresh_servers(shape, setting.server) as servers, tempfile.TemporaryDirectory() as folder:
+    with (
+        fresh_servers(shape, setting.server, setting.server_settings) as servers,
+        tempfile.TemporaryDirectory() as folder,
+    ):
         links = servers.connect()
         answered = time.monotonic()
         try:

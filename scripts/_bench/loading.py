@@ -20,7 +20,6 @@ from scripts._bench.failures import Failure
 from scripts._bench.formation import environment
 from scripts._bench.programs import COMMAND, LIMIT, run_program
 
-ROUNDS = 3
 _POLL_SECONDS = 0.005
 _WATCH_SECONDS = 0.02
 _MIXED = """
@@ -36,7 +35,7 @@ _KEYS_IN_A_SCRIPT = 100_000
 _LINES = {"SET": "SET key:{0} value", "XADD": "XADD events * n {0}", "INCR": "INCR visits:{0}"}
 
 
-def run_loading(server: str, keys: int) -> Iterator[str]:
+def run_loading(server: str, keys: int, runs: int) -> Iterator[str]:
     """Yield the lines of the table. A file has a fifth as many commands as `keys`, and a value ten times the bytes."""
     yield f"{'create --nodes 6 --from':44} {'seconds':>8} {'MB':>5} {'against':>8} {'ratio':>6}"
     with tempfile.TemporaryDirectory(prefix="valkey-bench-") as name:
@@ -46,7 +45,9 @@ def run_loading(server: str, keys: int) -> Iterator[str]:
                 client.flushall()
                 fill(client, keys)
                 client.save()
-            yield _row(f"{keys} {title}; a plain server", server, folder / "dump.rdb", lambda: _start_on(server, name))
+            yield _row(
+                f"{keys} {title}; a plain server", server, folder / "dump.rdb", lambda: _start_on(server, name), runs
+            )
 
         lines = keys // 5
         for command, line in _LINES.items():
@@ -57,6 +58,7 @@ def run_loading(server: str, keys: int) -> Iterator[str]:
                 server,
                 folder / command,
                 lambda: _create(server, folder / "SET")[0],
+                runs,
             )
 
         (folder / "quoted").write_text(f'SET document "{"x" * keys * 10}"\n')
@@ -64,9 +66,9 @@ def run_loading(server: str, keys: int) -> Iterator[str]:
         yield f"{f'a quoted value of {keys / 100_000:g} MB':44} {seconds:8.2f} {megabytes:5.0f}"
 
 
-def _row(title: str, server: str, source: Path, yardstick: Callable[[], float]) -> str:
+def _row(title: str, server: str, source: Path, yardstick: Callable[[], float], runs: int) -> str:
     """Measure both in turns, since the speed of a machine changes."""
-    rounds = [(*_create(server, source), yardstick()) for _ in range(ROUNDS)]
+    rounds = [(*_create(server, source), yardstick()) for _ in range(runs)]
     seconds, megabytes, against = map(median, zip(*rounds, strict=True))
     return f"{title:44} {seconds:8.2f} {megabytes:5.0f} {against:8.2f} {seconds / against:6.1f}"
 

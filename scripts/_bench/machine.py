@@ -13,6 +13,8 @@ from collections.abc import Callable
 from datetime import UTC, datetime
 from pathlib import Path
 
+import psutil
+
 from scripts._bench.failures import Failure
 
 CONNTRACK = Path("/proc/sys/net/netfilter")
@@ -108,3 +110,17 @@ def describe() -> dict[str, str | int]:
         "cores": len(os.sched_getaffinity(0)) if sys.platform == "linux" else os.cpu_count() or 1,
         "python": platform.python_version(),
     }
+
+
+def name_processor() -> str:
+    """Return the processor's model, as far as the system tells it."""
+    try:
+        found = re.search(r"^model name\s*: (.+)", Path("/proc/cpuinfo").read_text(), re.MULTILINE)
+    except OSError:
+        found = None
+    return found[1] if found else platform.machine()
+
+
+def count_gibibytes() -> int:
+    """Return the size of the machine's memory."""
+    return round(psutil.virtual_memory().total / 2**30)

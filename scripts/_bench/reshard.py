@@ -13,7 +13,7 @@ from itertools import count
 from multiprocessing.connection import Connection
 from multiprocessing.synchronize import Event
 from statistics import median
-from typing import Any, Literal, get_args
+from typing import Any, Literal
 
 import redis
 from redis.cluster import RedisCluster
@@ -31,11 +31,28 @@ from valkey_bootstrap.planning.slots import key_slot
 from valkey_bootstrap.reconcile.move_slots import move_slots
 
 Tool = Literal["ours", "valkey-cli", "one job"]
-TOOLS: tuple[Tool, ...] = get_args(Tool)
 
 SLOTS = 4096
 COMMAND_SLOTS = 2000
 """The slots that whole commands move. Their keys are spread over all slots of the cluster."""
+KEYS_AT_ONCE = 1000
+"""The keys that valkey-cli sends with one command before Valkey 9. With its default of 10, it is slower."""
+
+
+@dataclass(frozen=True, slots=True)
+class Move:
+    """A move to measure: its keys, the replicas of each of the two primaries, and the paths of the programs."""
+
+    keys: int
+    replicas: int
+    slots_at_once: int | None
+    server: str
+    cli: str
+
+    @property
+    def is_atomic(self) -> bool:
+        """Whether the servers can move slots by their own jobs."""
+        return _version(self.server) >= (9,)
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,6 +64,16 @@ class Turn:
     seconds: float
     requests: Sequence[float]
     errors: int
+
+
+@cache
+def _version(program: str) -> tuple[int, ...]:
+    return parse_version(version_of(program, "--version"))
+
+
+def _require_atomic_migration(cli: str) -> None:
+    if _version(cli) < (9, 1):
+        raise Failure("this valkey-cli has no atomic slot migration", "give version 9.1 or newer by --cli PATH")
 
 
 @cache
@@ -123,41 +150,47 @@ def client_of(ports: Sequence[int]) -> Iterator[Callable[[], tuple[list[float], 
         process.join(10)
 
 
-def measure(tool: Tool, keys: int, replicas: int, server: str, cli: str) -> Turn:
-    """Measure one move on a new cluster of two primaries. `replicas` is the number of replicas of each."""
+def measure(tool: Tool, move: Move) -> Turn:
+    """Measure one move on a new cluster of two primaries."""
     with tempfile.TemporaryDirectory(prefix="valkey-bench-") as folder:
         spec = ClusterSpec(
-            name="bench-reshard", nodes=2 + 2 * replicas, replicas=replicas, runtime="process", base_port="auto",
-            server=server, state_root=folder,
+            name="bench-reshard", nodes=2 + 2 * move.replicas, replicas=move.replicas, runtime="process",
+            base_port="auto", server=move.server, state_root=folder,
         )  # fmt: skip
         with blocking.cluster(spec) as cluster:
             ports = [node.addresses.control.port for node in cluster.nodes[:2]]
-            fill(ports[0], keys)
+            fill(ports[0], move.keys)
             with client_of(ports) as end:
                 began = time.monotonic()
-                _MOVES[tool](cluster, cli)
+                _MOVES[tool](cluster, move)
                 seconds = time.monotonic() - began
                 requests, errors = end()
-            _insist(ports, keys)
-            return Turn(tool, keys, seconds, requests, errors)
+            _insist(ports, move.keys)
+            return Turn(tool, move.keys, seconds, requests, errors)
 
 
-def _move_ours(cluster: blocking.Cluster, cli: str) -> None:
-    del cli
+def _move_ours(cluster: blocking.Cluster, move: Move) -> None:
     deployment = cluster._deployment  # noqa: SLF001 - only the move is measured, not the whole command
+    source, target = (node.name for node in deployment.nodes[:2])
+    slots = SlotMove(source, target, ((0, SLOTS - 1),))
 
-    async def move() -> None:
-        names = [node.name for node in deployment.nodes]
+    async def run() -> None:
         reporter = Reporter(cluster.name)
         with reporter.phase("move", "Moving", "Moved", total=SLOTS) as phase:
             async with deployment.clients() as clients:
-                await move_slots(deployment, clients, [SlotMove(names[0], names[1], ((0, SLOTS - 1),))], phase)
+                await move_slots(deployment, clients, [slots], phase, at_once=move.slots_at_once)
 
-    blocking.run(move)
+    blocking.run(run)
 
 
-def _move_cli(cluster: blocking.Cluster, cli: str) -> None:
-    run_program(_cli_line(cluster, cli, SLOTS), "")
+def _move_cli(cluster: blocking.Cluster, move: Move) -> None:
+    """Run valkey-cli in its fastest form for these servers."""
+    line = _cli_line(cluster, move.cli, SLOTS)
+    if move.is_atomic:
+        line.append("--cluster-use-atomic-slot-migration")
+    else:
+        line += ["--cluster-pipeline", str(KEYS_AT_ONCE)]
+    run_program(line, "")
 
 
 def _cli_line(cluster: blocking.Cluster, cli: str, slots: int) -> list[str]:
@@ -166,8 +199,8 @@ def _cli_line(cluster: blocking.Cluster, cli: str, slots: int) -> list[str]:
             "--cluster-to", ids[1], "--cluster-slots", str(slots), "--cluster-yes"]  # fmt: skip
 
 
-def _move_raw(cluster: blocking.Cluster, cli: str) -> None:
-    del cli
+def _move_raw(cluster: blocking.Cluster, move: Move) -> None:
+    del move
     target = _ask(cluster, 1, "CLUSTER", "MYID")
     _ask(cluster, 0, "CLUSTER", "MIGRATESLOTS", "SLOTSRANGE", "0", str(SLOTS - 1), "NODE", target)
     end = time.monotonic() + LIMIT
@@ -177,7 +210,7 @@ def _move_raw(cluster: blocking.Cluster, cli: str) -> None:
         time.sleep(0.01)
 
 
-_MOVES: dict[Tool, Callable[[blocking.Cluster, str], None]] = {
+_MOVES: dict[Tool, Callable[[blocking.Cluster, Move], None]] = {
     "ours": _move_ours,
     "valkey-cli": _move_cli,
     "one job": _move_raw,
@@ -199,39 +232,40 @@ def _insist(ports: Sequence[int], keys: int) -> None:
         raise Failure(f"{keys} keys were moved, and now there are {sizes[0]} and {sizes[1]}", "run it again")
 
 
-def run_reshard(
-    servers: Sequence[str], cli: str, sizes: Sequence[int], replicas: int, runs: int, tell: Callable[[str], None]
-) -> list[str]:
-    """Measure all sizes with all servers and tools, and return the lines of the tables."""
-    lines = []
-    for server in servers:
-        version = version_of(server, "--version")
-        tools = [tool for tool in TOOLS if tool != "one job" or int(version.split(".")[0]) >= 9]
-        lines += [version, f"{'keys':>8}  {'tool':10}  {'seconds':20} {'ours is faster':15} p50/p99/max ms   errors"]
-        for keys in sizes:
-            turns = []
-            for number in range(runs):
-                for tool in tools if number % 2 == 0 else tools[::-1]:
-                    turns.append(turn := measure(tool, keys, replicas, server, cli))
-                    tell(f"{keys:8}  {number + 1}/{runs}  {tool:10}  {_line(turn)}")
-            ours = median(turn.seconds for turn in turns if turn.tool == "ours")
+def run_reshard(moves: Sequence[Move], runs: int, tell: Callable[[str], None]) -> list[str]:
+    """Measure each move with all tools in turn, and return the lines of the table."""
+    lines = [f"{'keys':>8}  {'tool':10}  {'seconds':20} {'ours is faster':15} p50/p99/max ms   errors"]
+    for move in moves:
+        tools: list[Tool] = ["ours", "valkey-cli"]
+        if move.is_atomic:
+            _require_atomic_migration(move.cli)
+            tools.append("one job")
+        turns: dict[Tool, list[Turn]] = {tool: [] for tool in tools}
+        for number in range(runs):
             for tool in tools:
-                mine = [turn for turn in turns if turn.tool == tool]
-                found = spread(turn.seconds for turn in mine)
-                assert found is not None
-                lines.append(
-                    f"{keys:8}  {tool:10}  {found!s:20} {found.median / ours:<15.2f}"
-                    f" {_latencies([each for turn in mine for each in turn.requests]):16}"
-                    f" {sum(turn.errors for turn in mine)}"
-                )
+                turn = measure(tool, move)
+                tell(f"{move.keys:8}  {number + 1}/{runs}  {tool:10}  {_line(turn)}")
+                turns[tool].append(turn)
+            tools.reverse()
+        ours = median(turn.seconds for turn in turns["ours"])
+        lines += [_row(of_tool, ours) for of_tool in turns.values()]
     return lines
+
+
+def _row(turns: Sequence[Turn], ours: float) -> str:
+    """Return the line for the turns of one tool. `ours` is the seconds that this project took."""
+    seconds = [turn.seconds for turn in turns]
+    requests = [request for turn in turns for request in turn.requests]
+    errors = sum(turn.errors for turn in turns)
+    return (
+        f"{turns[0].keys:8}  {turns[0].tool:10}  {spread(seconds)!s:20} {median(seconds) / ours:<15.2f}"
+        f" {_latencies(requests):16} {errors}"
+    )
 
 
 def run_commands(server: str, cli: str, keys: int, runs: int, tell: Callable[[str], None]) -> list[str]:
     """Measure whole processes: `reshard`, and valkey-cli with the servers' own jobs. Both need Valkey 9."""
-    if parse_version(version_of(cli, "--version")) < (9, 1):
-        tell("whole commands: not measured: atomic slot migration needs valkey-cli 9.1")
-        return []
+    _require_atomic_migration(cli)
     tools = ("valkey-bootstrap reshard", "valkey-cli, atomic")
     took: dict[str, list[Took]] = {tool: [] for tool in tools}
     for number in range(runs):
@@ -240,7 +274,7 @@ def run_commands(server: str, cli: str, keys: int, runs: int, tell: Callable[[st
             tell(f"{number + 1}/{runs}  {tool:24}  {result.seconds:.2f} s")
     theirs = median(each.seconds for each in took[tools[1]])
     return [
-        f"whole commands: {COMMAND_SLOTS} slots of a cluster with 6 nodes and {keys} keys",
+        f"{COMMAND_SLOTS} slots of a cluster with 6 nodes and {keys} keys",
         f"{'tool':24}  {'seconds':20} {'ratio':>6} {'CPU s':>6}",
         *(
             f"{tool:24}  {spread(each.seconds for each in mine)!s:20}"

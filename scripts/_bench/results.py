@@ -88,10 +88,10 @@ def spread(values: Iterable[float | None]) -> Spread | None:
 
 def table(results: Results, case: Case) -> list[str]:
     """Return the lines of a case's table: seconds, and the resources that valkey-bootstrap used."""
-    tool = f"{'ready':16}{'exit':>6}"
+    tool = f"{'writes':>6}  {'ready':16}{'exit':>6}"
     used = f"{'CPU s':>5} {'MiB':>4} {'KiB':>6}"
     return [
-        f"{'':5}  {'valkey-bootstrap':22}  {'valkey-cli':22}  {'':6}  valkey-bootstrap",
+        f"{'':5}  {'valkey-bootstrap':30}  {'valkey-cli':30}  {'':6}  valkey-bootstrap",
         f"nodes  {tool}  {tool}  {'ratio':>6}  {used}  fail flags",
         *(_row(results, case, nodes) for nodes in results.nodes(case)),
     ]
@@ -136,14 +136,20 @@ def _used(runs: Sequence[Run]) -> list[list[float]]:
 
 
 def _times(runs: Sequence[Run]) -> str:
-    """Return the seconds until ready and until exit or, if some runs failed, how many."""
+    """Return the seconds until writes work, until ready and until exit or, if some runs failed, how many."""
     good = [run for run in runs if run.good]
     if not runs:
-        return f"{'not measured':22}"
+        return f"{'not measured':30}"
     if len(good) < len(runs):
-        return f"{f'{len(runs) - len(good)} of {len(runs)} failed':22}"
+        return f"{f'{len(runs) - len(good)} of {len(runs)} failed':30}"
+    writes = spread(run.clocks["state"] for run in good)
+    ready = spread(run.ready for run in good)
     ended = spread(run.exit for run in good)
-    return f"{spread(run.ready for run in good)!s:16}{_seconds(ended.median if ended else None):>6}"
+    return f"{_median(writes):>6}  {ready!s:16}{_median(ended):>6}"
+
+
+def _median(seconds: Spread | None) -> str:
+    return _seconds(seconds.median) if seconds else "-"
 
 
 def _flags(runs: Sequence[Run]) -> str:
@@ -164,4 +170,4 @@ def _figure(value: Spread | None, digits: int) -> str:
 def _seconds(value: float | None) -> str:
     if value is None:
         return "-"
-    return f"{value:.2f}" if value < 10 else f"{value:.1f}"
+    return f"{value:.2f}" if round(value, 2) < 10 else f"{value:.1f}"

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -65,12 +65,13 @@ class Servers:
 
 
 @contextmanager
-def fresh_servers(shape: Shape, server: str) -> Iterator[Servers]:
+def fresh_servers(shape: Shape, server: str, settings: Mapping[str, str]) -> Iterator[Servers]:
     """Run servers during a block, in a temporary folder. Afterwards delete them and the folder.
 
     Args:
         shape: the numbers of nodes and replicas.
         server: the path of the server binary.
+        settings: further settings of all servers.
     """
     with tempfile.TemporaryDirectory(prefix="valkey-bench-") as folder:
         runtime = ProcessRuntime(folder, server=server)
@@ -82,6 +83,7 @@ def fresh_servers(shape: Shape, server: str) -> Iterator[Servers]:
             base_port="auto",
             server=server,
             state_root=folder,
+            settings=settings,
         )
         try:
             yield Servers(Path(folder), anyio.run(_start, spec, runtime))

@@ -77,12 +77,11 @@ def test_measures_the_fixture_and_resets() -> None:
 @pytest.mark.slow
 def test_measures_moves_of_slots(valkey_cli: str) -> None:
     server = find_server("valkey-9.1")
-    version, header, *rows = bench(
-        "reshard", "--keys", "100", "--command-keys", "100", "--runs", "1", "--server", server, "--cli", valkey_cli
-    ).splitlines()
-    assert version.startswith("9.")
+    small = ("--keys", "100", "--runs", "1", "--server", server, "--cli", valkey_cli)
+    header, *rows = bench("reshard", *small).splitlines()
     assert header.split()[:2] == ["keys", "tool"]
-    assert [re.split(" {2,}", row.strip())[1] for row in rows[:3]] == ["ours", "valkey-cli", "one job"]
+    assert [re.split(" {2,}", row.strip())[1] for row in rows] == ["ours", "valkey-cli", "one job"]
+    rows = bench("reshard-command", *small).splitlines()
     assert [row.split("  ")[0] for row in rows[-2:]] == ["valkey-bootstrap reshard", "valkey-cli, atomic"]
 
 

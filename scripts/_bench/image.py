@@ -1,0 +1,71 @@
+"""Measures how soon the image of a whole cluster is healthy, and what it takes of memory and disk."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from contextlib import closing
+from typing import NamedTuple
+
+import docker
+from docker.errors import DockerException
+from docker.models.containers import Container
+
+from scripts._bench.failures import Failure
+from scripts._bench.results import spread
+
+_LIMIT = 60.0
+_POLL_SECONDS = 0.02
+_MEGABYTE = 1e6
+
+
+class Start(NamedTuple):
+    """Seconds from the request for a container until Docker calls it healthy, and its memory at that time."""
+
+    seconds: float
+    megabytes: float
+
+
+def run_image(image: str, base: str, runs: int, tell: Callable[[str], None]) -> list[str]:
+    """Start the image several times, and return the lines of the table.
+
+    Raises:
+        Failure: there is no engine, it lacks one of the images, or a container did not become healthy.
+    """
+    try:
+        with closing(docker.from_env()) as engine:
+            growth = engine.images.get(image).attrs["Size"] - engine.images.get(base).attrs["Size"]
+            starts = []
+            for turn in range(runs):
+                start = _measure(engine, image)
+                tell(f"{turn + 1}/{runs}  {start.seconds:.2f} s")
+                starts.append(start)
+    except DockerException as error:
+        raise Failure(f"{image} cannot be measured: {error}", "docs/air-gapped.md says how to build it") from error
+    return [
+        f"seconds until healthy     {spread(start.seconds for start in starts)}",
+        f"MB of memory              {spread(start.megabytes for start in starts)}",
+        f"MB larger than its base   {growth / _MEGABYTE:.0f}",
+    ]
+
+
+def _measure(engine: docker.DockerClient, image: str) -> Start:
+    began = time.monotonic()
+    container = engine.containers.run(image, detach=True)
+    try:
+        _await_health(container)
+        seconds = time.monotonic() - began
+        statistics = container.stats(stream=False)
+        assert isinstance(statistics, dict)
+        return Start(seconds, statistics["memory_stats"]["usage"] / _MEGABYTE)
+    finally:
+        container.remove(force=True, v=True)
+
+
+def _await_health(container: Container) -> None:
+    deadline = time.monotonic() + _LIMIT
+    while container.health != "healthy":
+        if time.monotonic() > deadline:
+            raise Failure(f"the container is not healthy after {_LIMIT:g} s", "run the image by itself")
+        time.sleep(_POLL_SECONDS)
+        container.reload()

@@ -1,0 +1,48 @@
+"""Measures all that docs/benchmarks.md shows, in one run, and writes the results into that page.
+
+The page is the list of measurements: a block that begins with ``$ scripts/bench`` has a command, and then its output.
+"""
+
+from __future__ import annotations
+
+import re
+import shlex
+import subprocess
+import sys
+from collections.abc import Callable
+from pathlib import Path
+
+from scripts._bench.failures import Failure
+
+PROJECT = Path(__file__).parents[2]
+PAGE = PROJECT / "docs" / "benchmarks.md"
+BLOCK = re.compile(r"^```\n\$ scripts/bench (?P<arguments>[^\n]+)\n(?P<output>.*?)^```$", re.MULTILINE | re.DOTALL)
+
+
+def with_new_results(page: str, measure: Callable[[str], str]) -> str:
+    """Return the page, with each block's output replaced by what `measure` returns for the block's arguments."""
+
+    def measured(block: re.Match[str]) -> str:
+        output = measure(block["arguments"]).strip("\n")
+        return f"```\n$ scripts/bench {block['arguments']}\n{output}\n```"
+
+    return BLOCK.sub(measured, page)
+
+
+def run_page(tell: Callable[[str], None]) -> None:
+    """Run all measurements, and rewrite the page. After a failure it stays as it is, so that it never mixes runs.
+
+    Raises:
+        Failure: a measurement has failed.
+    """
+
+    def measure(arguments: str) -> str:
+        tell(f"$ scripts/bench {arguments}")
+        command = [sys.executable, "-P", "-m", "scripts._bench", *shlex.split(arguments)]
+        done = subprocess.run(command, cwd=PROJECT, stdout=subprocess.PIPE, text=True, check=False)
+        tell(done.stdout)
+        if done.returncode:
+            raise Failure(f"`scripts/bench {arguments}` has failed; the page was not changed", "see its error above")
+        return done.stdout
+
+    PAGE.write_text(with_new_results(PAGE.read_text(), measure))
