@@ -39,11 +39,13 @@ class Cold:
         last_start: when the last server started. In a container, this is the time of its first log line.
         ready: when the last clock of the witness stopped.
         exit: when the command ended.
+        printed: the seconds that the command itself reports. They leave out the start of Python.
     """
 
     last_start: float
     ready: float
     exit: float
+    printed: float
 
     @property
     def formed(self) -> float:
@@ -116,7 +118,8 @@ def _follow(child: Child, command: Command) -> Cold:
     if child.code != 0 or child.ended is None or witness.ready is None:
         raise _not_made(child)
     last_start = _last_container(command, child) if command.kind == "docker" else _last_process(command, child)
-    return Cold(last_start, witness.ready, child.ended - child.began)
+    printed = json.loads(child.stdout.read_text())["seconds"]
+    return Cold(last_start, witness.ready, child.ended - child.began, printed)
 
 
 def _addresses(child: Child, nodes: int) -> list[Address]:
@@ -191,7 +194,7 @@ def missing(kind: Kind, image: str | None = None) -> str:
 
 def run_cold(kinds: Sequence[Kind], nodes: int, runs: int, server: str, tell: Callable[[str], None]) -> list[str]:
     """Measure the runtimes that can be used here, and return the lines of the table, in seconds."""
-    lines = [f"{'runtime':8} {'last start':20} {'until ready':20} {'ready':20} exit"]
+    lines = [f"{'runtime':8} {'last start':18} {'until ready':18} {'ready':18} {'exit':18} printed"]
     machine.allow_files(nodes)
     for kind in kinds:
         if reason := missing(kind):
@@ -202,7 +205,7 @@ def run_cold(kinds: Sequence[Kind], nodes: int, runs: int, server: str, tell: Ca
             machine.await_room(nodes, tell)
             found.append(run := measure_cold(kind, Shape.of(nodes), server))
             tell(f"{kind:8} {turn + 1}/{runs}  {run.formed:.2f} s until ready, exit {run.exit:.2f} s")
-        columns = [[run.last_start, run.formed, run.ready, run.exit] for run in found]
-        shown = " ".join(f"{spread(column)!s:20}" for column in zip(*columns, strict=True))
+        columns = [[run.last_start, run.formed, run.ready, run.exit, run.printed] for run in found]
+        shown = " ".join(f"{spread(column)!s:18}" for column in zip(*columns, strict=True))
         lines.append(f"{kind:8} {shown}".rstrip())
     return lines
