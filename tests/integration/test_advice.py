@@ -201,9 +201,7 @@ def test_a_server_that_cannot_read_its_files_keeps_or_gets_its_keys(command, dam
 def test_the_only_copy_is_given_up_in_plain_words(command, damage):
     ports = own(command, "--nodes", 3, "--set", f"cluster-node-timeout={FAILOVER_TIMEOUT}")
     its_keys = ask(ports[2], "DBSIZE")
-    dead = ask(ports[2], "CLUSTER", "MYID")
     command.ok("stop", "--node", "valkey2")
-    until(lambda: all("fail" in nodes_known_to(port)[dead].flags for port in ports[:2]))
     folder = command.root / "valkey" / "valkey2"
     if damage == "folder":
         shutil.rmtree(folder)

@@ -9,11 +9,12 @@ from collections.abc import Callable
 from itertools import combinations
 from typing import Any
 
+import anyio
 import pytest
 
 from tests.support.commands.in_memory import Memory
 from tests.support.pasting import commands_of, report
-from valkey_bootstrap.testing.simulation import slot_of
+from valkey_bootstrap.testing.simulation import Simulation, slot_of
 
 pytestmark = pytest.mark.usefixtures("no_pause")
 
@@ -189,3 +190,12 @@ def test_the_plan_and_the_doctor_agree_about_failover(command: Memory) -> None:
     assert "--nodes 6 --replicas 1" in told
     (found,) = command.json("doctor", "shop")["findings"]
     assert found["repair"].endswith("`valkey-bootstrap scale shop --nodes 6 --replicas 1`")
+
+
+def test_lost_keys_are_named_before_the_other_nodes_notice_the_stop(command, monkeypatch):
+    command.ok("create", "shop", "--nodes", 3)
+    command.fill()
+    monkeypatch.setattr(Simulation, "_flag_lost", lambda *_: None)
+    stop(command, "shop2")
+    anyio.run(command.runtime.remove, "shop", ["shop2"])
+    assert "give up the keys of slots 10923-16383" in command("doctor", "shop").stdout

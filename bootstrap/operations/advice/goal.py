@@ -50,7 +50,7 @@ def find_dead(evidence: Evidence) -> list[DeadNode]:
     dead_ids = [
         node_id
         for node_id, lines in absent.items()
-        if all(line.faults or not line.connected for line in lines) and _is_gone(evidence, names[node_id])
+        if _is_down(evidence, names[node_id], lines) and _is_gone(evidence, names[node_id])
     ]
     returning = {names[node_id]: lines[0] for node_id, lines in absent.items() if node_id not in dead_ids}
     heirs = {old.id: name for name, old in former_ids(nodes).items()}
@@ -76,6 +76,13 @@ def _lines_of_absent(nodes: Mapping[str, NodeView]) -> dict[str, list[Peer]]:
 
 def _name_at(evidence: Evidence, lines: Sequence[Peer]) -> str:
     return next(filter(None, map(evidence.silent_at, set(lines))), "")
+
+
+def _is_down(evidence: Evidence, name: str, lines: Sequence[Peer]) -> bool:
+    # Only stopped servers have lost files. The other nodes need not have noticed the stop yet.
+    if name in evidence.lost_files:
+        return True
+    return all(line.faults or not line.connected for line in lines)
 
 
 def _is_gone(evidence: Evidence, name: str) -> bool:
