@@ -77,3 +77,13 @@ def test_a_reset_that_is_killed_leaves_no_cluster_that_seems_ready(command, seed
     assert f"`valkey-bootstrap reset shop --from={seed}`" in command.fails(4, "create", "shop", "--from", seed)
     command.ok("reset", "shop")
     assert (keys(command), bool(command.json("status")["unfinished"])) == ({"seed"}, False)
+
+
+def test_commands_that_no_server_can_check_cost_no_key(command, seed):
+    command.ok("create", "shop", "--nodes", 3, "--from", seed)
+    for server in command.servers:
+        server.refuse(("CLUSTER",), "BUSY Valkey is busy running a script.")
+    seed.write_text("STE mistyped 1\n")
+    error = command.fails(5, "reset", "shop")
+    assert "`valkey-bootstrap reset shop --empty`" in error
+    assert keys(command) == {"seed"}

@@ -121,7 +121,7 @@ async def _deleting_steps(cluster: Managed) -> list[Step]:
 
 
 async def _check_sources(change: Change[Managed], sources: Sources, timeout: float) -> None:
-    """Raise an error for data that the cluster could not take. If no server answers, one runs for that moment."""
+    """Raise an error for data that the cluster could not take. If no server runs, one is started for that."""
     from valkey_bootstrap.operations.lifecycle.first_data import read_for_plan
     from valkey_bootstrap.operations.transfer.load import LoadOptions, check_commands
 
@@ -133,9 +133,13 @@ async def _check_sources(change: Change[Managed], sources: Sources, timeout: flo
         return
     await change.finish_other_work()
     if cluster.record.running:
-        # If they still do not answer, only a restart helps. `_Repair` does that.
-        await check()
-        return
+        if await check():
+            return
+        raise NodeFailed(
+            "no server answers, so none can check the commands of the data; nothing was deleted",
+            code="no-answer",
+            hint=f"give up the keys with `valkey-bootstrap reset {cluster.name} --empty`, and then reset again",
+        )
     plan = await plan_again(cluster, reporter)
     name = (plan.replicas or plan.primaries)[0].name
     async with cluster.clients() as clients:
