@@ -103,7 +103,7 @@ def test_any_sequence_of_steps(stage, trouble):
     keeps_the_promises()
 
 
-@pytest.mark.sampled("half-loaded", "upgrading", "memory-full", "nodes-lost", "cache")
+@pytest.mark.sampled("half-loaded", "upgrading", "protecting", "memory-full", "nodes-lost", "cache")
 @pytest.mark.parametrize("trouble", TROUBLES)
 def test_each_step_in_each_trouble(stage, trouble):
     begin = in_trouble(stage, trouble)

@@ -51,9 +51,10 @@ TABLE: Mapping[str, tuple[Verdict, ...]] = {
     # container, so it must not refuse.
     "serve":                    (WARN,   FINISH, WARN,   WARN,   WARN,   GO,     FINISH, FINISH, FINISH, FINISH),
     "stop":                     (GO,     GO,     GO,     GO,     GO,     GO,     GO,     GO,     GO,     GO),
-    "reset":                    (GO,     REFUSE, GO,     GO,     GO,     GO,     FINISH, FINISH, FINISH, FINISH),
+    # Until the first password is recorded, the servers that already have it refuse the login.
+    "reset":                    (GO,     REFUSE, GO,     REFUSE, GO,     GO,     FINISH, FINISH, FINISH, FINISH),
     # Without the plan of the creation, only the interrupted command knows which nodes the cluster should have.
-    "reset after attach":       (REFUSE, REFUSE, GO,     GO,     GO,     GO,     FINISH, FINISH, FINISH, FINISH),
+    "reset after attach":       (REFUSE, REFUSE, GO,     REFUSE, GO,     GO,     FINISH, FINISH, FINISH, FINISH),
     "announce":                 (REFUSE, REFUSE, GO,     GO,     GO,     GO,     GO,     GO,     GO,     GO),
 
     "restart":                  (REFUSE, REFUSE, GO,     GO,     GO,     GO,     GO,     GO,     GO,     GO),

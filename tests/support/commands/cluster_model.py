@@ -118,7 +118,7 @@ class ClusterModel:
         try:
             anyio.run(function)
         except BootstrapError as error:
-            self.history.append(error.message)
+            self.history.append(f"{error.message} ({error.code})")
             return "failed"
         return "done"
 
@@ -159,7 +159,7 @@ class ClusterModel:
         outcome = self._call(reset_as_planned)
         if outcome == "done":
             self.half_loaded = False
-        elif "is unfinished" in self.history[-1]:
+        elif "(unfinished)" in self.history[-1]:
             self.keys = kept
             return "refused"
         return outcome
