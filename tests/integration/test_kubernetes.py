@@ -235,8 +235,11 @@ def test_everything_rolls_at_once(shared):
 @on_machines
 def test_all_pods_are_deleted(shared):
     cluster, nodes = shared
+    before = identities(cluster)
     with cluster.writing("all pods deleted", nodes):
-        cluster.ok("kubectl delete pods -l component=node --timeout=5m")
+        # kubectl 1.34 may take a new pod for the deleted one of that name, and wait for ever (kubernetes#135562).
+        cluster.ok("kubectl delete pods -l component=node --wait=false")
+        until(lambda: not before & identities(cluster), 300)
 
 
 @on_machines
