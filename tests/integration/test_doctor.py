@@ -256,15 +256,14 @@ def test_a_server_whose_folder_was_deleted(ours: Case) -> None:
     until(lambda: ours.found() == {})
 
 
-def test_the_keys_of_servers_without_folders_can_be_saved(ours: Case, valkey_cli: str, tmp_path: Path) -> None:
+def test_the_keys_of_servers_without_folders_can_be_saved(ours: Case, tmp_path: Path) -> None:
     """Any command that changes the cluster would end all servers."""
+    ours.command.ok("call", "SET", "order:1", "paid")
     delete_folders(ours, *(f"valkey{index}" for index in range(6)))
-    ask(ours.ports[1], "CONFIG", "SET", "repl-diskless-sync-delay", 0)
     found = {node: each["repair"] for (node, cause), each in ours.found().items() if cause == "folder-deleted"}
     assert [node for node, repair in found.items() if "`" in repair] == ["valkey0", "valkey1", "valkey2"]
-    (save,) = re.findall("`valkey-cli (.*)`", found["valkey1"])
-    subprocess.run([valkey_cli, *save.split()], cwd=tmp_path, check=True, capture_output=True)
-    assert (tmp_path / "valkey1.rdb").read_bytes()
+    assert found["valkey1"].endswith("`valkey-bootstrap save valkey valkey-rescued`")
+    assert ours.command.json("save", "valkey", tmp_path / "valkey-rescued")["keys"] == 1
     assert ours.errors() == {(f"valkey{index}", "folder-deleted") for index in range(3)}
 
 

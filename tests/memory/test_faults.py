@@ -163,7 +163,7 @@ async def test_the_effect_is_there_when_all_others_serve_and_the_lost_node_does_
         return missing_effect({PRIMARY: before[PRIMARY].id}, after | views)
 
     assert missing() == ""
-    assert missing(valkey5=before["valkey5"]) == "no replica has taken over from valkey0, as far as valkey5 knows"
+    assert missing(valkey5=before["valkey5"]) == "no replica has taken over from valkey0 yet, as far as valkey5 knows"
     assert missing(valkey5=replace(after["valkey5"], state="fail")) == "valkey5 does not serve clients"
     assert missing(valkey5=Silent("hangs")) == "valkey5 does not answer"
     assert missing(valkey0=before[PRIMARY]) == "valkey0 still serves clients"

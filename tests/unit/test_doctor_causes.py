@@ -384,13 +384,16 @@ def test_a_server_whose_folder_was_deleted_is_not_ended_before_its_data_is_elsew
     for name in (replica.name, replica.primary):
         ending = f"--node {name} SHUTDOWN NOSAVE`; then start it again: `valkey-bootstrap start valkey`"
         assert repair(name, views).endswith(ending)
-    where = ADDRESSES[replica.primary].control
-    there = f"-h {where.host} -p {where.port} --rdb {replica.primary}.rdb`"
-    save = f'`REDISCLI_AUTH="$(head -n 1 FILE)" valkey-cli --user app {there}'
+    save = "`valkey-bootstrap save valkey valkey-rescued`"
     assert repair(replica.primary, views, replica.name).endswith(save), "the replica would end, too"
     assert f"leave it until the keys of {replica.primary} are saved" in repair(replica.name, views, replica.primary)
     del views[replica.name]
     assert repair(replica.primary, views).endswith(save)
+    # `save` would fail, since another primary is down.
+    del views[next(node.name for node in PLAN.primaries if node.name != replica.primary)]
+    where = ADDRESSES[replica.primary].control
+    there = f"-h {where.host} -p {where.port} --rdb {replica.primary}.rdb`"
+    assert repair(replica.primary, views).endswith(f'`REDISCLI_AUTH="$(head -n 1 FILE)" valkey-cli --user app {there}')
     assert causes(Evidence(healthy() | {"valkey3": Silent("stopped")}, servers={"valkey3": gone})) == [
         ("valkey3", "server-missing")
     ]
@@ -517,8 +520,8 @@ def test_the_keys_of_a_server_without_a_folder_are_saved_first() -> None:
     assert (first.node, first.cause, first.level) == ("valkey0", "folder-deleted", "error")
     assert (second.node, second.cause) == (replica, "server-stopped")
     saving, waiting = planned(Evidence(views, servers=servers, nodes=ADDRESSES, cluster="valkey"))
-    assert saving.endswith("--rdb valkey0.rdb`")
-    assert waiting == "change nothing until the keys of valkey0 are saved; then run the doctor again"
+    assert saving.endswith("`valkey-bootstrap save valkey valkey-rescued`")
+    assert waiting.startswith("change nothing until the keys of valkey0 are saved; afterwards end valkey0 with")
     # A stopped primary still has its keys, so its replica has nothing to save.
     views, servers = without("valkey0") | {"valkey0": Silent("stopped")}, {"valkey0": Server("stopped")}
     known = Evidence(views, servers={**servers, replica: Server("missing")}, nodes=ADDRESSES, cluster="valkey")

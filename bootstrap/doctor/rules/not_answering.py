@@ -143,14 +143,7 @@ def _folder_deleted(evidence: Evidence, name: str, unsaved: Sequence[str]) -> Fi
     words = "runs, but its folder was deleted: it can save nothing, and ends when the cluster changes"
     finding = partial(Finding, name, "folder-deleted", words, setting="dir", level="warning")
     if name in unsaved:
-        repair = "save its keys before anything changes in the cluster, since that ends it"
-        # A replica refuses SYNC while it has no primary.
-        if node.myself.role == "primary":
-            where = evidence.nodes[name].control
-            login = evidence.credentials
-            cli = f"{login.cli_variable}valkey-cli {login.cli_flags()}"
-            repair = f"{repair}: `{cli}-h {where.host} -p {where.port} --rdb {name}.rdb`"
-        return finding(repair, level="error")
+        return finding(_rescue(evidence, name), level="error")
     if unsaved:
         why = "any change in the cluster ends these servers"
         return finding(f"leave it until the keys of {listing(unsaved)} are saved: {why}")
@@ -159,6 +152,23 @@ def _folder_deleted(evidence: Evidence, name: str, unsaved: Sequence[str]) -> Fi
     # A primary waits until its replicas have all writes before it ends.
     shutdown = evidence.call("SHUTDOWN NOSAVE", nodes=[name])
     return finding(f"end it, since another node has the same keys: {shutdown}", needs=(evidence.start_again(name),))
+
+
+def _rescue(evidence: Evidence, name: str) -> str:
+    """Say how to save the keys that a server has only in memory."""
+    nodes = answering_nodes(evidence.views)
+    urgently = "before anything changes in the cluster, since that ends the server"
+    # Case 1: all primaries answer, which `save` needs.
+    if not unclaimed_slots(nodes):
+        return f"save the keys {urgently}: {evidence.for_cluster('save', f'{evidence.cluster}-rescued')}"
+    # Case 2: a replica refuses SYNC while it has no primary, so there is no command to print.
+    if nodes[name].myself.role != "primary":
+        return f"save its keys {urgently}"
+    # Case 3: only this server's snapshot can be had.
+    where = evidence.nodes[name].control
+    login = evidence.credentials
+    cli = f"{login.cli_variable}valkey-cli {login.cli_flags()}"
+    return f"save its keys {urgently}: `{cli}-h {where.host} -p {where.port} --rdb {name}.rdb`"
 
 
 def _death_repair(evidence: Evidence, cause: str, name: str, server: Server) -> str:

@@ -115,7 +115,11 @@ class _Planner:
     def _stop_for_unsaved_keys(self) -> None:
         """Any change in the cluster ends the servers whose folder was deleted, so all commands refuse to begin."""
         if self._unsaved():
-            raise _Obstacle(f"change nothing until the keys of {listing(self._unsaved())} are saved")
+            servers = listing(self._unsaved())
+            raise _Obstacle(
+                f"change nothing until the keys of {servers} are saved; afterwards end {servers} with SHUTDOWN NOSAVE,"
+                " and load the keys when the cluster is repaired"
+            )
 
     def _resume(self) -> None:
         asked = self.steps.asked(Resume)

@@ -272,7 +272,7 @@ def missing_effect(lost_ids: Mapping[str, str], views: Views) -> str:
         owners = {peer.id for peer in view.peers.values() if peer.slots}
         still_leading = [lost for lost, node_id in lost_ids.items() if node_id in owners]
         if still_leading:
-            return f"no replica has taken over from {listing(still_leading)}, as far as {name} knows"
+            return f"no replica has taken over from {listing(still_leading)} yet, as far as {name} knows"
         if view.state != "ok":
             return f"{name} does not serve clients"
     return ""
