@@ -33,7 +33,11 @@ function primariesInUse() {
 
 test("customers can buy after a primary has died", async (t) => {
   const { nodes } = await cluster("status");
-  const addressOf = (node) => nodes.find((each) => each.name === node).addresses.host;
+  const addressOf = (node) => {
+    // Containers announce an address of their own to clients. Local processes do not.
+    const { announced, host } = nodes.find((each) => each.name === node).addresses;
+    return announced ?? host;
+  };
   const atFirst = primariesInUse();
 
   const fault = await cluster("kill", "--key", "stock:tea");

@@ -109,6 +109,14 @@ def test_the_tests_in_the_documentation(reader: Reader) -> None:
     assert "5 passed" in done.stdout
 
 
+@pytest.mark.slow
+def test_the_failover_test_of_the_readme(reader: Reader) -> None:
+    (code,) = re.findall(r"^```python\n(.*?)^```", (PROJECT / "README.md").read_text(), re.DOTALL | re.MULTILINE)
+    (reader.folder / "test_orders.py").write_text(code)
+    done = run_suite(reader, reader.folder, "test_orders.py", "-o", "asyncio_default_fixture_loop_scope=function")
+    assert "1 passed" in done.stdout, done.stdout + done.stderr
+
+
 # Projects whose tests run under `run`.
 
 
@@ -128,13 +136,18 @@ def test_the_django_project(reader: Reader) -> None:
     assert re.search(r"= 3 passed in ", done.stdout)
 
 
-def test_the_node_js_project(reader: Reader) -> None:
+@pytest.mark.parametrize("runtime", ["process", pytest.param("docker", marks=pytest.mark.docker)])
+def test_the_node_js_project(reader: Reader, runtime: str) -> None:
+    """Containers announce other addresses than those at which they are published."""
     folder = reader.copy("node_shop")
     needed = json.loads((folder / "package.json").read_text())["dependencies"]
     assert needed.items() <= json.loads((CLIENTS / "package.json").read_text())["dependencies"].items()
     (folder / "node_modules").symlink_to(CLIENTS / "node_modules")
     path = f"{Path(node_program()).parent}:{reader.env()['PATH']}"
-    done = reader.run("bash", "-c", command_in_readme(folder), cwd=folder, more={"PATH": path})
+    variables = {"PATH": path}
+    if runtime == "docker":
+        variables |= {"DOCKER_HOST": endpoint(), "VALKEY_BOOTSTRAP_IMAGE": image_of("valkey-9.1")}
+    done = reader.run("bash", "-c", command_in_readme(folder), cwd=folder, more=variables)
     assert done.returncode == 0, done.stdout + done.stderr
     assert "pass 3" in done.stdout
 
