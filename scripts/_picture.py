@@ -14,7 +14,7 @@ import tempfile
 from rich.console import Console
 from rich.text import Text
 
-COMMAND = "scripts/run --nodes 6 --replicas 1"
+COMMAND = "valkey-bootstrap --nodes 6 --replicas 1"
 
 
 def run(command: str, home: str) -> str:
@@ -33,7 +33,7 @@ def main() -> None:
         try:
             shown = run(COMMAND, home)
         finally:
-            run("scripts/run delete --all", home)
+            run("valkey-bootstrap delete valkey", home)
     text = Text.from_ansi(f"$ {COMMAND}\n{shown.rstrip()}")
     console = Console(record=True, file=io.StringIO(), width=max(line.cell_len for line in text.split()))
     console.print(text)

@@ -26,11 +26,13 @@ def outdated(repository: str) -> dict[Path, str]:
     changes = {
         # The tag stays: it is the version of Valkey.
         r"(ghcr\.io/[\w./-]+|\bvalkey-bootstrap)(?=:\d+\.\d)": f"ghcr.io/{repository.lower()}",
+        r" @ git\+https://github\.com/OWNER/valkey-bootstrap`, with this repository's address": "`",
         r"git\+https://github\.com/OWNER/valkey-bootstrap": "valkey-bootstrap",
         r"(?<=uses: )[\w.-]+/[\w.-]+(?=@main)": repository,
         r"'\.\[embedded\]'": "'valkey-bootstrap[embedded]'",
+        r"Run `git pull` in the checkout, and repeat": "Repeat",
         r"(?m)^# Until the first release,.*\n": "",
-        r"(?m)^Until the first release,.*\n(.+\n)*\n": "",  # the whole paragraph
+        r"(?m)^<!-- until released -->\n(.+\n)*\n": "",  # the whole paragraph
     }
     found = {}
     for path in (README, SPEC, *ROOT.glob("docs/*.md"), *ROOT.glob("examples/*.yml")):

@@ -11,11 +11,22 @@ from tests.support.needs import find_server
 
 BLOCK = re.compile(r"^```console\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 PAGES = [page for page in sorted((PROJECT / "docs").glob("*.md")) if BLOCK.search(page.read_text())]
-TIME = re.compile(r" *\d+\.\d ?s\b")
+VARYING = {
+    "TIME": re.compile(r" *\d+\.\d ?s\b|\d\d:\d\d:\d\d"),
+    "ADDRESS": re.compile(r'127\.0\.0\.1(:|", )\d+ *|ADDRESS +'),
+    "VERSION": re.compile(r"valkey 9\.1\.\d+"),
+}
+"""What may differ from run to run. Longer ports also make the column of addresses wider."""
 HEARTBEAT = re.compile(r"^( •|note: waiting up to) .*\n", re.MULTILINE)
 VARIABLES = {"BASE_PORT": "auto", "RUNTIME": "process", "PROGRAM": "valkey-bootstrap"}
 
 pytestmark = [pytest.mark.servers, pytest.mark.slow]
+
+
+def without_varying_parts(text):
+    for name, pattern in VARYING.items():
+        text = pattern.sub(name, text)
+    return text
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
@@ -26,7 +37,7 @@ def test_the_story(reader, page):
         line = re.sub(r"(?<=cluster-node-timeout=)\d+", str(FAILOVER_TIMEOUT), line)
         more = {f"VALKEY_BOOTSTRAP_{name}": value for name, value in VARIABLES.items()}
         printed = HEARTBEAT.sub("", run_line(line, env=reader.env(more), cwd=reader.folder).stdout)
-        # Times may differ, and `...` stands for any text.
-        pattern = re.escape(TIME.sub("TIME", shown)).replace(re.escape("..."), ".*")
-        assert re.fullmatch(pattern, TIME.sub("TIME", printed), re.DOTALL), f"$ {line}\n{printed}"
+        # `...` stands for any text.
+        pattern = re.escape(without_varying_parts(shown)).replace(re.escape("..."), ".*")
+        assert re.fullmatch(pattern, without_varying_parts(printed), re.DOTALL), f"$ {line}\n{printed}"
         assert "error:" in shown or "error:" not in printed, f"$ {line}\n{printed}"

@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.paths import PROJECT
 
-PAGES = [path for folder in ("", "docs", "tests", "examples/fastapi_app") for path in (PROJECT / folder).glob("*.md")]
+PAGES = [path for pattern in ("*.md", "docs/*.md", "tests/*.md", "examples/*/*.md") for path in PROJECT.glob(pattern)]
 LINK = re.compile(r"\]\((?!https?:)([^)#]*)(?:#([^)]+))?\)")
 
 

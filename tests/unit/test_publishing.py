@@ -48,8 +48,9 @@ def test_a_release_says_what_is_published(checkout: Path) -> None:
     assert "pip install pytest valkey-bootstrap\n" in (checkout / "examples/github-actions.yml").read_text()
     assert f"uses: {REPOSITORY}@main\n" in (checkout / "examples/github-actions.yml").read_text()
     readme = (checkout / "README.md").read_text()
-    assert "\n## Install\n\nActivate" in readme
-    assert "\npip install 'valkey-bootstrap[embedded]' pytest\n" in readme
+    assert "\npip install 'valkey-bootstrap[embedded]' pytest " in readme
+    pages = readme + "".join(page.read_text() for page in (checkout / "docs").glob("*.md"))
+    assert re.findall(r"until released|[Cc]lone this repository|OWNER|git pull|'\.\[embedded", pages) == []
     done = release(checkout, "prepare", "v1.2.3", REPOSITORY)
     image = PUBLISHED.removesuffix(":9.1")
     assert done.stdout == f"image={image}\nline=9.1\nnotes<<END\n- Two lines.\n- One.\nEND\n", done.stderr

@@ -26,8 +26,10 @@ def test_a_code_or_cause_without_an_explanation_is_noticed(monkeypatch: pytest.M
     assert lacking <= set(" ".join(codes.problems()).split())
 
 
-def test_the_example_of_a_finding_is_one_that_real_servers_cause() -> None:
-    example = (DOCS / "doctor.md").read_text().split("```")[1]
+@pytest.mark.parametrize("page", ["README.md", "docs/doctor.md"])
+def test_the_example_of_a_finding_is_one_that_real_servers_cause(page: str) -> None:
+    blocks = (DOCS.parent / page).read_text().split("```")
+    (example,) = [block for block in blocks if block.startswith("\n✗")]
     assert example in (DOCS.parent / "tests/integration/golden/findings.md").read_text()
 
 
