@@ -17,14 +17,13 @@ from valkey_bootstrap.operations.forming.formation import Deadline, Formation
 from valkey_bootstrap.operations.forming.plans import plan_with, prepared, refuse_differences
 from valkey_bootstrap.operations.lifecycle.create import CreateOptions, create
 from valkey_bootstrap.operations.lifecycle.start import start
+from valkey_bootstrap.operations.maintain.costly_settings import NewSettings, weigh
 from valkey_bootstrap.operations.security.protection import open_deployment, with_stored_login
-from valkey_bootstrap.operations.servers.costly_settings import NewSettings, weigh
-from valkey_bootstrap.operations.servers.starting import start_existing
-from valkey_bootstrap.operations.servers.stopping import stop_servers
 from valkey_bootstrap.operations.servers.unsaved_users import warn_of_lost_users
 from valkey_bootstrap.operations.state.cluster_state import read_state
 from valkey_bootstrap.operations.state.frame import Change, changing
 from valkey_bootstrap.operations.state.table import Condition, Intent
+from valkey_bootstrap.operations.steering import steering_of
 from valkey_bootstrap.planning.addressing import local_addresses
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.plan import Node
@@ -42,7 +41,6 @@ from valkey_bootstrap.reconcile.deployment import (
     record_of,
 )
 from valkey_bootstrap.reconcile.probe import refused_writes
-from valkey_bootstrap.reconcile.rules.serving import unserved
 from valkey_bootstrap.reconcile.rules.views import Views
 from valkey_bootstrap.runtimes import choose_runtime
 from valkey_bootstrap.runtimes.base import Record, Runtime
@@ -136,7 +134,7 @@ async def _stop_others(spared: frozenset[str], runtime: Runtime, access: Access,
             async with cluster.clients() as clients:
                 await warn_of_lost_users(cluster, clients.only(running), reporter)
         finally:
-            await stop_servers(cluster, running, reporter)
+            await steering_of(cluster).stop(cluster, running, reporter)
 
 
 def _keep_shape(spec: ClusterSpec, record: Record, reporter: Reporter, options: CreateOptions) -> CreateOptions:
@@ -201,7 +199,7 @@ async def _start_as_recorded(change: Change[Managed], timeout: float) -> None:
     await change.finish_other_work()
     async with cluster.clients() as clients:
         formation = Formation.of(cluster, plan, clients, change.reporter, Deadline.after(timeout))
-        await start_existing(formation, cluster.runtime)
+        await steering_of(cluster).start(formation, cluster.runtime)
 
 
 async def _as_it_is(name: str, runtime: Runtime, access: Access, reporter: Reporter) -> Created:
@@ -250,7 +248,7 @@ async def watch(deployment: Deployment, report: Callable[[Poll], None]) -> NoRet
                 if (latest.addresses, latest.access) != (deployment.addresses, deployment.access):
                     break
                 before, views = views, await clients.poll()
-                problem = unserved(views, await refused_writes(clients, views), before)
+                problem = deployment.topology.unserved(views, await refused_writes(clients, views), before)
                 ended = tuple(node.name for node in record.nodes if node.name not in record.running)
                 report(Poll(latest.nodes, ended, problem))
                 await anyio.sleep(POLL_SECONDS)

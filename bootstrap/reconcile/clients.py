@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager
 
 import anyio
@@ -41,14 +41,25 @@ CLOSE_SECONDS = 2.0
 """Seconds that closing connections may take, also after a cancellation."""
 
 
+Poller = Callable[[str, NodeClient], Awaitable[View]]
+"""Asks the node with this name for its state."""
+
+
+async def poll_cluster_node(_name: str, client: NodeClient) -> View:
+    return await client.poll()
+
+
 class Clients:
     """Holds one client for each node, by the node's name. `open_clients` creates it.
 
     A connection carries one call at a time. Further calls to that node wait until the call has ended.
     """
 
-    def __init__(self, clients: Mapping[str, NodeClient], addresses: Mapping[str, Address]) -> None:
+    def __init__(
+        self, clients: Mapping[str, NodeClient], addresses: Mapping[str, Address], poller: Poller = poll_cluster_node
+    ) -> None:
         self._clients = clients
+        self._poller = poller
         self._locks = {name: anyio.Lock() for name in clients}
         self.addresses = addresses
         self.round_trip = 0.0
@@ -60,7 +71,9 @@ class Clients:
 
     def only(self, names: Collection[str]) -> Clients:
         """Return the clients of some of the nodes. They share their connections with this object."""
-        found = Clients({name: self._clients[name] for name in self.names if name in names}, self.addresses)
+        found = Clients(
+            {name: self._clients[name] for name in self.names if name in names}, self.addresses, self._poller
+        )
         found._locks = self._locks
         return found
 
@@ -88,7 +101,7 @@ class Clients:
         async def poll(name: str) -> View:
             async with limit, self._locks[name]:
                 began = anyio.current_time()
-                view = await self._clients[name].poll()
+                view = await self._poller(name, self._clients[name])
                 taken.append(anyio.current_time() - began)
                 return view
 
@@ -232,13 +245,15 @@ def several_failed(failed: Mapping[str, str], code: str) -> NodeFailed:
 
 
 @asynccontextmanager
-async def open_clients(connect: Connect, addresses: Mapping[str, Address]) -> AsyncIterator[Clients]:
+async def open_clients(
+    connect: Connect, addresses: Mapping[str, Address], poller: Poller = poll_cluster_node
+) -> AsyncIterator[Clients]:
     """Make a client for each node, and close all clients when the block ends."""
     clients: dict[str, NodeClient] = {}
     try:
         for name, address in addresses.items():
             clients[name] = await connect(address)
-        yield Clients(clients, addresses)
+        yield Clients(clients, addresses, poller)
     finally:
         with anyio.move_on_after(CLOSE_SECONDS, shield=True):
             await together(client.aclose for client in clients.values())

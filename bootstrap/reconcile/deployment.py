@@ -19,6 +19,8 @@ from valkey_bootstrap.reconcile.clients import Clients, open_clients
 from valkey_bootstrap.reconcile.journal import left_by, read_entries
 from valkey_bootstrap.reconcile.login_fields import LoginFields
 from valkey_bootstrap.reconcile.nodes import Connect, Connector, Credentials
+from valkey_bootstrap.reconcile.topologies.base import Topology
+from valkey_bootstrap.reconcile.topologies.cluster import ClusterTopology
 from valkey_bootstrap.reconcile.tuning import DEFAULTS, run_ids
 from valkey_bootstrap.runtimes.base import Record, Runtime
 from valkey_bootstrap.runtimes.records import spec_of
@@ -99,6 +101,10 @@ class Deployment(LoginFields):
         """Node name -> the address at which clients should connect to the node, where that is known."""
         return {node.name: node.addresses.announced for node in self.nodes if node.addresses.announced}
 
+    @property
+    def topology(self) -> Topology:
+        return ClusterTopology(self.nodes, self.announced)
+
     def command(self, verb: str) -> str:
         """Return a command line of this program for this cluster, in backticks. External servers need the login."""
         login = () if self.runtime else self.access.credentials.flags
@@ -111,7 +117,7 @@ class Deployment(LoginFields):
 
     @asynccontextmanager
     async def clients(self) -> AsyncIterator[Clients]:
-        async with open_clients(self.access.connect, self.addresses) as clients:
+        async with open_clients(self.access.connect, self.addresses, self.topology.poll) as clients:
             yield clients
 
     async def refreshed(self) -> Self:

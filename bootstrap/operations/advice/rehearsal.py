@@ -9,10 +9,10 @@ from valkey_bootstrap.errors import BootstrapError, Conflict, UsageError
 from valkey_bootstrap.operations.forming.formation import refusal
 from valkey_bootstrap.operations.reshape.change import intent_of
 from valkey_bootstrap.operations.reshape.decision import Situation, decide_change
-from valkey_bootstrap.operations.reshape.failover import best_replica, dead_primary
 from valkey_bootstrap.operations.reshape.managed import recorded_plan
 from valkey_bootstrap.operations.reshape.requests import RemoveNodes
 from valkey_bootstrap.operations.state.table import Intent, Lasting, decide
+from valkey_bootstrap.operations.steering.cluster_failover import dead_primary
 from valkey_bootstrap.planning.build import plan_members
 from valkey_bootstrap.planning.layout import Layout
 from valkey_bootstrap.planning.placement import Place
@@ -21,6 +21,7 @@ from valkey_bootstrap.planning.site import ASSUMED_SERVER, ServerInfo
 from valkey_bootstrap.reconcile.deployment import Deployment, Managed, as_member
 from valkey_bootstrap.reconcile.rules.admission import admit
 from valkey_bootstrap.reconcile.rules.agreement import agree
+from valkey_bootstrap.reconcile.rules.promotion import best_replica
 from valkey_bootstrap.reconcile.rules.shards import with_present_slots
 from valkey_bootstrap.reconcile.rules.views import NodeView, Views
 

@@ -14,7 +14,7 @@ from valkey_bootstrap.concurrency import to_the_end
 from valkey_bootstrap.errors import Conflict, PortTaken, Taken
 from valkey_bootstrap.events import FLOOR, Observer, Reporter
 from valkey_bootstrap.operations.forming.created import Created, announce_plan
-from valkey_bootstrap.operations.forming.formation import Deadline, Formation, form_and_prove
+from valkey_bootstrap.operations.forming.formation import Deadline, Formation
 from valkey_bootstrap.operations.forming.plans import plan_here, prepared
 from valkey_bootstrap.operations.lifecycle.delete import delete_claimed, delete_temporary
 from valkey_bootstrap.operations.lifecycle.rollback import Rollback, rollback
@@ -28,17 +28,16 @@ from valkey_bootstrap.operations.security.protection import (
     has_new_certificate,
     open_deployment,
     protect,
-    server_files,
     use_new_password,
     with_saved_users,
     with_user,
 )
 from valkey_bootstrap.operations.servers.liveness import watching
 from valkey_bootstrap.operations.servers.new_certificates import renew
-from valkey_bootstrap.operations.servers.starting import start_nodes
 from valkey_bootstrap.operations.state.cluster_state import loading_command, loading_subject
 from valkey_bootstrap.operations.state.frame import Change, admit
 from valkey_bootstrap.operations.state.table import Condition, Intent
+from valkey_bootstrap.operations.steering import steering_of
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.secret_values import SecretValues
 from valkey_bootstrap.planning.spec import ClusterSpec
@@ -235,7 +234,7 @@ class _Creation:
                 formation = Formation.of(change.cluster, plan, clients, self.reporter, deadline, fresh=decided.fresh)
                 started = await self._start_servers(change, formation, secrets, decided.old_secrets)
                 async with watching(plan, self.runtime):
-                    views, formed = await form_and_prove(formation)
+                    views, formed = await steering_of(change.cluster).prove(formation, self.runtime)
             await self._load_data(change, decided)
             changed = started or formed or decided.data is not None
             # The observer may raise here, too. Then the rollback removes the cluster.
@@ -339,8 +338,7 @@ class _Creation:
             # that, the next one finds the old certificates and replaces them again.
             await self.runtime.store_secrets(plan.name, secrets.files)
         await change.finish_other_work()
-        files = partial(server_files, user=plan.spec.user, secrets=secrets)
-        return await start_nodes(formation, record, self.runtime, files) > 0
+        return await steering_of(change.cluster).start_with_secrets(formation, record, self.runtime, secrets) > 0
 
     async def _load_data(self, change: Change[Managed], decided: _Decided) -> None:
         if decided.data is None or self.options.sources is None:

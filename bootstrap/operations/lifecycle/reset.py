@@ -8,26 +8,22 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
-
-import anyio
 
 from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.events import Reporter
-from valkey_bootstrap.operations.forming.formation import Deadline, Formation, form_and_prove, hide
+from valkey_bootstrap.operations.forming.formation import Deadline, Formation
 from valkey_bootstrap.operations.forming.plans import plan_again, plan_with, prepared
 from valkey_bootstrap.operations.servers.long_waits import finish_anyway
-from valkey_bootstrap.operations.servers.starting import start_existing
-from valkey_bootstrap.operations.servers.stopping import delete_nodes, stop_if_running
+from valkey_bootstrap.operations.servers.stopping import delete_nodes
 from valkey_bootstrap.operations.state.frame import Change, changing
 from valkey_bootstrap.operations.state.preview import Preview, Step
 from valkey_bootstrap.operations.state.table import Intent
-from valkey_bootstrap.planning.moves import SlotMove
+from valkey_bootstrap.operations.steering import steering_of, stop_if_running
 from valkey_bootstrap.planning.plan import Plan, PlannedNode
-from valkey_bootstrap.planning.scaling import moves_between
 from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import (
@@ -35,27 +31,17 @@ from valkey_bootstrap.reconcile.deployment import (
     Managed,
     managed,
 )
-from valkey_bootstrap.reconcile.loop import FAILOVER_SECONDS, Loop, run_steps
 from valkey_bootstrap.reconcile.nodes import ServerError
-from valkey_bootstrap.reconcile.rules.agreement import agree
-from valkey_bootstrap.reconcile.rules.commands import Command
-from valkey_bootstrap.reconcile.rules.next_steps import Goal
-from valkey_bootstrap.reconcile.rules.placeholder import start_over
-from valkey_bootstrap.reconcile.rules.topology import current_layout
+from valkey_bootstrap.reconcile.rules.agreement import Agreement
+from valkey_bootstrap.reconcile.rules.commands import CLEAR_ANY_SERVER, CLEAR_PRIMARY, Command
 from valkey_bootstrap.reconcile.rules.views import LATE, NodeView, Silent, View, Views, answering_nodes
 from valkey_bootstrap.runtimes.base import Record, Runtime
 
 if TYPE_CHECKING:
     from valkey_bootstrap.operations.transfer.sources import Sources
 
-AGREE_SECONDS = 0.5
-"""How long nodes may disagree before the cluster is formed again. After a failover, gossip is sometimes late."""
-
 FOLLOW_MILLISECONDS = 1500
 """How long replicas may take to apply the flush of their primary. It is shorter than the timeout of a client."""
-
-_EVERYWHERE: tuple[Command, ...] = (("CLIENT", "UNPAUSE"), ("SCRIPT", "FLUSH", "SYNC"))
-_ON_PRIMARIES: tuple[Command, ...] = (*_EVERYWHERE, ("FUNCTION", "FLUSH", "SYNC"))
 
 
 async def reset(
@@ -115,7 +101,7 @@ async def _deleting_steps(cluster: Managed) -> list[Step]:
     for name in cluster.addresses:
         if name not in nodes:
             steps.append(Step(name, "bring it back, and delete its keys"))
-        elif nodes[name].myself.slots:
+        elif nodes[name].slots:
             steps.append(Step(name, f"delete {plural(sum(nodes[name].keys.values()), 'key')}"))
     return steps
 
@@ -145,7 +131,7 @@ async def _check_sources(change: Change[Managed], sources: Sources, timeout: flo
     async with cluster.clients() as clients:
         formation = Formation.of(cluster, plan, clients, reporter.warnings_only(), Deadline.after(timeout))
         try:
-            await start_existing(formation, cluster.runtime, only=[name])
+            await steering_of(cluster).start(formation, cluster.runtime, only=[name])
             await check()
         finally:
             stop_again = partial(stop_if_running, cluster, [name], reporter)
@@ -186,13 +172,13 @@ async def _empty_and_repair(
     servers = await cluster.runtime.inspect(cluster.name)
     if all(server.state == "running" for server in servers.values()):
         views = await clients.poll()
-        if _is_as_planned(plan, views):
+        if _is_as_planned(plan, cluster.topology.agree(views)):
             # If this fails, a failover may have ended since the poll. The repair shows whether something else is wrong.
             with suppress(NodeFailed):
                 await _empty(plan, clients, views)
                 return
     formation = Formation.of(cluster, plan, clients, reporter, deadline)
-    views = await _Repair(formation, cluster.runtime).run()
+    views = await _repair(formation, cluster)
     await _empty(plan, clients, views)
 
 
@@ -220,8 +206,7 @@ async def _undo_changes(plan: Plan, record: Record, runtime: Runtime) -> bool:
     return True
 
 
-def _is_as_planned(plan: Plan, views: Views) -> bool:
-    found = agree(views, plan.announced)
+def _is_as_planned(plan: Plan, found: Agreement) -> bool:
     return found.healthy and found.layout == plan.layout
 
 
@@ -236,116 +221,29 @@ def _hanging(views: Views) -> list[str]:
     return [name for name, view in silent.items() if not view.loading]
 
 
-@dataclass(frozen=True, slots=True)
-class _Repair:
-    """Repairs a cluster that differs from its plan, while the caller holds the claim on the cluster's name."""
+async def _repair(formation: Formation, cluster: Managed) -> Views:
+    """Make all servers work, give them their planned roles, and return the views of the last poll."""
+    steering = steering_of(cluster)
+    runtime = cluster.runtime
+    started = await steering.start(formation, runtime, disposable=True)
+    views = await _end_scripts(formation.clients)
+    hanging = _hanging(views)
+    if hanging:
+        # Clients may be paused, or the script has written: then no command ends it.
+        await run_per_node(hanging, lambda name: runtime.control(cluster.name, name, "kill"))
+        started += await steering.start(formation, runtime, disposable=True)
+    return await steering.restore_plan(formation, cluster, None if started else views)
 
-    formation: Formation
-    runtime: Runtime
 
-    async def run(self) -> Views:
-        """Restore the planned cluster, and return the views of the last poll.
-
-        Failovers are enough if all servers run and only roles have changed. Otherwise the cluster is formed again.
-        """
-        started = await start_existing(self.formation, self.runtime, disposable=True)
-        views = await self._end_scripts()
-        hanging = _hanging(views)
-        if hanging:
-            # Clients may be paused, or the script has written: then no command ends it.
-            await run_per_node(hanging, lambda name: self.runtime.control(self.formation.plan.name, name, "kill"))
-            started += await start_existing(self.formation, self.runtime, disposable=True)
-        if not started:
-            restored = await self._restore_roles(views)
-            if restored is not None:
-                return restored
-        return await self._form_again()
-
-    async def _end_scripts(self) -> Views:
-        """End the scripts that keep servers busy, and return the views of the last poll."""
-        clients = self.formation.clients
-        views = await clients.poll_patiently()
-        busy = [name for name, view in views.items() if isinstance(view, Silent) and view.code == "busy"]
-        if not busy:
-            return views
-        # The client of the script gets an error. If the server were killed, the client would send the script again.
-        await run_per_node(busy, lambda name: clients.run(name, ("SCRIPT", "KILL"), ("FUNCTION", "KILL")))
-        return await clients.poll_patiently()
-
-    async def _form_again(self) -> Views:
-        """Form a new cluster of the same servers, and return the views of the last poll.
-
-        This always works, and is no slower than repairing lost nodes, slots or epochs.
-        """
-        await run_per_node(self.formation.clients.names, lambda name: hide(self.formation, name))
-        while True:
-            last_try = anyio.current_time() > self.formation.deadline.at
-            try:
-                all_alone = await self._start_over()
-                if all_alone or last_try:
-                    break
-            except NodeFailed as error:
-                # A replica with keys has taken over meanwhile, so that it is a primary now.
-                if last_try or "containing keys" not in "".join(error.nodes.values()):
-                    raise
-        views, _ = await form_and_prove(self.formation)
+async def _end_scripts(clients: Clients) -> Views:
+    """End the scripts that keep servers busy, and return the views of the last poll."""
+    views = await clients.poll_patiently()
+    busy = [name for name, view in views.items() if isinstance(view, Silent) and view.code == "busy"]
+    if not busy:
         return views
-
-    async def _start_over(self) -> bool:
-        """Give all servers new ids and their planned slots. Return whether none of them knows another node now.
-
-        They are not reset at the same moment. One that is late may meet one that is done, which then keeps the old id
-        as an owner of slots for ever. Servers send MEET by themselves to a node that has not connected for some time.
-        """
-        clients = self.formation.clients
-        # Primaries are emptied first, because a primary with keys refuses CLUSTER RESET. A replica drops its keys.
-        await run_per_node(clients.names, self._clear)
-        await run_steps(clients, self.formation.reporter, start_over(self.formation.plan.nodes))
-        # A server may accept a connection while it answers the first poll, and read its MEET only afterwards.
-        await clients.poll()
-        return all(view.alone for view in answering_nodes(await clients.poll_patiently()).values())
-
-    async def _clear(self, name: str) -> None:
-        """Delete all data of a primary. A replica refuses that."""
-        node = next(node for node in self.formation.plan.nodes if node.name == name)
-        # With this setting, a primary refuses writes until its replicas are in sync. They may just have been started.
-        key = "min-replicas-to-write"
-        allow = ("CONFIG", "SET", key, "0")
-        restore = ("CONFIG", "SET", key, node.setting(key, "0"))
-        await self.formation.clients.run(name, allow, *_ON_PRIMARIES, ("FLUSHALL", "SYNC"), restore)
-
-    async def _restore_roles(self, views: Views) -> Views | None:
-        """Restore the planned roles by failovers, and return the views of the last poll.
-
-        The result is None if slots have moved or have no owner, or if nodes do not agree. Then it is faster to form the
-        cluster again.
-        """
-        formation = self.formation
-        plan = formation.plan
-        current = current_layout(answering_nodes(views))
-        if current.slots < plan.layout.slots or moves_between(current, plan.layout):
-            return None
-        if agree(views).of("unknown"):
-            # A forgotten node can be met again, but its ban spreads by gossip for a minute and removes it once more.
-            # Only a new id is safe from that.
-            return None
-        with anyio.move_on_after(AGREE_SECONDS) as scope:
-
-            def progressed() -> None:
-                scope.deadline = anyio.current_time() + FAILOVER_SECONDS
-
-            async def move(_moves: Sequence[SlotMove]) -> None:
-                scope.cancel()
-
-            loop = Loop(
-                formation.clients, formation.reporter, _tell_nothing, plan.announced, move=move, progressed=progressed
-            )
-            return await loop.run(Goal(plan.nodes, plan.layout))
-        return None
-
-
-def _tell_nothing(*_look: object) -> None:
-    """Report nothing, because restoring roles is not a phase of its own."""
+    # The client of the script gets an error. If the server were killed, the client would send the script again.
+    await run_per_node(busy, lambda name: clients.run(name, ("SCRIPT", "KILL"), ("FUNCTION", "KILL")))
+    return await clients.poll_patiently()
 
 
 async def _empty(plan: Plan, clients: Clients, views: Views) -> None:
@@ -356,7 +254,7 @@ async def _empty(plan: Plan, clients: Clients, views: Views) -> None:
         if name in replica_counts:
             commands[name] = _commands_for_primary(views[name], replica_counts[name])
         else:
-            commands[name] = list(_EVERYWHERE)
+            commands[name] = list(CLEAR_ANY_SERVER)
     replies = await clients.run_checked(commands)
     late = _late_replicas(replica_counts, replies)
     if late:
@@ -371,7 +269,7 @@ def _commands_for_primary(view: View, replicas: int) -> list[Command]:
     databases = {"db0"}
     if isinstance(view, NodeView):
         databases.update(view.keys)
-    commands = list(_ON_PRIMARIES)
+    commands = list(CLEAR_PRIMARY)
     # Flush each database by itself. Where snapshots are configured, FLUSHALL writes one to disk before it answers.
     for database in sorted(databases):
         commands.append(("SELECT", database.removeprefix("db")))

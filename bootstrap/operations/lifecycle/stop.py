@@ -7,10 +7,10 @@ from collections.abc import Sequence
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.lookup.find import find_node
 from valkey_bootstrap.operations.servers.keeping_keys import save_again
-from valkey_bootstrap.operations.servers.stopping import stop_servers
 from valkey_bootstrap.operations.servers.unsaved_settings import warn_of_losses
 from valkey_bootstrap.operations.state.frame import changing
 from valkey_bootstrap.operations.state.table import Intent
+from valkey_bootstrap.operations.steering import steering_of
 from valkey_bootstrap.reconcile.deployment import Deployment, managed
 
 
@@ -27,4 +27,4 @@ async def stop(cluster: Deployment, refs: Sequence[str | int], reporter: Reporte
             await warn_of_losses(change, clients.only(running), restarts=False)
         if running and deployment.saves_nothing:
             reporter.warn("these servers save nothing: keys that no running replica has are lost")
-        return await stop_servers(deployment, running, reporter)
+        return await steering_of(deployment).stop(deployment, running, reporter)

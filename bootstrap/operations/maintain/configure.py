@@ -14,12 +14,12 @@ from valkey_bootstrap.errors import BootstrapError, Conflict, UsageError
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.guard import HIDDEN, harmless, is_secret_name, without_secrets
 from valkey_bootstrap.operations.forming.plans import plan_again, plan_with, prepared
+from valkey_bootstrap.operations.maintain.costly_settings import NewSettings, weigh, weigh_running
 from valkey_bootstrap.operations.maintain.put_back import OldSettings
 from valkey_bootstrap.operations.maintain.restart import RollingRestart, lone_primaries, refuse_unhealthy, restart_steps
 from valkey_bootstrap.operations.maintain.user_listing import User, list_users
 from valkey_bootstrap.operations.observe.status import require_answers
 from valkey_bootstrap.operations.security.protection import write_configuration
-from valkey_bootstrap.operations.servers.costly_settings import NewSettings, weigh, weigh_running
 from valkey_bootstrap.operations.servers.long_waits import finish_anyway
 from valkey_bootstrap.operations.servers.saving import SNAPSHOT, switch_on_appending, write_anew
 from valkey_bootstrap.operations.servers.unsaved_settings import (
@@ -390,7 +390,7 @@ async def _survey_servers(cluster: Managed, clients: Clients, request: _Request)
     """Ask the running servers how they can take the settings, and refuse a request that they cannot follow."""
     running = clients.only(cluster.record.running)
     nodes = answering_nodes(await require_answers(cluster, running))
-    first = min(nodes, key=lambda name: nodes[name].myself.role == "primary")
+    first = min(nodes, key=lambda name: nodes[name].role == "primary")
     fixed = await _fixed_keys(first, running, [*request.known_values, *request.unknown_defaults])
     if "appendonly" in request.known_values and (fixed or request.unknown_defaults):
         raise UsageError(

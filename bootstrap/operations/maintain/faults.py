@@ -6,17 +6,16 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, NamedTuple
-
-import anyio
+from typing import Any
 
 from valkey_bootstrap.concurrency import together
-from valkey_bootstrap.errors import Conflict, NotConverged, UsageError
+from valkey_bootstrap.errors import Conflict, UsageError
 from valkey_bootstrap.events import PhaseReporter, Reporter
 from valkey_bootstrap.operations.lookup.find import find_node
+from valkey_bootstrap.operations.observe.polling import poll_until
 from valkey_bootstrap.operations.servers.broken_promises import (
     replicas_left,
     warn_of_no_takeover,
@@ -25,14 +24,15 @@ from valkey_bootstrap.operations.servers.broken_promises import (
 from valkey_bootstrap.operations.state.fault_kinds import KINDS, FaultKind, Victims
 from valkey_bootstrap.operations.state.frame import Change, changing
 from valkey_bootstrap.operations.state.table import Intent
+from valkey_bootstrap.operations.steering import steering_of
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
-from valkey_bootstrap.planning.slots import common, key_slot
+from valkey_bootstrap.planning.slots import key_slot
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment, Managed, managed
-from valkey_bootstrap.reconcile.loop import poll_seconds
+from valkey_bootstrap.reconcile.rules.promotion import owner_of
 from valkey_bootstrap.reconcile.rules.topology import current_layout
-from valkey_bootstrap.reconcile.rules.views import NodeView, Views, answering_nodes
+from valkey_bootstrap.reconcile.rules.views import Views, answering_nodes
 from valkey_bootstrap.runtimes.stored_state import BeforeFaults, FaultName, InjectedFault, StoredState
 
 COPY_SECONDS = 1.0
@@ -94,23 +94,23 @@ async def cause(deployment: Deployment, request: FaultRequest, reporter: Reporte
         clients = all_clients.only(cluster.record.running - change.state.lost_nodes)
         kind = KINDS[request.kind](cluster, clients)
 
+        steering = steering_of(cluster)
         _refuse_unclear_nodes(cluster, request)
         kind.check()
         victims = await _find_victims(cluster, request, clients)
-        lost_primaries = _primaries_among(victims) if kind.loses_nodes else []
+        lost_primaries = victims.primaries if kind.loses_nodes else []
         if request.wait and lost_primaries:
-            refuse_without_successor(victims.names, victims.all_views)
+            steering.refuse_without_successor(victims)
         if kind.loses_nodes:
             await _warn_of_settings(victims, lost_primaries, clients, reporter)
 
         names = listing(victims.names)
-        successors = {}
+        successors: Mapping[str, str] = {}
         with reporter.phase("fault", f"Breaking {names}", f"{names}: {kind.effect}") as phase:
             await together(partial(_secure_last_writes, name, victims, clients, phase) for name in lost_primaries)
             await _record_and_cause(change, request, kind, victims)
             if request.wait and kind.loses_nodes:
-                survivors = await _await_loss(kind, victims, phase, request.timeout)
-                successors = {name: _successor(victims.all_views[name], survivors) for name in lost_primaries}
+                successors = await steering.await_loss(kind, victims, phase, request.timeout)
         return Fault(request.kind, tuple(victims.names), successors, reporter.elapsed)
 
 
@@ -135,44 +135,13 @@ async def _find_victims(cluster: Managed, request: FaultRequest, clients: Client
     answering = answering_nodes(await clients.poll_patiently())
     if request.key is not None:
         slot = key_slot(request.key)
-        return Victims([_owner_of(slot, answering)], slot, answering)
+        return Victims([owner_of(slot, answering)], slot, answering)
     names = [(await find_node(cluster, ref)).name for ref in request.nodes]
     silent = [name for name in names if name not in answering]
     if silent:
         hint = f"bring it back first: {cluster.command('heal')}"
         raise Conflict(f"{listing(silent)} does not answer already", code="not-healthy", hint=hint)
     return Victims(names, None, answering)
-
-
-def _primaries_among(victims: Victims) -> list[str]:
-    return [name for name in victims.names if victims.all_views[name].myself.slots]
-
-
-def _owner_of(slot: int, nodes: Mapping[str, NodeView]) -> str:
-    for name, view in nodes.items():
-        if common(view.myself.slots, [(slot, slot)]):
-            return name
-    hint = "`valkey-bootstrap heal` undoes faults"
-    raise Conflict(f"no node that answers has slot {slot}", code="not-healthy", hint=hint)
-
-
-def refuse_without_successor(names: Collection[str], nodes: Mapping[str, NodeView]) -> None:
-    """Raise `Conflict` unless each primary among the named nodes has a replica that the other primaries can elect."""
-    hint = "to lose its slots for a while, add --no-wait"
-    survivors = [view for name, view in nodes.items() if name not in names]
-    followed = {view.myself.primary for view in survivors if view.link == "up"}
-    for name in names:
-        if nodes[name].myself.slots and nodes[name].id not in followed:
-            raise Conflict(f"{name} has no replica that could take over", code="no-successor", hint=hint)
-
-    # A replica survives, or this would have been refused above. It also knows the primaries that earlier faults have
-    # taken away. They count, but cannot vote.
-    witness = survivors[0]
-    primaries = sum(bool(peer.slots) for peer in witness.peers.values())
-    voters = sum(bool(view.myself.slots) for view in survivors)
-    if voters <= primaries / 2:
-        votes = f"that needs the votes of most primaries, and {voters} of {primaries} are left"
-        raise Conflict(f"no replica can take over: {votes}", code="no-successor", hint=hint)
 
 
 # Before the fault.
@@ -193,7 +162,7 @@ async def _secure_last_writes(name: str, victims: Victims, clients: Clients, pha
     Only replicas that have just answered are asked, since a silent node would use up the time.
     """
     primary = victims.all_views[name]
-    replicas = {other: view for other, view in victims.all_views.items() if view.myself.primary == primary.id}
+    replicas = {other: view for other, view in victims.all_views.items() if view.primary == primary.id}
 
     def behind(views: Views) -> list[str]:
         latest = replicas | answering_nodes(views)
@@ -203,7 +172,7 @@ async def _secure_last_writes(name: str, victims: Victims, clients: Clients, pha
         late = behind(views)
         return f"{listing(late)} has not received all writes" if late else ""
 
-    last = await _poll_until(clients.only(replicas), missing_writes, phase, COPY_SECONDS)
+    last = await poll_until(clients.only(replicas), missing_writes, phase, COPY_SECONDS)
     confirmed = replicas.keys() - behind(last.views)
     # This also counts the replicas that do not answer.
     has_replica = any(peer.primary == primary.id for peer in primary.peers.values())
@@ -239,67 +208,3 @@ def _with_fault(stored: StoredState, fault: InjectedFault, victims: Victims) -> 
         # If the slot was held before, its first owner gets it back.
         before = replace(before, owners={victims.slot: victims.names[0], **before.owners})
     return replace(stored, faults=(*stored.faults, fault), before_faults=before)
-
-
-# After the fault.
-
-
-async def _await_loss(kind: FaultKind, victims: Victims, phase: PhaseReporter, timeout: float) -> dict[str, NodeView]:
-    """Wait until the cluster works without the victims. Return what the other nodes report then."""
-    lost_ids = {name: victims.all_views[name].id for name in victims.names}
-    asked = set(victims.all_views)
-    if kind.silences:
-        asked -= set(victims.names)
-    last = await _poll_until(kind.clients.only(asked), partial(missing_effect, lost_ids), phase, timeout)
-    if last.missing:
-        hint = f"undo it: {kind.cluster.command('heal')}; or allow more time with --timeout"
-        raise NotConverged(f"after {timeout:g} s, {last.missing}", hint=hint)
-    return {name: view for name, view in answering_nodes(last.views).items() if name not in victims.names}
-
-
-def missing_effect(lost_ids: Mapping[str, str], views: Views) -> str:
-    """Return what the nodes do not show yet of the loss of some of them (name -> id), "" if they show it all.
-
-    All others must serve clients, and send none to a lost node. A lost node that still answers must refuse them.
-    """
-    for name, view in views.items():
-        if not isinstance(view, NodeView):
-            return f"{name} does not answer"
-        if name in lost_ids:
-            if view.state == "ok":
-                return f"{name} still serves clients"
-            continue
-        owners = {peer.id for peer in view.peers.values() if peer.slots}
-        still_leading = [lost for lost, node_id in lost_ids.items() if node_id in owners]
-        if still_leading:
-            return f"no replica has taken over from {listing(still_leading)} yet, as far as {name} knows"
-        if view.state != "ok":
-            return f"{name} does not serve clients"
-    return ""
-
-
-def _successor(primary: NodeView, survivors: Mapping[str, NodeView]) -> str:
-    """Return the node that has the slots of a lost primary now."""
-    first_slot, _ = primary.myself.slots[0]
-    return _owner_of(first_slot, survivors)
-
-
-class _LastPoll(NamedTuple):
-    views: Views
-    missing: str  # "" if nothing is missing
-
-
-async def _poll_until(
-    clients: Clients, find_missing: Callable[[Views], str], phase: PhaseReporter, seconds: float
-) -> _LastPoll:
-    """Poll until `find_missing` finds nothing, or the time is up."""
-    last = _LastPoll({}, "the nodes do not answer")
-    with anyio.move_on_after(seconds):
-        while True:
-            views = await clients.poll()
-            last = _LastPoll(views, find_missing(views))
-            if not last.missing:
-                break
-            phase.progress(0, last.missing)
-            await anyio.sleep(poll_seconds(len(views)))
-    return last

@@ -14,13 +14,12 @@ from valkey_bootstrap.operations.observe.status import Status, make_status
 from valkey_bootstrap.operations.state.cluster_state import read_state
 from valkey_bootstrap.operations.state.frame import changing
 from valkey_bootstrap.operations.state.table import Intent
+from valkey_bootstrap.operations.steering import steering_of
 from valkey_bootstrap.planning.layout import Layout, Shard, make_layout
 from valkey_bootstrap.reconcile.deployment import Deployment, Managed, managed
 from valkey_bootstrap.reconcile.probe import refused_writes
-from valkey_bootstrap.reconcile.rules.next_steps import Goal
 from valkey_bootstrap.reconcile.rules.topology import current_layout
 from valkey_bootstrap.reconcile.rules.views import answering_nodes
-from valkey_bootstrap.reconcile.tuning import fast_window, in_use, own_window
 from valkey_bootstrap.runtimes.stored_state import BeforeFaults
 
 
@@ -36,7 +35,7 @@ async def heal(deployment: Deployment, observer: Observer | None, *, timeout: fl
             tell = partial(phase.progress, 0)
             # A primary that still has its usual settings when a node asks for its data sends it up to a second later.
             working = clients.only(cluster.record.running - change.state.lost_nodes)
-            async with fast_window(own_window(rolling.plan, in_use), working, reporter):
+            async with steering_of(cluster).hurried(rolling.plan, working, reporter):
                 await change.finish_other_work()
                 await rolling.start(None)
                 # First the nodes that come back must learn who leads: their own data is older.
@@ -44,7 +43,7 @@ async def heal(deployment: Deployment, observer: Observer | None, *, timeout: fl
             present = current_layout(answering_nodes(views))
             earlier = layout_before(change.stored.before_faults.shards, present)
             if earlier != present:
-                views = await rolling.reach(Goal(rolling.plan.nodes, earlier), tell)
+                views = await rolling.reach(earlier, tell)
         if change.stored.before_faults != BeforeFaults():
             await change.record(replace(change.stored, before_faults=BeforeFaults()))
         refusals = await refused_writes(clients, views, cluster.watcher)

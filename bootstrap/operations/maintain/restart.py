@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
@@ -15,33 +15,28 @@ from valkey_bootstrap.operations.forming.formation import Deadline, Formation
 from valkey_bootstrap.operations.forming.plans import plan_again, plan_with
 from valkey_bootstrap.operations.lookup.find import find_node
 from valkey_bootstrap.operations.maintain.going_back import drop_newer_files, end_without_saving
-from valkey_bootstrap.operations.observe.status import Status, make_status, not_healthy, not_in_time
-from valkey_bootstrap.operations.reshape.failover import best_replica, promoted
+from valkey_bootstrap.operations.observe.status import Status, make_status, not_healthy
 from valkey_bootstrap.operations.security.protection import load_secrets
 from valkey_bootstrap.operations.servers.broken_promises import replicas_left, warn_of_refused_writes
 from valkey_bootstrap.operations.servers.keeping_keys import save_again
 from valkey_bootstrap.operations.servers.long_waits import finish_anyway
 from valkey_bootstrap.operations.servers.programs import check_program
-from valkey_bootstrap.operations.servers.starting import start_existing
-from valkey_bootstrap.operations.servers.stopping import stop_if_running
 from valkey_bootstrap.operations.servers.unsaved_settings import foretell_losses, warn_of_losses
 from valkey_bootstrap.operations.state.frame import Change, changing
 from valkey_bootstrap.operations.state.preview import Preview, Step
 from valkey_bootstrap.operations.state.table import Intent
+from valkey_bootstrap.operations.steering import steering_of, stop_if_running
+from valkey_bootstrap.operations.steering.base import Tell
 from valkey_bootstrap.planning.configuration import NODES_FILE, saves_nothing
+from valkey_bootstrap.planning.layout import Layout
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment, Managed, managed
-from valkey_bootstrap.reconcile.loop import Loop
-from valkey_bootstrap.reconcile.rules.agreement import Agreement, DoubtKind, agree, summarize
-from valkey_bootstrap.reconcile.rules.next_steps import Goal
+from valkey_bootstrap.reconcile.rules.agreement import DoubtKind
+from valkey_bootstrap.reconcile.rules.promotion import best_replica, promoted
 from valkey_bootstrap.reconcile.rules.topology import current_layout, lost_nodes
 from valkey_bootstrap.reconcile.rules.views import Silent, View, Views, answering_nodes
-from valkey_bootstrap.reconcile.tuning import fast_window, in_use, own_window
-
-Tell = Callable[[str], None]
-"""Reports what is still missing."""
 
 _PASSING: tuple[DoubtKind, ...] = ("belief", "replication", "hidden", "link", "flag", "state")
 """The doubts that a restart or a hand-over causes for a moment. A killed command may have left them."""
@@ -92,7 +87,7 @@ def refuse_unhealthy(cluster: Managed, views: Views, names: Collection[str], *, 
 
     With `patient`, doubts that pass by themselves are no obstacle: `RollingRestart.run` waits for their end.
     """
-    agreement = agree(views, cluster.announced)
+    agreement = cluster.topology.agree(views)
     silent = views.keys() - answering_nodes(views).keys()
     # A server that runs a script does not stop before the script ends.
     busy = any(_is_busy(views[name]) for name in names)
@@ -127,8 +122,8 @@ def restart_order(names: Collection[str], views: Views) -> RestartOrder:
     """
     nodes = answering_nodes(views)
     ids = {view.id for view in nodes.values()}
-    stuck = {name for name, view in nodes.items() if view.link == "down" and view.myself.primary in ids}
-    working = {name: view.myself.role for name, view in nodes.items() if name not in stuck}
+    stuck = {name for name, view in nodes.items() if view.link == "down" and view.primary in ids}
+    working = {name: view.role for name, view in nodes.items() if name not in stuck}
     following = sorted((name for name in names if name in working), key=lambda name: working[name] == "primary")
     at_once = [name for name in names if name not in working]
     return RestartOrder(at_once, following)
@@ -163,7 +158,7 @@ def restart_steps(plan: Plan, names: Collection[str], views: Views) -> tuple[Ste
     def describe(name: str) -> str:
         if name in alone:
             return "restarts in place: it has no replica, so its slots are away for 2 s and the time to load its data"
-        if name in at_once or not answering_nodes(views)[name].myself.slots:
+        if name in at_once or not answering_nodes(views)[name].slots:
             return "restarts"
         return f"hands over to {best_replica(name, views) or 'its replica'}, and restarts"
 
@@ -245,7 +240,7 @@ class RollingRestart:
 
     async def settle(self, tell: Tell = lambda _: None) -> Views:
         """Wait until every node agrees."""
-        return await self.reach(Goal(self.plan.nodes), tell)
+        return await self.reach(None, tell)
 
     async def put_back(self, known: Mapping[str, bytes], tell: Tell) -> None:
         """Start nodes with the `nodes.conf` that they had, and record that no change is underway."""
@@ -275,13 +270,13 @@ class RollingRestart:
         """Let the best replica take over, if this node has slots and a replica. Return the views of the last poll."""
         views = await self.clients.poll_patiently()
         nodes = answering_nodes(views)
-        if name not in nodes or not nodes[name].myself.slots:
+        if name not in nodes or not nodes[name].slots:
             return views
         replica = best_replica(name, views)
         if replica is None:
             return views
         # The old primary need not be in sync again: it stops now, and may be too old to read a full copy.
-        handed_over = Goal(self.plan.nodes, promoted(current_layout(nodes), replica))
+        handed_over = promoted(current_layout(nodes), replica)
         return await self.reach(handed_over, tell, may_remain=("replication", "hidden"))
 
     async def _restart(self, names: Sequence[str], tell: Tell) -> Views:
@@ -306,18 +301,13 @@ class RollingRestart:
 
     async def start(self, names: Collection[str] | None) -> None:
         """Start those of these servers, or of all, that do not run, and wait until they answer."""
-        deadline = Deadline.after(self.timeout)
-        formation = Formation.of(self.cluster, self.plan, self.clients, self.reporter.warnings_only(), deadline)
-        await start_existing(formation, self.cluster.runtime, only=names)
+        formation = self._formation(self.reporter.warnings_only())
+        await steering_of(self.cluster).start(formation, self.cluster.runtime, only=names)
 
-    async def reach(self, goal: Goal, tell: Tell, may_remain: Collection[DoubtKind] = ()) -> Views:
-        def tell_agreement(agreement: Agreement, *_: object) -> None:
-            tell(summarize(agreement, len(self.plan.nodes)))
+    async def reach(self, layout: Layout | None, tell: Tell, may_remain: Collection[DoubtKind] = ()) -> Views:
+        """See `Steering.reach`."""
+        formation = self._formation(self.reporter)
+        return await steering_of(self.cluster).reach(formation, self.cluster, layout, tell, may_remain)
 
-        loop = Loop(self.clients, self.reporter, tell_agreement, self.plan.announced, may_remain=may_remain)
-        with anyio.move_on_after(self.timeout):
-            # The settings are changed again after each restart: the restarted server has its configured ones.
-            async with fast_window(own_window(self.plan, in_use), self.clients, self.reporter):
-                return await loop.run(goal)
-        text = f"the nodes did not agree after {self.timeout:g} s"
-        raise not_in_time(self.cluster.command("doctor"), text, loop, goal)
+    def _formation(self, reporter: Reporter) -> Formation:
+        return Formation.of(self.cluster, self.plan, self.clients, reporter, Deadline.after(self.timeout))

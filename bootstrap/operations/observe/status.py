@@ -17,19 +17,18 @@ from valkey_bootstrap.operations.state.fault_kinds import describe_fault
 from valkey_bootstrap.planning.addressing import NodeAddresses
 from valkey_bootstrap.planning.plan import FORMAT_VERSION, Node, Role
 from valkey_bootstrap.planning.slots import SlotRange, common
-from valkey_bootstrap.planning.text import listing, short_id
+from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment, Managed, interrupted
 from valkey_bootstrap.reconcile.login_fields import LoginFields, takes_login_fields
 from valkey_bootstrap.reconcile.nodes import Credentials
 from valkey_bootstrap.reconcile.probe import refused_writes
-from valkey_bootstrap.reconcile.rules.agreement import Agreement, Doubt, agree, met_at_loopback, summarize
+from valkey_bootstrap.reconcile.rules.agreement import Agreement, Doubt, summarize
 from valkey_bootstrap.reconcile.rules.pace import left_by_command
 from valkey_bootstrap.reconcile.rules.placeholder import never_met
-from valkey_bootstrap.reconcile.rules.serving import changing_hands, unserved
-from valkey_bootstrap.reconcile.rules.topology import is_at
-from valkey_bootstrap.reconcile.rules.verdict import SLOTS_MOVE, Gap, judge, lost_redundancy
-from valkey_bootstrap.reconcile.rules.views import STOPPED, NodeView, Peer, Silent, Views, answering_nodes
+from valkey_bootstrap.reconcile.rules.verdict import Gap
+from valkey_bootstrap.reconcile.rules.views import STOPPED, NodeView, Silent, View, Views, answering_nodes
+from valkey_bootstrap.reconcile.topologies.base import Part
 from valkey_bootstrap.reconcile.tuning import DEFAULTS, read_settings
 
 if TYPE_CHECKING:
@@ -165,9 +164,7 @@ async def read_status(deployment: Deployment) -> Status:
     async with deployment.clients() as clients:
         views = await clients.poll()
         before: Views = {}
-        agreement = agree(views, deployment.announced)
-        only_about_slots = agreement.of(*SLOTS_MOVE) and agreement.only("hidden", *SLOTS_MOVE)
-        if only_about_slots or changing_hands(answering_nodes(views)):
+        if deployment.topology.is_changing(views):
             await anyio.sleep(MOVE_SECONDS)
             before = views
             views = await clients.poll()
@@ -222,7 +219,7 @@ async def require_answers(deployment: Deployment, clients: Clients) -> Views:
     """Return the views of these nodes. Raises `Conflict` if one of them does not answer."""
     views = await clients.poll_patiently()
     if views.keys() != answering_nodes(views).keys():
-        raise not_healthy(deployment, agree(views, deployment.announced), len(views))
+        raise not_healthy(deployment, deployment.topology.agree(views), len(views))
     return views
 
 
@@ -240,7 +237,7 @@ def not_healthy(deployment: Deployment, agreement: Agreement, total: int) -> Con
             f"{hanging}`; {doctor} says what else is wrong"
         )
     return Conflict(
-        f'the nodes of "{deployment.name}" do not agree: {summarize(agreement, total)}',
+        f'the nodes of "{deployment.name}" do not agree: {deployment.topology.summarize(agreement, total)}',
         code="not-healthy",
         hint=hint,
         nodes=agreement.by_node(),
@@ -274,10 +271,10 @@ def make_status(
 ) -> Status:
     """Return the status that follows from the state, these views and the refused writes. This function is pure.
 
-    `judge` explains the last three arguments.
+    `Topology.judge` explains the last three arguments.
     """
-    nodes = answering_nodes(views)
-    judged = judge(views, {**met_at_loopback(nodes), **deployment.announced}, refusals, before)
+    topology = deployment.topology
+    judged = topology.judge(views, refusals or {}, before)
     # Without the servers' own lines, a status consists of values that `dataclasses.asdict` turns into JSON.
     agreement = Agreement(judged.layout, tuple(replace(doubt, peer=None) for doubt in judged.told))
     return Status(
@@ -287,9 +284,9 @@ def make_status(
         agreement=agreement,
         credentials=replace(deployment.access.credentials, password=None),
         unfinished=_unfinished(deployment.name, state),
-        gaps=lost_redundancy(views, agreement),
-        unserved=unserved(views, refusals or {}, before),
-        successors=dict(_successors(deployment, nodes)),
+        gaps=topology.gaps(views, agreement),
+        unserved=topology.unserved(views, refusals or {}, before),
+        successors=dict(_successors(deployment, answering_nodes(views))),
         faults=tuple(map(describe_fault, state.stored.faults)),
     )
 
@@ -298,16 +295,12 @@ def describe_nodes(
     deployment: Deployment, views: Views, health: Mapping[str, str] | None = None
 ) -> tuple[NodeStatus, ...]:
     """Return the id, the role and the slots of each node, as it or the others report them. `health` is by node."""
-    nodes = answering_nodes(views)
-    names_by_id = {view.id: name for name, view in nodes.items()}
-    for node in deployment.nodes:
-        if node.name in nodes:
-            continue
-        peer = _known_by_others(node, nodes)
-        if peer is not None:
-            names_by_id.setdefault(peer.id, node.name)
+    parts = deployment.topology.parts(views)
     health = health or {}
-    return tuple(_node_status(node, nodes, names_by_id, health.get(node.name, "ok")) for node in deployment.nodes)
+    return tuple(
+        _node_status(node, parts.get(node.name, Part()), views.get(node.name), health.get(node.name, "ok"))
+        for node in deployment.nodes
+    )
 
 
 def _unfinished(name: str, state: ClusterState) -> str:
@@ -328,7 +321,7 @@ def _successors(deployment: Deployment, nodes: Mapping[str, NodeView]) -> Iterat
         if planned.name in nodes:
             continue
         for name, view in nodes.items():
-            if common(view.myself.slots, planned.slots):
+            if common(view.slots, planned.slots):
                 yield planned.name, name
 
 
@@ -342,31 +335,20 @@ def _health_by_node(agreement: Agreement) -> dict[str, str]:
     return Agreement(None, (*others, *flags)).by_node()
 
 
-def _node_status(node: Node, nodes: dict[str, NodeView], names_by_id: dict[str, str], health: str) -> NodeStatus:
-    unknown = NodeStatus(
+def _node_status(node: Node, part: Part, view: View | None, health: str) -> NodeStatus:
+    server = ""
+    if isinstance(view, NodeView) and view.is_member:
+        server = view.server
+    return NodeStatus(
         name=node.name,
         index=node.index,
         host=node.host,
         zone=node.zone,
         addresses=node.addresses,
-        id="",
-        role=None,
-        slots=(),
-        primary=None,
+        id=part.id,
+        role=part.role,
+        slots=part.slots,
+        primary=part.primary,
         health=health,
+        server=server,
     )
-    view = nodes.get(node.name)
-    peer = view.myself if view is not None else _known_by_others(node, nodes)
-    if peer is None:
-        return unknown
-    primary = None
-    if peer.primary:
-        primary = names_by_id.get(peer.primary, short_id(peer.primary))
-    server = view.server if view is not None else ""
-    return replace(unknown, id=peer.id, role=peer.role, slots=peer.slots, primary=primary, server=server)
-
-
-def _known_by_others(node: Node, nodes: dict[str, NodeView]) -> Peer | None:
-    """Return what another node reports about a node that does not answer."""
-    lines = (peer for view in nodes.values() for peer in view.peers.values())
-    return next((peer for peer in lines if is_at(peer, node.addresses)), None)

@@ -18,7 +18,6 @@ from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.loop import look_seconds, poll_seconds
 from valkey_bootstrap.reconcile.nodes import Unreachable
 from valkey_bootstrap.reconcile.probe import refused_writes
-from valkey_bootstrap.reconcile.rules.agreement import agree, summarize
 from valkey_bootstrap.reconcile.rules.views import answering_nodes
 
 if TYPE_CHECKING:
@@ -154,7 +153,7 @@ async def _poll(find: Callable[[], Awaitable[Deployment]], nodes: int | None, *,
             views = await with_stopped(deployment, views)
         # The status tolerates replicas that still copy data or that clients are not told of yet.
         status = make_status(deployment, state, views)
-        strict = agree(views, deployment.announced)
+        strict = deployment.topology.agree(views)
         looks_healthy = status.healthy and strict.healthy
         looks_serving = not status.unserved
         looks_ready = looks_serving if serving else looks_healthy
@@ -170,7 +169,7 @@ async def _poll(find: Callable[[], Awaitable[Deployment]], nodes: int | None, *,
     if serving:
         lacking.append(status.unserved)
     else:
-        lacking.append(summarize(agreement, found))
+        lacking.append(deployment.topology.summarize(agreement, found))
     missing = "; ".join(filter(None, lacking))
     if not missing and state.stored.loading is not None:
         missing = "its data is not loaded completely"

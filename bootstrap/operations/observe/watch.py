@@ -122,7 +122,7 @@ class _Watcher:
                 rates.measure(infos, now)
                 refusals = await refused_writes(answering, views, self.cluster.watcher)
                 # That was one command for each primary.
-                rates.leave_out_own_command(name for name in infos if nodes[name].myself.slots)
+                rates.leave_out_own_command(name for name in infos if nodes[name].slots)
                 before = views
             self.history.add(began, views, serving=not status.unserved)
             loads = {
@@ -200,7 +200,7 @@ def _count_commands(info: Mapping[str, str]) -> int:
 
 
 def _load(view: NodeView, info: Mapping[str, str], rate: float, nodes: Mapping[str, NodeView]) -> Load:
-    primary = next((other for other in nodes.values() if other.id == view.myself.primary), None)
+    primary = next((other for other in nodes.values() if other.id == view.primary), None)
     lag = None
     if primary is not None:
         lag = max(0, primary.offset - view.offset)

@@ -2,27 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
-
-import anyio
-
-from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.events import Reporter
-from valkey_bootstrap.operations.lookup.find import find_node
-from valkey_bootstrap.operations.observe.status import Status, make_status, not_healthy, not_in_time
-from valkey_bootstrap.operations.servers.keeping_keys import outrank, read_claims
-from valkey_bootstrap.operations.state.frame import Change, changing
+from valkey_bootstrap.operations.observe.status import Status
+from valkey_bootstrap.operations.state.frame import changing
 from valkey_bootstrap.operations.state.table import Intent
-from valkey_bootstrap.planning.layout import Layout, Shard, make_layout
-from valkey_bootstrap.planning.slots import is_partition
-from valkey_bootstrap.reconcile.clients import Clients
-from valkey_bootstrap.reconcile.deployment import Deployment, as_member
-from valkey_bootstrap.reconcile.loop import Loop
-from valkey_bootstrap.reconcile.rules.agreement import Agreement, agree, summarize
-from valkey_bootstrap.reconcile.rules.commands import Step
-from valkey_bootstrap.reconcile.rules.next_steps import Goal, Next
-from valkey_bootstrap.reconcile.rules.topology import Lost, best_copy, current_layout, lost_nodes, without
-from valkey_bootstrap.reconcile.rules.views import LATE, Silent, Views, answering_nodes
+from valkey_bootstrap.operations.steering import steering_of
+from valkey_bootstrap.reconcile.deployment import Deployment
 
 
 async def failover(cluster: Deployment, ref: str | int, reporter: Reporter, *, timeout: float) -> Status:
@@ -31,148 +16,5 @@ async def failover(cluster: Deployment, ref: str | int, reporter: Reporter, *, t
     If the primary answers, no write is lost: it pauses writes until the replica has all data, and then the two change
     roles. If it is dead, the writes that the replica had not received are lost, and a warning says so.
     """
-    async with changing(cluster, Intent("failover"), reporter) as change, change.cluster.clients() as clients:
-        deployment = change.cluster
-        views = await clients.poll_patiently()
-        node = (await find_node(deployment, ref)).name
-        dead = _require_healthy_or_dead_primary(node, deployment, views)
-        dead_name = next(iter(dead), "")
-        bring_back = _hint_to_bring_back(dead_name, deployment)
-        if dead and not dead[dead_name].slots:
-            message = f"{dead_name} does not answer, but owns no slots, so no replica has to take over"
-            reporter.warn(f"{message}; {bring_back}")
-            return make_status(deployment, change.state, views)
-        replica = best_replica(node, views, dead)
-        if replica is None:
-            hint = bring_back if dead else _hint_to_add_replica(node, deployment)
-            message = f"{node} is a primary without a replica, so no node can take over"
-            raise UsageError(message, code="no-replica", hint=hint)
-        if dead:
-            loss = "writes that it had not received are lost"
-            reporter.warn(f"{dead_name} does not answer: {replica} takes over, and {loss}; {bring_back}")
-        return await _promote(change, clients, views, replica, dead, timeout=timeout)
-
-
-def _require_healthy_or_dead_primary(node: str, deployment: Deployment, views: Views) -> dict[str, Lost]:
-    """Return the `dead_primary` of this node's shard, if it has one. Raises `Conflict` for any other fault."""
-    agreement = agree(views, deployment.announced)
-    if agreement.healthy:
-        return {}
-    dead = dead_primary(node, deployment, views)
-    if not dead:
-        raise not_healthy(deployment, agreement, len(views))
-    return dead
-
-
-def _hint_to_bring_back(node: str, deployment: Deployment) -> str:
-    if deployment.runtime:
-        return f"to bring {node} back, run `valkey-bootstrap start {deployment.name}`"
-    return f"to bring {node} back, start its server"
-
-
-def _hint_to_add_replica(primary: str, deployment: Deployment) -> str:
-    command = "add-node" if deployment.runtime else "add-node HOST:PORT"
-    return f"add a replica first: `valkey-bootstrap {command} --replica-of {primary}`"
-
-
-async def _promote(
-    change: Change[Deployment],
-    clients: Clients,
-    views: Views,
-    replica: str,
-    dead: Mapping[str, Lost],
-    *,
-    timeout: float,
-) -> Status:
-    """Let the replica take over, and return the status when every living node agrees."""
-    deployment = change.cluster
-    reporter = change.reporter
-    goal = _goal(deployment, views, replica, dead)
-    # A dead node is not polled again: on a network of containers, each poll would wait for its timeout.
-    living = clients.only([member.name for member in goal.members])
-    with reporter.phase("failover", f"Promoting {replica}", f"Promoted {replica}") as phase:
-
-        def report_progress(now: Agreement, todo: Next, _steps: Sequence[Step]) -> None:
-            if now.layout is not None and any(shard.primary == replica for shard in now.layout.shards):
-                phase.progress(1, summarize(now, len(views)))
-            else:
-                phase.progress(0, todo.waiting_for or f"{replica} is not a primary yet")
-
-        loop = Loop(living, reporter, report_progress, deployment.announced)
-        with anyio.move_on_after(timeout):
-            views = {**views, **await loop.run(goal)}
-            if deployment.runtime:
-                claims = await read_claims(deployment.runtime, deployment.name, dead)
-                await outrank(claims.values(), living, reporter)
-            return make_status(deployment, change.state, views)
-        text = f"the failover to {replica} was not complete after {timeout:g} s"
-        raise not_in_time(deployment.command("doctor"), text, loop, goal)
-
-
-def _goal(deployment: Deployment, views: Views, replica: str, dead: Mapping[str, Lost]) -> Goal:
-    """Return the goal in which this replica is the primary. A dead primary is absent, and may come back later."""
-    members = [as_member(node) for node in deployment.nodes]
-    return Goal(
-        [member for member in members if member.name not in dead],
-        promoted(current_layout(answering_nodes(views), dead), replica, absent=dead),
-        absent=[member for member in members if member.name in dead],
-    )
-
-
-def dead_primary(node: str, deployment: Deployment, views: Views) -> dict[str, Lost]:
-    """Return the dead primary of this node's shard, by name. Empty if it lives, or if the cluster has other faults.
-
-    The node may be this primary itself. The dead primary has no slots if a replica has taken over already.
-    """
-    members = {each.name: as_member(each) for each in deployment.nodes}
-    nodes = answering_nodes(views)
-    silent = {name: view.code for name, view in views.items() if isinstance(view, Silent)}
-    lost = lost_nodes([members[name] for name, code in silent.items() if code in ("unreachable", *LATE)], views)
-    if node in nodes:
-        primary = nodes[node].myself.primary
-    elif node in lost:
-        primary = lost[node].id
-    else:
-        primary = None
-    dead = {name: each for name, each in lost.items() if each.id == primary and each.primary is None}
-    doubts = agree(without([members[name] for name in dead], views), deployment.announced).doubts
-    if any(each.slots for each in dead.values()):
-        # Without this primary the cluster is not ok, and its replicas are not connected. Whether the slots of other
-        # primaries are missing, too, is checked below.
-        orphans = {name for name, view in nodes.items() if view.myself.primary == primary}
-        doubts = tuple(
-            doubt
-            for doubt in doubts
-            if doubt.kind not in ("state", "coverage") and not (doubt.kind == "replication" and doubt.node in orphans)
-        )
-    slots = sorted(pair for shard in current_layout(nodes, dead).shards for pair in shard.slots)
-    if doubts or not is_partition(slots):
-        return {}
-    return dead
-
-
-def best_replica(node: str, views: Views, dead: Mapping[str, Lost] | None = None) -> str | None:
-    """Return the replica to promote.
-
-    This is the node itself if it is a replica. For a primary, it is the connected replica that has received most of the
-    primary's writes, or None if no replica is connected. Replicas of a dead primary need not be connected.
-    """
-    nodes = answering_nodes(views)
-    lost = (dead or {}).get(node)
-    if lost is None and nodes[node].myself.role == "replica":
-        return node
-    primary = nodes[node].id if lost is None else lost.id
-    following = [name for name, view in nodes.items() if view.myself.primary == primary and (view.link == "up" or lost)]
-    return best_copy(following, nodes) if following else None
-
-
-def promoted(layout: Layout, replica: str, *, absent: Collection[str] = ()) -> Layout:
-    """Return the layout in which this replica and its primary have changed roles, without the absent nodes."""
-    shards = []
-    for shard in layout.shards:
-        if replica in shard.replicas:
-            others = tuple(name for name in shard.nodes if name != replica and name not in absent)
-            shards.append(Shard(replica, shard.slots, others))
-        else:
-            shards.append(shard)
-    return make_layout(shards)
+    async with changing(cluster, Intent("failover"), reporter) as change:
+        return await steering_of(change.cluster).fail_over(change, ref, timeout)

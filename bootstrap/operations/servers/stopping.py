@@ -57,12 +57,6 @@ async def stop_servers(cluster: Managed, running: Sequence[str], reporter: Repor
     return tuple(running)
 
 
-async def stop_if_running(cluster: Managed, names: Sequence[str], reporter: Reporter) -> None:
-    """Stop those of these servers that run now."""
-    running = (await cluster.refreshed()).record.running
-    await stop_servers(cluster, [name for name in names if name in running], reporter)
-
-
 async def _watch_for_refusal(name: str, cluster: Managed, clients: Clients) -> None:
     """Raise `NodeFailed` as soon as a server refuses to stop. It only logs that, and goes on serving its clients."""
     while True:

@@ -39,6 +39,11 @@ class Victims:
     slot: int | None
     all_views: Mapping[str, NodeView]
 
+    @property
+    def primaries(self) -> list[str]:
+        """Those of them that clients write to."""
+        return [name for name in self.names if self.all_views[name].slots]
+
 
 @dataclass(frozen=True, slots=True)
 class FaultKind(ABC):

@@ -206,7 +206,7 @@ async def _find_shards(cluster: Deployment, clients: Clients, layout: Layout | N
     if layout is not None:
         return {shard.primary: _Shard(shard.slots, len(shard.replicas)) for shard in layout.shards}
     owners = await slot_owners(cluster, clients)
-    return {name: _Shard(view.myself.slots, len(view.attached)) for name, view in owners.items()}
+    return {name: _Shard(view.slots, len(view.attached)) for name, view in owners.items()}
 
 
 @dataclass(slots=True)

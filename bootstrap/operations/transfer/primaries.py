@@ -36,9 +36,9 @@ class Primaries:
         """Ask the nodes which slots they have now. Return slot -> the node that imports it key by key."""
         nodes = answering_nodes(await self.all_clients.poll())
         # If two nodes claim a slot, that with the higher config epoch will keep it.
-        by_epoch = sorted(nodes, key=lambda name: nodes[name].myself.epoch)
-        self._assign({name: nodes[name].myself.slots for name in by_epoch})
-        imports = ((name, _IMPORTING.match(slot)) for name, view in nodes.items() for slot in view.myself.open_slots)
+        by_epoch = sorted(nodes, key=lambda name: nodes[name].epoch)
+        self._assign({name: nodes[name].slots for name in by_epoch})
+        imports = ((name, _IMPORTING.match(slot)) for name, view in nodes.items() for slot in view.open_slots)
         return {int(match[1]): name for name, match in imports if match}
 
     async def try_to_send(

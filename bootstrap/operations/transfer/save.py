@@ -29,7 +29,6 @@ from valkey_bootstrap.planning.slots import is_partition
 from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment
-from valkey_bootstrap.reconcile.rules.agreement import agree
 from valkey_bootstrap.reconcile.rules.views import NodeView, answering_nodes, parse_info
 from valkey_bootstrap.reconcile.tuning import fast_window, foreign_window, read_journals
 
@@ -67,11 +66,11 @@ class Saved:
 async def slot_owners(cluster: Deployment, clients: Clients) -> dict[str, NodeView]:
     """Return the primaries with slots. Raises `Conflict` unless each slot has exactly one. Replicas may be down."""
     views = await clients.poll_patiently()
-    owners = {name: view for name, view in answering_nodes(views).items() if view.myself.slots}
-    whole = is_partition(sorted(pair for view in owners.values() for pair in view.myself.slots))
-    moving = any(view.myself.open_slots for view in owners.values())
+    owners = {name: view for name, view in answering_nodes(views).items() if view.slots}
+    whole = is_partition(sorted(pair for view in owners.values() for pair in view.slots))
+    moving = any(view.open_slots for view in owners.values())
     if moving or not whole:
-        error = not_healthy(cluster, agree(views), len(views))
+        error = not_healthy(cluster, cluster.topology.agree(views), len(views))
         if moving:
             error.hint = f"if slots are being moved, try again afterwards; otherwise {error.hint}"
         raise error
@@ -170,7 +169,7 @@ async def _await_own_saves(clients: Clients, phase: PhaseReporter, timeout: floa
 async def refuse_moved(cluster: Deployment, clients: Clients, before: Mapping[str, NodeView]) -> None:
     """Raise `Conflict` if slots have other owners by now: then snapshots may lack their keys."""
     now = await slot_owners(cluster, clients)
-    if {view.myself.slots for view in now.values()} != {view.myself.slots for view in before.values()}:
+    if {view.slots for view in now.values()} != {view.slots for view in before.values()}:
         raise Conflict("slots moved while the snapshots were taken", code="busy", hint="run the same command again")
 
 

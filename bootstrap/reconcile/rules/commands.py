@@ -192,3 +192,8 @@ class Nudge(Step):
 
     words = "WAIT 1000 1"
     optional = True
+
+
+CLEAR_ANY_SERVER: tuple[Command, ...] = (("CLIENT", "UNPAUSE"), ("SCRIPT", "FLUSH", "SYNC"))
+CLEAR_PRIMARY: tuple[Command, ...] = (*CLEAR_ANY_SERVER, ("FUNCTION", "FLUSH", "SYNC"))
+"""These remove what clients have left on a server, except for keys."""

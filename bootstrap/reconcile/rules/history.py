@@ -53,7 +53,7 @@ class History:
             self._note_members(at, views, self._members)
             self._note_serving(at, serving=serving)
         for name, view in nodes.items():
-            if name not in self._last or view.myself.slots != self._last[name].myself.slots:
+            if name not in self._last or view.slots != self._last[name].slots:
                 self._note_slots(at, name, nodes)
         self._members = frozenset(views)
         self._last = {name: view for name, view in self._last.items() if name in views} | nodes
@@ -89,17 +89,17 @@ class History:
 
     def _note_slots(self, at: float, name: str, nodes: Mapping[str, NodeView]) -> None:
         before = self._last.get(name)
-        slots = expand(nodes[name].myself.slots)
+        slots = expand(nodes[name].slots)
         if before is not None:
             # Only new ones count: the source of a move still claims slots for a moment that the target has already.
-            slots -= expand(before.myself.slots)
+            slots -= expand(before.slots)
         sources = Counter(self._owners.get(slot, name) for slot in slots)
         self._owners |= dict.fromkeys(slots, name)
         is_first_poll = self._members is None
         if is_first_poll:
             return
         for source in sorted(sources.keys() - {name}):
-            if before is None or before.myself.role == "primary":
+            if before is None or before.role == "primary":
                 self._note_move(at, source, name, sources[source])
             elif source in self._silent:
                 silence = self._silent[source]

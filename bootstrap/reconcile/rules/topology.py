@@ -34,8 +34,7 @@ def current_layout(nodes: Mapping[str, NodeView], lost: Mapping[str, Lost] | Non
     """Return the topology, from what every node reports about itself. Replicas of unknown primaries are left out."""
     lost = lost or {}
     names = {view.id: name for name, view in nodes.items()} | {node.id: name for name, node in lost.items()}
-    described: dict[str, Peer | Lost] = {name: view.myself for name, view in nodes.items()}
-    described.update(lost)
+    described: dict[str, NodeView | Lost] = {**nodes, **lost}
     replicas: dict[str, list[str]] = {}
     for name, node in described.items():
         if node.primary is not None and node.primary in names:

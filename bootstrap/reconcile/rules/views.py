@@ -13,6 +13,7 @@ from functools import lru_cache
 from typing import Literal
 
 from valkey_bootstrap.planning.addressing import Address
+from valkey_bootstrap.planning.plan import Role
 from valkey_bootstrap.planning.server_facts import Version
 from valkey_bootstrap.planning.site import parse_version
 from valkey_bootstrap.planning.slots import SLOTS, SlotRange
@@ -91,6 +92,30 @@ class NodeView:
         return self.peers[self.id]
 
     @property
+    def is_member(self) -> bool:
+        """Whether the node runs in the mode in which it was asked."""
+        return self.cluster_mode
+
+    @property
+    def role(self) -> Role:
+        return self.myself.role
+
+    @property
+    def primary(self) -> str | None:
+        """The `id` of the node that it replicates, None if it replicates none."""
+        return self.myself.primary
+
+    @property
+    def slots(self) -> tuple[SlotRange, ...]:
+        """The slots whose keys clients write to this node."""
+        return self.myself.slots
+
+    @property
+    def open_slots(self) -> tuple[str, ...]:
+        """The slots that move to or from this node; see `Peer`."""
+        return self.myself.open_slots
+
+    @property
     def key_count(self) -> int:
         """The number of keys in all databases."""
         return sum(self.keys.values())
@@ -157,8 +182,8 @@ Views = Mapping[str, View]
 
 
 def answering_nodes(views: Views) -> dict[str, NodeView]:
-    """Return the nodes that answered and are in cluster mode."""
-    return {name: view for name, view in views.items() if isinstance(view, NodeView) and view.cluster_mode}
+    """Return the nodes that answered, and run in the right mode."""
+    return {name: view for name, view in views.items() if isinstance(view, NodeView) and view.is_member}
 
 
 def nameless(nodes: Mapping[str, NodeView]) -> list[str]:

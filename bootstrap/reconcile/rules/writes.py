@@ -33,9 +33,9 @@ def write_probes(views: Views) -> dict[str, Command]:
     that, the server refuses it for the same reasons as any other write (`processCommand` in server.c).
     """
     return {
-        name: ("SETRANGE", covering_key(*view.myself.slots[0], PROBE_KEY), "0", "")
+        name: ("SETRANGE", covering_key(*view.slots[0], PROBE_KEY), "0", "")
         for name, view in answering_nodes(views).items()
-        if view.myself.role == "primary" and view.myself.slots
+        if view.role == "primary" and view.slots
     }
 
 

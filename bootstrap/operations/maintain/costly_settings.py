@@ -16,8 +16,7 @@ from valkey_bootstrap.operations.forming.formation import Deadline, Formation
 from valkey_bootstrap.operations.forming.plans import plan_with, prepared
 from valkey_bootstrap.operations.servers.long_waits import finish_anyway
 from valkey_bootstrap.operations.servers.saving import APPEND_ONLY, SNAPSHOT, write_anew
-from valkey_bootstrap.operations.servers.starting import start_existing
-from valkey_bootstrap.operations.servers.stopping import stop_if_running
+from valkey_bootstrap.operations.steering import steering_of, stop_if_running
 from valkey_bootstrap.planning.configuration import relies_on_snapshots, saves_every_write
 from valkey_bootstrap.planning.setting_costs import Case, Cost, Stake, Wording, find_costs, judged_settings, tightened
 from valkey_bootstrap.planning.settings import with_changes
@@ -29,7 +28,7 @@ from valkey_bootstrap.reconcile.deployment import Managed
 from valkey_bootstrap.reconcile.loop import poll_seconds
 from valkey_bootstrap.reconcile.rules.census import Census, leaders
 from valkey_bootstrap.reconcile.rules.views import answering_nodes
-from valkey_bootstrap.reconcile.tuning import fast_window, in_use, own_window, read_settings
+from valkey_bootstrap.reconcile.tuning import read_settings
 
 _DATABASES = "cluster-databases"
 
@@ -120,16 +119,17 @@ async def _running_for_a_moment(
     settings = with_changes(cluster.spec.settings, harmless, set(new.unset) - at_stake)
     _refuse(find_costs([Case(settings, len(cluster.nodes), cluster.spec.replicas_each)], harmless), new)
     plan = await prepared(await plan_with(cluster, settings=settings, modules=tuple(new.modules)), cluster.runtime)
+    steering = steering_of(cluster)
     stop_again = partial(stop_if_running, cluster, names, reporter)
     servers = plural(len(names), "stopped server")
     try:
         with reporter.phase("look", f"Asking {servers} for their keys", f"Asked {servers}"):
             async with cluster.clients() as clients:
                 formation = Formation.of(cluster, plan, clients, reporter.warnings_only(), Deadline.after(timeout))
-                await start_existing(formation, cluster.runtime, only=names)
+                await steering.start(formation, cluster.runtime, only=names)
                 if relies_on_snapshots(settings):
                     running = clients.only({*names, *cluster.record.running})
-                    async with fast_window(own_window(plan, in_use), running, reporter):
+                    async with steering.hurried(plan, running, reporter):
                         await _await_replicas(running)
         yield
     finally:

@@ -1,0 +1,103 @@
+"""Steers servers in cluster mode. Steps that few commands need are imported when they are used."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager
+from functools import partial
+
+import anyio
+
+from valkey_bootstrap.events import PhaseReporter, Reporter
+from valkey_bootstrap.operations.forming.formation import Formation, form_and_prove
+from valkey_bootstrap.operations.observe.status import Status, not_in_time
+from valkey_bootstrap.operations.security.protection import server_files
+from valkey_bootstrap.operations.servers.starting import start_existing, start_nodes
+from valkey_bootstrap.operations.state.fault_kinds import FaultKind, Victims
+from valkey_bootstrap.operations.state.frame import Change
+from valkey_bootstrap.operations.steering.base import Tell
+from valkey_bootstrap.planning.layout import Layout
+from valkey_bootstrap.planning.plan import Plan
+from valkey_bootstrap.reconcile.clients import Clients
+from valkey_bootstrap.reconcile.deployment import Deployment, Managed
+from valkey_bootstrap.reconcile.loop import Loop
+from valkey_bootstrap.reconcile.rules.agreement import Agreement, DoubtKind, summarize
+from valkey_bootstrap.reconcile.rules.next_steps import Goal
+from valkey_bootstrap.reconcile.rules.views import Views
+from valkey_bootstrap.reconcile.tuning import fast_window, in_use, own_window
+from valkey_bootstrap.runtimes.base import Record, Runtime, Secrets
+
+
+class ClusterSteering:
+    """See `Steering`."""
+
+    async def start_with_secrets(self, formation: Formation, record: Record, runtime: Runtime, secrets: Secrets) -> int:
+        files = partial(server_files, user=formation.plan.spec.user, secrets=secrets)
+        return await start_nodes(formation, record, runtime, files)
+
+    async def start(
+        self, formation: Formation, runtime: Runtime, *, only: Collection[str] | None = None, disposable: bool = False
+    ) -> int:
+        return await start_existing(formation, runtime, only=only, disposable=disposable)
+
+    async def prove(self, formation: Formation, runtime: Runtime) -> tuple[Views, bool]:
+        del runtime
+        return await form_and_prove(formation)
+
+    async def join(self, formation: Formation, cluster: Managed, names: Collection[str]) -> None:
+        from valkey_bootstrap.operations.steering.cluster_join import join
+
+        await join(formation, names, cluster.record.running)
+
+    async def stop(self, cluster: Managed, running: Sequence[str], reporter: Reporter) -> tuple[str, ...]:
+        from valkey_bootstrap.operations.servers.stopping import stop_servers
+
+        return await stop_servers(cluster, running, reporter)
+
+    async def reach(
+        self,
+        formation: Formation,
+        cluster: Managed,
+        layout: Layout | None,
+        tell: Tell,
+        may_remain: Collection[DoubtKind] = (),
+    ) -> Views:
+        plan = formation.plan
+        goal = Goal(plan.nodes, layout)
+
+        def tell_agreement(agreement: Agreement, *_: object) -> None:
+            tell(summarize(agreement, len(plan.nodes)))
+
+        loop = Loop(formation.clients, formation.reporter, tell_agreement, plan.announced, may_remain=may_remain)
+        with anyio.move_on_after(formation.deadline.at - anyio.current_time()):
+            # The settings are changed again after each restart: the restarted server has its configured ones.
+            async with self.hurried(plan, formation.clients, formation.reporter):
+                return await loop.run(goal)
+        text = f"the nodes did not agree after {formation.deadline.seconds:g} s"
+        raise not_in_time(cluster.command("doctor"), text, loop, goal)
+
+    def hurried(self, plan: Plan, clients: Clients, reporter: Reporter) -> AbstractAsyncContextManager[object]:
+        return fast_window(own_window(plan, in_use), clients, reporter)
+
+    async def restore_plan(self, formation: Formation, cluster: Managed, views: Views | None) -> Views:
+        from valkey_bootstrap.operations.steering.cluster_reset import ClusterRepair
+
+        del cluster
+        return await ClusterRepair(formation).run(views)
+
+    async def fail_over(self, change: Change[Deployment], ref: str | int, timeout: float) -> Status:
+        from valkey_bootstrap.operations.steering.cluster_failover import fail_over
+
+        return await fail_over(change, ref, timeout)
+
+    def refuse_without_successor(self, victims: Victims) -> None:
+        from valkey_bootstrap.operations.steering.cluster_faults import refuse_without_successor
+
+        refuse_without_successor(victims.names, victims.all_views)
+
+    async def await_loss(
+        self, kind: FaultKind, victims: Victims, phase: PhaseReporter, timeout: float
+    ) -> Mapping[str, str]:
+        from valkey_bootstrap.operations.steering.cluster_faults import await_loss
+
+        return await await_loss(kind, victims, phase, timeout)

@@ -1,0 +1,74 @@
+"""Decides whether a cluster can do without some nodes, and waits until it does."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from functools import partial
+
+from valkey_bootstrap.errors import Conflict, NotConverged
+from valkey_bootstrap.events import PhaseReporter
+from valkey_bootstrap.operations.observe.polling import poll_until
+from valkey_bootstrap.operations.state.fault_kinds import FaultKind, Victims
+from valkey_bootstrap.planning.text import listing
+from valkey_bootstrap.reconcile.rules.promotion import owner_of
+from valkey_bootstrap.reconcile.rules.views import NodeView, Views, answering_nodes
+
+
+def refuse_without_successor(names: Collection[str], nodes: Mapping[str, NodeView]) -> None:
+    """Raise `Conflict` unless each primary among the named nodes has a replica that the other primaries can elect."""
+    hint = "to lose its slots for a while, add --no-wait"
+    survivors = [view for name, view in nodes.items() if name not in names]
+    followed = {view.myself.primary for view in survivors if view.link == "up"}
+    for name in names:
+        if nodes[name].myself.slots and nodes[name].id not in followed:
+            raise Conflict(f"{name} has no replica that could take over", code="no-successor", hint=hint)
+
+    # A replica survives, or this would have been refused above. It also knows the primaries that earlier faults have
+    # taken away. They count, but cannot vote.
+    witness = survivors[0]
+    primaries = sum(bool(peer.slots) for peer in witness.peers.values())
+    voters = sum(bool(view.myself.slots) for view in survivors)
+    if voters <= primaries / 2:
+        votes = f"that needs the votes of most primaries, and {voters} of {primaries} are left"
+        raise Conflict(f"no replica can take over: {votes}", code="no-successor", hint=hint)
+
+
+async def await_loss(kind: FaultKind, victims: Victims, phase: PhaseReporter, timeout: float) -> dict[str, str]:
+    """Wait until the cluster works without the victims. Return each lost primary -> its successor."""
+    lost_ids = {name: victims.all_views[name].id for name in victims.names}
+    asked = set(victims.all_views)
+    if kind.silences:
+        asked -= set(victims.names)
+    last = await poll_until(kind.clients.only(asked), partial(missing_effect, lost_ids), phase, timeout)
+    if last.missing:
+        hint = f"undo it: {kind.cluster.command('heal')}; or allow more time with --timeout"
+        raise NotConverged(f"after {timeout:g} s, {last.missing}", hint=hint)
+    survivors = {name: view for name, view in answering_nodes(last.views).items() if name not in victims.names}
+    return {name: _successor(victims.all_views[name], survivors) for name in victims.primaries}
+
+
+def missing_effect(lost_ids: Mapping[str, str], views: Views) -> str:
+    """Return what the nodes do not show yet of the loss of some of them (name -> id), "" if they show it all.
+
+    All others must serve clients, and send none to a lost node. A lost node that still answers must refuse them.
+    """
+    for name, view in views.items():
+        if not isinstance(view, NodeView):
+            return f"{name} does not answer"
+        if name in lost_ids:
+            if view.state == "ok":
+                return f"{name} still serves clients"
+            continue
+        owners = {peer.id for peer in view.peers.values() if peer.slots}
+        still_leading = [lost for lost, node_id in lost_ids.items() if node_id in owners]
+        if still_leading:
+            return f"no replica has taken over from {listing(still_leading)} yet, as far as {name} knows"
+        if view.state != "ok":
+            return f"{name} does not serve clients"
+    return ""
+
+
+def _successor(primary: NodeView, survivors: Mapping[str, NodeView]) -> str:
+    """Return the node that has the slots of a lost primary now."""
+    first_slot, _ = primary.myself.slots[0]
+    return owner_of(first_slot, survivors)

@@ -1,0 +1,47 @@
+"""Chooses the replica that takes over from its primary, and says what the layout is then."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+
+from valkey_bootstrap.errors import Conflict
+from valkey_bootstrap.planning.layout import Layout, Shard, make_layout
+from valkey_bootstrap.planning.slots import common
+from valkey_bootstrap.reconcile.rules.topology import Lost, best_copy
+from valkey_bootstrap.reconcile.rules.views import NodeView, Views, answering_nodes
+
+
+def best_replica(node: str, views: Views, dead: Mapping[str, Lost] | None = None) -> str | None:
+    """Return the replica to promote.
+
+    This is the node itself if it is a replica. For a primary, it is the connected replica that has received most of the
+    primary's writes, or None if no replica is connected. Replicas of a dead primary need not be connected.
+    """
+    nodes = answering_nodes(views)
+    lost = (dead or {}).get(node)
+    if lost is None and nodes[node].role == "replica":
+        return node
+    primary = nodes[node].id if lost is None else lost.id
+    following = [name for name, view in nodes.items() if view.primary == primary and (view.link == "up" or lost)]
+    return best_copy(following, nodes) if following else None
+
+
+def promoted(layout: Layout, replica: str, *, absent: Collection[str] = ()) -> Layout:
+    """Return the layout in which this replica and its primary have changed roles, without the absent nodes."""
+    shards = []
+    for shard in layout.shards:
+        if replica in shard.replicas:
+            others = tuple(name for name in shard.nodes if name != replica and name not in absent)
+            shards.append(Shard(replica, shard.slots, others))
+        else:
+            shards.append(shard)
+    return make_layout(shards)
+
+
+def owner_of(slot: int, nodes: Mapping[str, NodeView]) -> str:
+    """Return the primary that has a slot. Raises `Conflict` if it is not among these nodes."""
+    for name, view in nodes.items():
+        if common(view.slots, [(slot, slot)]):
+            return name
+    hint = "`valkey-bootstrap heal` undoes faults"
+    raise Conflict(f"no node that answers has slot {slot}", code="not-healthy", hint=hint)
