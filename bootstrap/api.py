@@ -13,13 +13,14 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iter
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar, Concatenate, ParamSpec, TypeAlias, TypedDict, Unpack
+from typing import TYPE_CHECKING, Any, ClassVar, Concatenate, ParamSpec, TypeAlias, TypedDict, Unpack, cast
 
 from valkey_bootstrap.concurrency import to_the_end
 from valkey_bootstrap.errors import Conflict, NodeFailed, RuntimeUnavailable, UsageError
 from valkey_bootstrap.events import Observer, Reporter
 from valkey_bootstrap.operations.security.protection import Certificates, Login
 from valkey_bootstrap.planning.addressing import Address, Audience
+from valkey_bootstrap.planning.modes import Mode, contacts_of
 from valkey_bootstrap.planning.plan import Node, Plan
 from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.slots import merge
@@ -80,6 +81,16 @@ class Handle:
         return self._deployment.name
 
     @property
+    def mode(self) -> Mode:
+        """The mode of the servers: ``cluster``, ``standalone`` or ``sentinel``."""
+        return self._deployment.discovery.mode
+
+    @property
+    def primary_name(self) -> str | None:
+        """The name by which clients ask the Sentinels for the primary. None in the other modes."""
+        return self._deployment.discovery.primary_name or None
+
+    @property
     def nodes(self) -> tuple[Node, ...]:
         """The cluster's nodes in the order of their indexes, each with its name, host, zone and addresses."""
         return self._deployment.nodes
@@ -95,10 +106,12 @@ class Handle:
     def endpoints(self, audience: Audience = "host") -> tuple[Address, ...]:
         """Return the addresses of all nodes, for clients on this machine (``host``) or on the servers' network.
 
+        With Sentinels, these are only their addresses, since clients begin there.
+
         Raises:
             UsageError: clients of this audience cannot reach the nodes.
         """
-        found = [node.addresses.of(audience) for node in self.nodes]
+        found = [node.addresses.of(audience) for node in contacts_of(self.nodes)]
         if None in found:
             raise UsageError(f'clients in containers cannot reach "{self.name}"', code="no-such-audience")
         return tuple(address for address in found if address is not None)
@@ -108,29 +121,29 @@ class Handle:
 
         They are the address of the first node and, where the cluster has them, the login and the TLS settings. If this
         machine cannot reach the addresses that the nodes announce, `address_remap` is one of them, too.
-        """
-        from valkey_bootstrap.exports.client_access import address_map
 
-        first = self.endpoints(audience)[0]
-        login = self._deployment.access.credentials
-        found: dict[str, Any] = {"host": first.host, "port": first.port}
-        if login.tls:
-            found["ssl"] = True
-            if login.ca_file:
-                found["ssl_ca_certs"] = login.ca_file
-            elif login.ca:
-                found["ssl_ca_data"] = login.ca
-            own = {"ssl_certfile": login.certificate, "ssl_keyfile": login.key, "ssl_password": login.key_password}
-            found |= {name: value for name, value in own.items() if value}
-        if audience == "host":
+        In the mode ``standalone`` they are for `redis.Redis`, and lead to the first server, even after a failover.
+        In the mode ``sentinel`` they are for `redis.Sentinel`.
+        """
+        from valkey_bootstrap.exports.client_access import address_map, login_arguments
+
+        deployment = self._deployment
+        endpoints = self.endpoints(audience)
+        login = login_arguments(deployment.access.credentials)
+        if deployment.sentinels:
+            sentinels = [(each.host, each.port) for each in endpoints]
+            return {
+                "sentinels": sentinels,
+                "sentinel_kwargs": login_arguments(deployment.sentinel_credentials),
+                **login,
+            }
+
+        found: dict[str, Any] = {"host": endpoints[0].host, "port": endpoints[0].port, **login}
+        if audience == "host" and deployment.discovery.has_slots:
             remap = address_map(self.nodes)
             pairs = {(there.host, there.port): (here.host, here.port) for there, here in remap.items()}
             if pairs:
                 found["address_remap"] = lambda address: pairs.get(address, address)
-        if login.username is not None:
-            found["username"] = login.username
-        if login.password is not None:
-            found["password"] = login.password
         return found
 
     def snippet(self, client: Client, audience: Audience = "host") -> str:
@@ -224,10 +237,20 @@ class Cluster(Handle):
             notify(self._deployment)
 
     def client(self, audience: Audience = "host", **options: Any) -> RedisCluster:
-        """Return a new `redis.asyncio.RedisCluster`. The caller closes it. `options` go to its constructor."""
-        from valkey_bootstrap.reconcile.client import cluster_client
+        """Return a new `redis.asyncio.RedisCluster`. The caller closes it. `options` go to its constructor.
 
-        return cluster_client(self.endpoints(audience), **(self.connection_kwargs(audience) | options))
+        Without cluster mode, it is a `redis.asyncio.Redis`, which finds the present primary whenever it connects.
+        Type checkers still see the class of the default mode, which has the same commands.
+        """
+        arguments = self.connection_kwargs(audience) | options
+        discovery = self._deployment.discovery
+        if discovery.has_slots:
+            from valkey_bootstrap.reconcile.client import cluster_client
+
+            return cluster_client(self.endpoints(audience), **arguments)
+        from valkey_bootstrap.reconcile.user_clients import primary_client
+
+        return cast("RedisCluster", primary_client(self.name, discovery, self.endpoints(audience), arguments))
 
     async def status(self) -> Status:
         """Ask every node for its state, and return the cluster's status. This changes nothing."""

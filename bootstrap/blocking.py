@@ -20,7 +20,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence  # noqa: F40
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, ContextDecorator, contextmanager
 from functools import partial, update_wrapper
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar, cast
 
 from anyio.from_thread import start_blocking_portal
 
@@ -172,10 +172,19 @@ class Cluster(Handle):
         self._running = running
 
     def client(self, audience: Audience = "host", **options: Any) -> RedisCluster:
-        """Return a new `redis.cluster.RedisCluster`. The caller closes it. `options` go to its constructor."""
-        from valkey_bootstrap.reconcile.client import blocking_cluster_client
+        """Return a new `redis.cluster.RedisCluster`. The caller closes it. `options` go to its constructor.
 
-        return blocking_cluster_client(self.endpoints(audience), **(self.connection_kwargs(audience) | options))
+        Without cluster mode, it is a `redis.Redis`, which finds the present primary whenever it connects.
+        """
+        arguments = self.connection_kwargs(audience) | options
+        discovery = self._deployment.discovery
+        if discovery.has_slots:
+            from valkey_bootstrap.reconcile.client import blocking_cluster_client
+
+            return blocking_cluster_client(self.endpoints(audience), **arguments)
+        from valkey_bootstrap.reconcile.user_clients import blocking_primary_client
+
+        return cast("RedisCluster", blocking_primary_client(self.name, discovery, self.endpoints(audience), arguments))
 
     def async_client(self, audience: Audience = "host", **options: Any) -> AsyncRedisCluster:
         """Return an asynchronous client, for code that runs in an event loop; see `valkey_bootstrap.Cluster.client`."""

@@ -48,6 +48,7 @@ MISTAKES = (AttributeError, ImportError, NameError, SyntaxError, TypeError)
 
 _FIXTURES = {
     "valkey_cluster", "valkey_cluster_factory", "valkey_cluster_client", "valkey_clean_cluster", "valkey_run_cluster",
+    "valkey_standalone", "valkey_sentinel",
 }  # fmt: skip
 _pool = pytest.StashKey["Pool"]()
 _run = pytest.StashKey["Run"]()
@@ -420,6 +421,29 @@ def valkey_cluster_client(valkey_clean_cluster: Cluster) -> Iterator[RedisCluste
     client = valkey_clean_cluster.client()
     yield client
     client.close()
+
+
+@pytest.fixture
+def valkey_standalone(request: pytest.FixtureRequest, valkey_cluster_factory: ClusterFactory) -> Cluster:
+    """One plain server without keys. Tests share it, and it is reset before each of them.
+
+    For replicas, a password or settings, call `valkey_cluster_factory` with ``mode="standalone"``.
+    """
+    return _after_reset(valkey_cluster_factory(mode="standalone"), request.config)
+
+
+@pytest.fixture
+def valkey_sentinel(request: pytest.FixtureRequest, valkey_cluster_factory: ClusterFactory) -> Cluster:
+    """A primary without keys, with two replicas and three Sentinels. It is reset before each test.
+
+    For other numbers, a password or settings, call `valkey_cluster_factory` with ``mode="sentinel"``.
+    """
+    return _after_reset(valkey_cluster_factory(mode="sentinel"), request.config)
+
+
+def _after_reset(cluster: Cluster, config: pytest.Config) -> Cluster:
+    cluster.reset(timeout=_timeout(config))
+    return cluster
 
 
 # The cluster of `valkey-bootstrap run`.

@@ -6,6 +6,8 @@ import shlex
 from typing import TYPE_CHECKING
 
 from valkey_bootstrap.cli import render, style
+from valkey_bootstrap.cli.environment import environment, environment_text, hosts_line
+from valkey_bootstrap.cli.first_commands import command_lines
 from valkey_bootstrap.cli.output import OutputOptions
 from valkey_bootstrap.cli.verb import Frame, print_json, print_lines
 from valkey_bootstrap.events import FLOOR
@@ -44,7 +46,7 @@ def tell_ready(cluster: Cluster, output: OutputOptions, ending: str = "") -> Non
     else:
         state = "healthy, nothing was changed"
     if made.deployment.runtime:
-        subject = f'Cluster "{made.plan.name}"'
+        subject = f'{made.deployment.discovery.title} "{made.plan.name}"'
     else:
         subject = f"The cluster of {plural(len(cluster.nodes), 'server')}"
     stderr = style.stderr(output.color)
@@ -54,7 +56,11 @@ def tell_ready(cluster: Cluster, output: OutputOptions, ending: str = "") -> Non
 
 
 def variables_of(cluster: Cluster) -> dict[str, str]:
-    return render.environment(cluster.name, cluster.nodes, creation_of(cluster).deployment.access.credentials)
+    made = creation_of(cluster)
+    deployment = made.deployment
+    primary = made.status.primary
+    login = deployment.access.credentials
+    return environment(cluster.name, cluster.nodes, login, deployment.discovery, primary.name if primary else "")
 
 
 def show_created(cluster: Cluster, output: OutputOptions) -> None:
@@ -72,12 +78,13 @@ def show_created(cluster: Cluster, output: OutputOptions) -> None:
         }
         print_json(made.status.as_dict() | outcome)
     elif output.format == "env":
-        print_lines(render.environment_text(variables_of(cluster)))
+        print_lines(environment_text(variables_of(cluster)))
     elif output.quiet:
-        print_lines([render.hosts_line(cluster.nodes)])
+        print_lines([hosts_line(cluster.nodes)])
     else:
         where = _state_root_flag(made, output.state_root)
-        print_lines(render.created_text(made.status, made.plan, program=style.program(), where=where))
+        commands = command_lines(made.status, made.plan, program=style.program(), where=where)
+        print_lines([*render.status_rows(made.status), "", *commands])
 
 
 def _state_root_flag(made: Created, state_root: str | None) -> str:

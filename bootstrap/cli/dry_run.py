@@ -7,10 +7,12 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from valkey_bootstrap.cli import render, style
+from valkey_bootstrap.cli.environment import environment, environment_text, hosts_line
 from valkey_bootstrap.cli.output import OutputOptions
 from valkey_bootstrap.cli.verb import print_json, print_lines
-from valkey_bootstrap.planning.configuration import CONFIG_FILE
+from valkey_bootstrap.planning.configuration import program_arguments
 from valkey_bootstrap.planning.plan import Plan, PlannedNode
+from valkey_bootstrap.planning.sentinel_file import primary_address
 from valkey_bootstrap.planning.slots import SlotRange, covering_key
 from valkey_bootstrap.reconcile.nodes import Credentials
 from valkey_bootstrap.reconcile.rules.commands import Meet, Replicate, Step
@@ -28,7 +30,7 @@ def show_plan(plan: Plan, output: OutputOptions) -> None:
     commands = []
     # If nothing is created, the cluster exists, unless it is formed of external servers.
     if output.verbose and (plan.creations or plan.runtime == "none"):
-        commands = all_commands(plan)
+        commands = all_commands(plan) if plan.spec.discovery.has_slots else _replicated_commands(plan)
     if output.format == "json":
         document = plan.as_dict()
         if commands:
@@ -37,9 +39,9 @@ def show_plan(plan: Plan, output: OutputOptions) -> None:
     elif output.format == "env":
         # The files with password and certificates are created together with the cluster.
         login = Credentials(user=plan.spec.user, tls=plan.spec.tls)
-        print_lines(render.environment_text(render.environment(plan.name, plan.nodes, login)))
+        print_lines(environment_text(environment(plan.name, plan.nodes, login, plan.spec.discovery)))
     elif output.quiet:
-        print_lines([render.hosts_line(plan.nodes)])
+        print_lines([hosts_line(plan.nodes)])
     else:
         lines = [f"{each['node']}: {each['command']}" for each in commands]
         stdout = style.stdout(output.color)
@@ -73,9 +75,25 @@ def all_commands(plan: Plan) -> list[dict[str, str]]:
     return [command._asdict() for command in commands]
 
 
+def _replicated_commands(plan: Plan) -> list[dict[str, str]]:
+    """Do what `all_commands` does, without cluster mode. The files of the nodes say who follows and watches whom."""
+    from valkey_bootstrap.operations.replicated.roles import EAGER, STEADY
+    from valkey_bootstrap.reconcile.proof import proof_commands
+
+    [primary] = plan.primaries
+    address = primary_address(plan, primary.name)
+    commands = [_start_command(plan, node) for node in plan.servers]
+    commands += [_NodeCommand(node.name, f"REPLICAOF {address.host} {address.port}") for node in plan.replicas]
+    commands += [_start_command(plan, node) for node in plan.sentinels]
+    for periods in (EAGER, STEADY):
+        commands += [_NodeCommand(node.name, " ".join(periods)) for node in plan.sentinels]
+    commands += [_NodeCommand(primary.name, " ".join(words)) for words in proof_commands(primary.served_slots)]
+    return [command._asdict() for command in commands]
+
+
 def _start_command(plan: Plan, node: PlannedNode) -> _NodeCommand:
     program = node.container.program if node.container else plan.server.path
-    return _NodeCommand(node.name, f"{program} {node.setting('dir')}/{CONFIG_FILE}")
+    return _NodeCommand(node.name, " ".join([program, *program_arguments(node, node.setting("dir"))]))
 
 
 def _step_command(step: Step) -> _NodeCommand:

@@ -16,6 +16,7 @@ from valkey_bootstrap.cli.given_files import read_first_line, read_text
 from valkey_bootstrap.cli.output import OutputOptions
 from valkey_bootstrap.cli.progress import show_warning
 from valkey_bootstrap.errors import BootstrapError, Problem, SpecError, UsageError
+from valkey_bootstrap.planning.modes import DEFAULT_PRIMARY_NAME, DEFAULT_SENTINEL_PORT, DEFAULT_SENTINELS
 from valkey_bootstrap.planning.spec import DEFAULT_IMAGE, SPEC_FLAGS, ClusterSpec, RuntimeKind, parse_spec
 
 if TYPE_CHECKING:
@@ -70,12 +71,15 @@ def spec_options(
     return apply(
         _option(
             "--nodes", field="nodes", metavar="N",
-            help="Number of nodes, primaries and replicas together.  [default: 6]",
+            help="Number of nodes, primaries and replicas together. Sentinels do not count.  [default: 6 for a"
+            " cluster]",
         ),
         _option(
             "--replicas", field="replicas", metavar="R",
-            help="Number of replicas of each primary.  [default: 1 from 6 nodes on, otherwise 0]",
+            help="Number of replicas of each primary.  [default: 1 from 6 nodes on, otherwise 0; 2 with"
+            " Sentinels]",
         ),
+        mode_option,
         _option(*spellings, "name", field="name", metavar="NAME", help=f"Name of the new cluster.  [default: {name}]"),
         _option(
             "--base-port", field="base_port", metavar="PORT|auto",
@@ -175,6 +179,7 @@ def spec_options(
             " or cluster, a file of commands, or - for standard input. Repeatable.",
         ),
         source_login_options,
+        sentinel_options,
         _option(
             "--extra-replica-of", field="extra_replica_of", metavar="NODE,...",
             help="Primaries that get the extra replicas if the nodes do not divide evenly.  [default: the first ones]",
@@ -190,6 +195,47 @@ def spec_options(
             help="TOML file with values for these flags, or a valkey.conf. Flags and variables override it.",
         ),
     )  # fmt: skip
+
+
+def mode_option(function: F) -> F:
+    return _option(
+        "--mode",
+        field="mode",
+        metavar="cluster|standalone|sentinel",
+        help="A cluster; one plain primary, with --replicas if you like (standalone); or such a primary under Sentinels"
+        " (sentinel).  [default: cluster]",
+    )(function)
+
+
+def sentinel_options(function: F) -> F:
+    """Add the flags that only ``--mode sentinel`` has."""
+    return apply(
+        _option(
+            "--sentinels", field="sentinels", metavar="N",
+            help=f"Number of Sentinels.  [default: {DEFAULT_SENTINELS}]",
+        ),
+        _option(
+            "--quorum", field="quorum", metavar="N",
+            help="Number of Sentinels that must miss the primary before a failover.  [default: the majority]",
+        ),
+        _option(
+            "--sentinel-port", field="sentinel_port", metavar="PORT|auto",
+            help="Port of the first Sentinel, as in --base-port."
+            f"  [default: {DEFAULT_SENTINEL_PORT}, or the next free ports; auto if --base-port is]",
+        ),
+        _option(
+            "--primary-name", field="primary_name", metavar="NAME",
+            help=f"Name by which clients ask the Sentinels for the primary.  [default: {DEFAULT_PRIMARY_NAME}]",
+        ),
+        click.option(
+            "--sentinel-set", "sentinel_settings", multiple=True, type=_Listed(), envvar=environment("sentinel_set"),
+            metavar="KEY=VALUE", help="Setting of the Sentinels, such as down-after-milliseconds=1000. Repeatable.",
+        ),
+        click.option(
+            "--sentinel-auth", is_flag=True, default=None, envvar=environment("sentinel_auth"),
+            help="Let the Sentinels ask for the password, too. Without this flag, only the servers do.",
+        ),
+    )(function)  # fmt: skip
 
 
 def _read_config_file(_context: click.Context, _parameter: click.Parameter, path: Path | None) -> ConfigFile | None:
@@ -407,16 +453,19 @@ def read_spec(
         given.update(config.fields)
         for message in config.warnings:
             show_warning(output, message)
-    settings_in_file = given.get("settings")
+    in_file = dict(given)
     given |= {name: value for name, value in flags.items() if name in SPEC_FLAGS and value not in (None, ())}
     if flags.get("no_publish") is not None:
         given["publish"] = not flags["no_publish"]
     problems: list[Problem] = []
-    if isinstance(given.get("settings"), tuple):
-        settings, problems = _parse_settings(given["settings"])
-        if isinstance(settings_in_file, dict):
-            settings = settings_in_file | settings
-        given["settings"] = settings
+    for name in ("settings", "sentinel_settings"):
+        if isinstance(given.get(name), tuple):
+            settings, wrong = _parse_settings(name, given[name])
+            problems += wrong
+            if isinstance(in_file.get(name), dict):
+                settings = in_file[name] | settings
+            given[name] = settings
+
     try:
         spec = parse_spec({**(defaults or {}), **given})
     except SpecError as error:
@@ -426,7 +475,7 @@ def read_spec(
     return spec, frozenset(given)
 
 
-def _parse_settings(texts: Sequence[str]) -> tuple[dict[str, str], list[Problem]]:
+def _parse_settings(field: str, texts: Sequence[str]) -> tuple[dict[str, str], list[Problem]]:
     settings = {}
     problems = []
     for text in texts:
@@ -434,7 +483,7 @@ def _parse_settings(texts: Sequence[str]) -> tuple[dict[str, str], list[Problem]
         if equals_sign:
             settings[key.strip().lower()] = value
         else:
-            problems.append(Problem("settings", f"{key!r} has no value", "use KEY=VALUE"))
+            problems.append(Problem(field, f"{key!r} has no value", "use KEY=VALUE"))
     return settings, problems
 
 

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, TextIO
 from valkey_bootstrap.cli.output import OutputOptions
 from valkey_bootstrap.cli.style import Style, in_this_program, stderr
 from valkey_bootstrap.events import HEARTBEAT_SECONDS, Event
+from valkey_bootstrap.planning.modes import Discovery
 
 if TYPE_CHECKING:
     from rich.live import Live
@@ -204,7 +205,8 @@ def _headline(event: Event) -> str:
         verb = "Checking" if fields["exists"] else "Forming"
         return f"{verb} a cluster: {fields['summary']}   {fields['server']}"
     verb = "Checking" if fields["exists"] else "Creating"
-    return f'{verb} cluster "{event.cluster}": {fields["summary"]}   {fields["runtime"]}, {fields["server"]}'
+    what = Discovery(fields.get("mode", "cluster")).title.lower()
+    return f'{verb} {what} "{event.cluster}": {fields["summary"]}   {fields["runtime"]}, {fields["server"]}'
 
 
 def _running(title: str, fields: Mapping[str, Any]) -> str:

@@ -1,39 +1,26 @@
-"""Formats what commands print on stdout: plans, statuses and lists, as text, JSON or environment variables."""
+"""Formats what commands print on stdout: plans, statuses and lists, as text or JSON."""
 
 from __future__ import annotations
 
 import json
-import shlex
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple
 
+from valkey_bootstrap.cli.environment import Addressed
 from valkey_bootstrap.cli.style import Style, columns
-from valkey_bootstrap.planning.addressing import HOST_GATEWAY, Address, NodeAddresses
-from valkey_bootstrap.planning.configuration import CA_FILE, DATA_FOLDER
+from valkey_bootstrap.planning.addressing import HOST_GATEWAY
+from valkey_bootstrap.planning.modes import Discovery
 from valkey_bootstrap.planning.plan import Creation, Plan
-from valkey_bootstrap.planning.slots import SlotRange, count, format_ranges, key_slot, merge
-from valkey_bootstrap.planning.spec import PASSWORD_VARIABLE
+from valkey_bootstrap.planning.sentinel_file import quorum_of
+from valkey_bootstrap.planning.slots import SlotRange, count, format_ranges, merge
 from valkey_bootstrap.planning.text import listing, plural, short_id
 
 if TYPE_CHECKING:
     from valkey_bootstrap.events import Timeline
     from valkey_bootstrap.operations.observe.status import NodeStatus, Status
-    from valkey_bootstrap.reconcile.nodes import Credentials
     from valkey_bootstrap.runtimes.base import Record
 
-
-class Addressed(Protocol):
-    """A node, planned or running."""
-
-    @property
-    def name(self) -> str: ...
-
-    @property
-    def addresses(self) -> NodeAddresses: ...
-
-
-HEADINGS = ("NODE", "ROLE", "ADDRESS", "ANNOUNCED", "SLOTS / PRIMARY", "ZONE")
 
 _MOST_SLOT_RANGES = 2
 """How many ranges of a primary the table of `status` shows without ``-v``."""
@@ -74,18 +61,20 @@ def plan_text(plan: Plan, style: Style, commands: Sequence[str] = ()) -> Iterabl
 def _plan_headline(plan: Plan) -> str:
     if plan.runtime == "none":
         return f"Cluster of the given servers: {plan.arithmetic}   {plan.server}"
-    return f'Cluster "{plan.name}": {plan.arithmetic}   {plan.runtime}, {what_runs(plan)}'
+    return f'{plan.spec.discovery.title} "{plan.name}": {plan.arithmetic}   {plan.runtime}, {what_runs(plan)}'
 
 
 def _plan_table(plan: Plan) -> list[str]:
-    rows: list[Sequence[str]] = [("NODE", "ROLE", "ADDRESS", "ANNOUNCED", "BUS", "SLOTS / PRIMARY", "ZONE")]
+    rows: list[Sequence[str]] = [
+        ("NODE", "ROLE", "ADDRESS", "ANNOUNCED", "BUS", _serves_heading(plan.spec.discovery), "ZONE")
+    ]
     rows += [
         (
             node.name,
             node.role,
             _address_cell(node),
             _announced_cell(node),
-            str(node.addresses.bus_port),
+            str(node.addresses.bus_port or ""),
             _slots_or_primary(node.slots, node.primary),
             node.zone,
         )
@@ -98,6 +87,9 @@ def _plan_details(plan: Plan) -> Iterable[str]:
     yield from (f"placement: {text}" for text in plan.placement)
     yield from (f"module: {text}" for text in plan.modules)
     yield from (f"published: {text}" for text in _published(plan))
+    if plan.sentinels:
+        watched = plan.spec.discovery.primary_name
+        yield f"sentinels: they watch the primary as {watched}, with a quorum of {quorum_of(plan.spec)}"
     if plan.spec.user:
         yield f"login: clients and nodes log in as {plan.spec.user}"
     yield from (f"note: {text}" for text in plan.notes)
@@ -175,7 +167,11 @@ def status_rows(status: Status) -> list[str]:
         )
         for node in status.nodes
     ]
-    return columns([HEADINGS, *rows])
+    return columns([("NODE", "ROLE", "ADDRESS", "ANNOUNCED", _serves_heading(status.discovery), "ZONE"), *rows])
+
+
+def _serves_heading(discovery: Discovery) -> str:
+    return "SLOTS / PRIMARY" if discovery.has_slots else "PRIMARY"
 
 
 def _address_cell(node: Addressed) -> str:
@@ -207,7 +203,8 @@ def status_text(status: Status, style: Style, verbose: int = 0) -> Iterable[str]
         health = style.paint("not healthy", fg="red")
         yield _serving(status)
     answering = len(status.nodes) - len(status.agreement.of("silent"))
-    headline = f'Cluster "{status.name}" is {health}: {answering} of {plural(len(status.nodes), "node")} answered'
+    answered = f"{answering} of {plural(len(status.nodes), 'node')} answered"
+    headline = f'{status.discovery.title} "{status.name}" is {health}: {answered}'
     servers = _nodes_by_server(status)
     if len(servers) == 1:
         headline += f" ({min(servers)})"
@@ -240,11 +237,13 @@ def _paragraph(lines: Iterable[str]) -> list[str]:
 
 
 def _health_table(status: Status, style: Style, verbose: int) -> list[str]:
-    rows: list[Sequence[str]] = [("NODE", "ROLE", "HEALTH", "ADDRESS", "SLOTS / PRIMARY", "ZONE", "ANNOUNCED", "ID")]
+    rows: list[Sequence[str]] = [
+        ("NODE", "ROLE", "HEALTH", "ADDRESS", _serves_heading(status.discovery), "ZONE", "ANNOUNCED", "ID")
+    ]
     marks = _health_marks(status)
     silent = {doubt.node for doubt in status.agreement.of("silent")}
     for node in status.nodes:
-        role = _role_cell(node, silent=node.name in silent)
+        role = _role_cell(node, status, silent=node.name in silent)
         health = f"{style.done} ok"
         if node.name in marks:
             health = f"{style.failed} {marks[node.name]}"
@@ -258,7 +257,9 @@ def _health_table(status: Status, style: Style, verbose: int) -> list[str]:
     return columns(rows)
 
 
-def _role_cell(node: NodeStatus, *, silent: bool) -> str:
+def _role_cell(node: NodeStatus, status: Status, *, silent: bool) -> str:
+    if not status.discovery.has_slots:
+        return node.role or "-"
     # If a primary is down and has no slots, a replica has taken over from it. It will return as a replica.
     if silent and node.role == "primary" and not node.slots:
         return "-"
@@ -277,17 +278,18 @@ def _advice(status: Status) -> Iterable[str]:
 def stopped_text(status: Status) -> str:
     """Describe a cluster whose servers are all stopped, in one line."""
     if status.unfinished:
-        return f'Cluster "{status.name}" is stopped: {status.unfinished}'
-    return f'Cluster "{status.name}" is stopped. Start it: `valkey-bootstrap start {status.name}`'
+        return f'{status.discovery.title} "{status.name}" is stopped: {status.unfinished}'
+    return f'{status.discovery.title} "{status.name}" is stopped. Start it: `valkey-bootstrap start {status.name}`'
 
 
 def _serving(status: Status) -> str:
     """Return whether clients can work, in one line."""
     if status.unserved:
-        return f"Clients cannot use all slots: {status.unserved}"
+        lacking = "use all slots" if status.discovery.has_slots else "write"
+        return f"Clients cannot {lacking}: {status.unserved}"
     replaced = [name for name in status.stopped if name in status.successors]
     others = [name for name in status.stopped if name not in replaced]
-    sentences = ["All slots are served."]
+    sentences = [f"{status.discovery.served.capitalize()}."]
     sentences += [f"{name} is stopped; {status.successors[name]} took over." for name in replaced]
     if others:
         verb = "is" if len(others) == 1 else "are"
@@ -319,145 +321,16 @@ def _problems(status: Status, style: Style) -> Iterable[str]:
         yield from style.folded(f"{style.bullet} {prefix}{text}")
 
 
-# Printed commands read the password from its file or from the environment, and never contain it.
-
-
-def _python_client(addresses: NodeAddresses, login: Credentials) -> str:
-    """Return the expression that creates redis-py's cluster client for a node."""
-    host, port = addresses.host.host, addresses.host.port
-    arguments = [f'host="{host}"', f"port={port}"]
-    if login.username:
-        arguments.append(f'username="{login.username}"')
-    if login.user and login.password_file:
-        arguments.append(f"password=open({login.password_file!r}).readline().rstrip('\\n')")
-    elif login.user:
-        arguments.append(f"password=os.environ[{PASSWORD_VARIABLE!r}]")
-    if login.tls:
-        arguments.append("ssl=True")
-        files = {"ssl_ca_certs": login.ca_file, "ssl_certfile": login.certificate, "ssl_keyfile": login.key}
-        arguments += [f"{name}={file!r}" for name, file in files.items() if file]
-    if not addresses.routed:
-        # Ports are the same inside and outside of containers.
-        arguments.append(f'address_remap=lambda node: ("{host}", node[1])')
-    return f"redis.cluster.RedisCluster({', '.join(arguments)})"
-
-
-def created_text(status: Status, plan: Plan, *, program: str, where: str) -> Iterable[str]:
-    """Describe a cluster that is ready: a table of its nodes, and commands that work as they are printed.
-
-    Args:
-        where: the flags that this program needs to find the cluster again; "" if it needs none.
-    """
-    yield from status_rows(status)
-    yield ""
-    first = status.nodes[0].addresses
-    login = status.credentials
-    cli = f"{login.cli_variable}{plan.server.cli} {login.cli_flags()}"
-    commands = {
-        "python": _python_client(first, login),
-        "shell": f"{cli}-c -h {first.host.host} -p {first.host.port}",
-        **_container_commands(plan, login),
-    }
-    replica = _replica_with("key", status)
-    if replica:
-        commands["replica"] = f"(echo READONLY; echo GET key) | {cli}-h {replica.host} -p {replica.port}"
-    if status.runtime != "none":
-        if login.password_file:
-            commands["password"] = f"cat {shlex.quote(login.password_file)}"
-        commands["status"] = f"{program} status {status.name}{where}"
-        commands["delete"] = f"{program} delete {status.name}{where}"
-    yield from columns(list(commands.items()), headed=False)
-
-
-def _container_commands(plan: Plan, login: Credentials) -> dict[str, str]:
-    """Return a command for a client in the first node's container, and one for a client in a new container."""
-    if plan.network is None or plan.announcement is None:
-        return {}
-    commands = {"exec": _docker_exec(plan, login)}
-    inside = plan.nodes[0].addresses.network
-    if inside is None:
-        return commands
-    options = []
-    if plan.announcement.strategy != "gateway":
-        options.append(f"--network {plan.network.name}")
-    options += [f"--add-host {name}:{address}" for name, address in plan.announcement.mapping]
-    if login.ca_file:
-        options.append(f"-v {shlex.quote(login.ca_file)}:/{CA_FILE}:ro")
-    login_flags = login.cli_flags(f"/{CA_FILE}")
-    if login.user:
-        # The client asks for the password, since `docker inspect` would show it as a variable of the container.
-        login_flags += "--askpass "
-    docker_run = " ".join(["docker run --rm -it", *options])
-    cli = f"{plan.server.cli} {login_flags}-c -h {inside.host} -p {inside.port}"
-    commands["network"] = f"{docker_run} {plan.server.path} {cli}"
-    return commands
-
-
-def _docker_exec(plan: Plan, login: Credentials) -> str:
-    node = plan.nodes[0]
-    options = "-e REDISCLI_AUTH -it" if login.user else "-it"
-    flags = login.cli_flags(f"{DATA_FOLDER}/{CA_FILE}")
-    # A client in a container cannot follow redirections to addresses that only work on this machine.
-    if node.addresses.network:
-        flags += "-c "
-    return f"{login.cli_variable}docker exec {options} {node.name} {plan.server.cli} {flags}-p {node.port}"
-
-
-def _replica_with(key: str, status: Status) -> Address | None:
-    """Return the address of a replica that can read a key. Replicas of other primaries would only answer MOVED."""
-    slot = key_slot(key)
-    owners = [node.name for node in status.nodes if any(first <= slot <= last for first, last in node.slots)]
-    if not owners:
-        return None
-    return next((node.addresses.host for node in status.nodes if node.primary == owners[0]), None)
-
-
-def environment(name: str, nodes: Sequence[Addressed], login: Credentials) -> dict[str, str]:
-    """Return the environment variables with which clients find a cluster. Variables that do not apply are empty.
-
-    They name the file with the password, and never contain the password itself.
-    """
-    first = nodes[0].addresses.host
-    scheme = "rediss" if login.tls else "redis"
-    return {
-        "VALKEY_CLUSTER_NAME": name,
-        "VALKEY_CLUSTER_NODES": hosts_line(nodes),
-        "VALKEY_HOST": first.host,
-        "VALKEY_PORT": str(first.port),
-        "VALKEY_URL": f"{scheme}://{first}",
-        "VALKEY_USERNAME": login.user or "",
-        "VALKEY_PASSWORD_FILE": login.password_file,
-        "VALKEY_CA_FILE": login.ca_file,
-    }
-
-
-def environment_text(variables: Mapping[str, str]) -> Iterable[str]:
-    """Return ``KEY=value`` lines for ``eval`` and ``$GITHUB_ENV``.
-
-    ``$GITHUB_ENV`` takes quotes literally. So only paths are quoted, and only those that need it.
-    """
-    for name, value in variables.items():
-        if not value:
-            continue
-        if name.endswith("_FILE"):
-            yield f"{name}={shlex.quote(value)}"
-        else:
-            yield f"{name}={value}"
-
-
-def hosts_line(nodes: Sequence[Addressed]) -> str:
-    """Return the addresses of the nodes as ``host:port,host:port``."""
-    return ",".join(str(node.addresses.host) for node in nodes)
-
-
 def records_text(records: Sequence[Record]) -> list[str]:
     """Return a table of clusters. It fits in 80 columns if names are not too long."""
-    rows: list[Sequence[str]] = [("NAME", "RUNTIME", "RUNNING", "PORTS", "SERVER", "CREATED")]
+    rows: list[Sequence[str]] = [("NAME", "RUNTIME", "MODE", "RUNNING", "PORTS", "SERVER", "CREATED")]
+    only_clusters = all(record.discovery.has_slots for record in records)
     for record in records:
         running = f"{len(record.running)} of {len(record.nodes)}"
         ports = format_ranges(merge(node.port for node in record.nodes))
         created = datetime.fromisoformat(record.created_at).astimezone().strftime("%Y-%m-%d %H:%M")
-        rows.append((record.name, record.runtime, running, ports, _servers_of(record), created))
+        mode = "" if only_clusters else record.discovery.mode
+        rows.append((record.name, record.runtime, mode, running, ports, _servers_of(record), created))
     return columns(rows)
 
 
@@ -470,6 +343,7 @@ def record_dict(record: Record) -> dict[str, Any]:
     return {
         "name": record.name,
         "runtime": record.runtime,
+        **record.discovery.as_dict(),
         "server": _servers_of(record),
         "created_at": record.created_at,
         "folder": record.folder or None,

@@ -69,8 +69,8 @@ def verdict_line(status: Status) -> Line:
     elif status.healthy:
         verdict, color = "healthy", "green"
     else:
-        verdict, color = "serves all slots, but is not healthy", "yellow"
-    return Line(f'Cluster "{status.name}": {verdict}', {"fg": color, "bold": True})
+        verdict, color = f"{status.discovery.serving}, but is not healthy", "yellow"
+    return Line(f'{status.discovery.title} "{status.name}": {verdict}', {"fg": color, "bold": True})
 
 
 def incident_line(incident: Incident) -> str:
@@ -142,6 +142,9 @@ def _aligned(table: Sequence[Sequence[str]], width: int) -> list[str]:
     """Return the rows of a table, with as many of the dispensable columns as fit."""
     kept = list(range(len(_HEADINGS)))
     rows = columns(table, headed=False)
+    slots = _HEADINGS.index("SLOTS")
+    if not any(cells[slots] for cells in table[1:]):
+        rows = columns([[*cells[:slots], *cells[slots + 1 :]] for cells in table], headed=False)
     for heading in _DISPENSABLE:
         if max(map(len, rows)) <= width:
             break
@@ -204,7 +207,8 @@ def _node_cells(node: NodeStatus, load: Load | None) -> tuple[str, ...]:
 
 def _total_cells(sample: Sample) -> tuple[str, ...]:
     """Return the sums of the primaries that answer. Their replicas repeat their keys and writes."""
-    primaries = [node for node in sample.status.nodes if node.slots and node.name in sample.loads]
+    leader = sample.status.primary
+    primaries = [node for node in sample.status.nodes if (node.slots or node is leader) and node.name in sample.loads]
     loads = [sample.loads[node.name] for node in primaries]
     all_have_limits = all(load.limit for load in loads)
     total = Load(
@@ -216,7 +220,7 @@ def _total_cells(sample: Sample) -> tuple[str, ...]:
     )
     # For a moment, two nodes may claim the same slots.
     slots = SLOTS - count(gaps(pair for node in primaries for pair in node.slots))
-    return ("total", "", str(slots), *_figures(total))
+    return ("total", "", str(slots) if sample.status.discovery.has_slots else "", *_figures(total))
 
 
 def _figures(load: Load | None) -> tuple[str, ...]:

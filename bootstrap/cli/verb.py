@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from valkey_bootstrap.cli import options, render, signals, style
+from valkey_bootstrap.cli.environment import hosts_line
 from valkey_bootstrap.cli.output import OutputOptions
 from valkey_bootstrap.cli.progress import choose, log_events
 from valkey_bootstrap.errors import UsageError
@@ -122,7 +123,7 @@ class Frame:
 
     def show_status(self, status: Status, document: object = None) -> None:
         text = self.with_own_commands(render.status_text(status, self.stdout, self.output.verbose))
-        self.show(document or status.as_dict(), text, quiet=[render.hosts_line(status.nodes)])
+        self.show(document or status.as_dict(), text, quiet=[hosts_line(status.nodes)])
 
     def show_preview(self, preview: Preview, title: str) -> None:
         """Print the result of a dry run."""

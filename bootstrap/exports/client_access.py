@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Protocol
+from typing import Any, Protocol
 
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.planning.addressing import Address, Audience, NodeAddresses
@@ -113,6 +113,24 @@ def _credentials_of(source: Plan | Reachable | Deployment) -> Credentials:
     if isinstance(source, Deployment):
         return replace(source.access.credentials, password=None)
     return source.credentials
+
+
+def login_arguments(login: Credentials) -> dict[str, Any]:
+    """Return the keyword arguments of redis-py and valkey-py for a login and for TLS."""
+    found: dict[str, Any] = {}
+    if login.tls:
+        found["ssl"] = True
+        if login.ca_file:
+            found["ssl_ca_certs"] = login.ca_file
+        elif login.ca:
+            found["ssl_ca_data"] = login.ca
+        own = {"ssl_certfile": login.certificate, "ssl_keyfile": login.key, "ssl_password": login.key_password}
+        found |= {name: value for name, value in own.items() if value}
+    if login.username is not None:
+        found["username"] = login.username
+    if login.password is not None:
+        found["password"] = login.password
+    return found
 
 
 def address_map(nodes: Sequence[Addressed]) -> Remap:

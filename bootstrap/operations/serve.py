@@ -24,7 +24,6 @@ from valkey_bootstrap.operations.state.cluster_state import read_state
 from valkey_bootstrap.operations.state.frame import Change, changing
 from valkey_bootstrap.operations.state.table import Condition, Intent
 from valkey_bootstrap.operations.steering import steering_of
-from valkey_bootstrap.planning.addressing import local_addresses
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.plan import Node
 from valkey_bootstrap.planning.secret_values import SecretValues
@@ -149,7 +148,7 @@ def _warn_of_other_shape(spec: ClusterSpec, record: Record, fields: frozenset[st
     differing = differences(spec, record, fields)
     if differing:
         flags = " and ".join(SPEC_FLAGS[name] for name in differing)
-        nodes = plural(len(record.nodes), "node")
+        nodes = plural(record.spec["nodes"], "node")
         reporter.warn(f"the cluster keeps its {nodes}: {flags} counted only when it was created")
 
 
@@ -163,6 +162,8 @@ async def _reconfigure(spec: ClusterSpec, cluster: Managed, reporter: Reporter, 
     settings = {key: value for key, value in spec.settings.items() if key not in _STORAGE}
     settings |= {key: value for key, value in old.settings.items() if key in _STORAGE}
     new = replace(old, announce_host=spec.announce_host, modules=spec.modules, settings=settings)
+    if spec.mode == old.mode:
+        new = replace(new, sentinel_settings=spec.sentinel_settings)
     try:
         refuse_differences(spec, replace(record, spec=identity(new)), options.given)
     except Conflict as error:
@@ -174,7 +175,7 @@ async def _reconfigure(spec: ClusterSpec, cluster: Managed, reporter: Reporter, 
     await runtime.store_secrets(cluster.name, values.files)
     nodes = record.nodes
     if new.announce_host != old.announce_host:
-        nodes = tuple(replace(node, addresses=local_addresses(node.port)) for node in nodes)
+        nodes = tuple(replace(node, addresses=replace(node.addresses, announced=None)) for node in nodes)
     await runtime.amend(build_plan(new, await runtime.survey(record), kept=replace(record.kept, nodes=nodes)))
 
 
@@ -207,7 +208,7 @@ async def _as_it_is(name: str, runtime: Runtime, access: Access, reporter: Repor
     record = await existing_record(name, runtime)
     deployment = await open_deployment(record, runtime, access)
     plan = await plan_with(deployment)
-    async with deployment.clients() as clients:
+    async with deployment.all_clients() as clients:
         views = await clients.poll_patiently()
     return Created(
         deployment,
@@ -239,7 +240,7 @@ async def watch(deployment: Deployment, report: Callable[[Poll], None]) -> NoRet
     runtime = managed(deployment).runtime
     views: Views = {}
     while True:
-        async with deployment.clients() as clients:
+        async with deployment.all_clients() as clients:
             while True:
                 reap_orphans()
                 record = await _running_record(deployment.name, runtime)

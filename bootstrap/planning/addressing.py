@@ -85,7 +85,7 @@ class NodeAddresses:
         control: the address that this package itself connects to.
         meet: the address that the other nodes connect to. Its host is an IP literal, because ``CLUSTER MEET`` takes
             nothing else (`clusterStartHandshake`).
-        bus_port: the port of the cluster bus at ``meet.host``.
+        bus_port: the port of the cluster bus at ``meet.host``, 0 for a node without cluster mode.
         announced: the address that redirections send clients to. None if the plan does not decide it, as for local
             processes and external servers.
     """
@@ -101,6 +101,11 @@ class NodeAddresses:
     def bus(self) -> Address:
         """The address at which the other nodes reach this node's cluster bus."""
         return Address(self.meet.host, self.bus_port)
+
+    @property
+    def handed_out(self) -> Address:
+        """The address to which a client is sent if it asks a node without cluster mode for this one."""
+        return self.announced or self.meet
 
     @property
     def outward(self) -> Address | None:
@@ -135,7 +140,7 @@ class NodeAddresses:
             "host": str(self.host),
             "network": str(self.network) if self.network else None,
             "announced": str(self.announced) if self.announced else None,
-            "bus": str(self.bus),
+            "bus": str(self.bus) if self.bus_port else None,
         }
 
 

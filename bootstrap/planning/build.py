@@ -6,26 +6,33 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
-from valkey_bootstrap.errors import Problem, SpecError
 from valkey_bootstrap.planning import slots as slot_math
-from valkey_bootstrap.planning.addressing import EVERYWHERE, Address, NodeAddresses, local_addresses, ports_used, reach
+from valkey_bootstrap.planning.addressing import NodeAddresses, ports_used
+from valkey_bootstrap.planning.build_parts import (
+    container_of,
+    creations,
+    demand_password_for_bind,
+    place_in_turn,
+    process_addresses,
+    reach_container,
+    setting_warnings,
+    weigh_settings,
+)
 from valkey_bootstrap.planning.configuration import server_modules, server_settings
 from valkey_bootstrap.planning.layout import FAILOVER_PRIMARIES, failover_needs
 from valkey_bootstrap.planning.members import check_members, deal, new_node, with_epochs
 from valkey_bootstrap.planning.placement import Place, as_given, describe, place
-from valkey_bootstrap.planning.plan import Container, Creation, Kept, Plan, PlannedNode
+from valkey_bootstrap.planning.plan import Kept, Plan, PlannedNode
 from valkey_bootstrap.planning.ports import choose_block
-from valkey_bootstrap.planning.setting_costs import as_flags, costs_of_start
-from valkey_bootstrap.planning.settings import refuse_unwritable
+from valkey_bootstrap.planning.replicated import replicated_plan
 from valkey_bootstrap.planning.site import ServerInfo, Site
-from valkey_bootstrap.planning.spec import WARNED_SETTINGS, ClusterSpec, memory_bytes, replica_counts
+from valkey_bootstrap.planning.spec import ClusterSpec, replica_counts
 from valkey_bootstrap.planning.strategy import (
     announcement_notes,
     announcement_warnings,
     choose_announcement,
-    demand_password,
 )
-from valkey_bootstrap.planning.subnets import Network, choose_network
+from valkey_bootstrap.planning.subnets import choose_network
 from valkey_bootstrap.planning.text import plural
 
 _SEARCH_ALL = "--use-coordinator"
@@ -37,14 +44,19 @@ def build_plan(spec: ClusterSpec, site: Site, *, kept: Kept | None = None) -> Pl
 
     For an existing cluster, the counts of `spec` must be those of its nodes.
     """
+    build = _cluster_plan if spec.mode == "cluster" else replicated_plan
+    return build(spec, site, kept)
+
+
+def _cluster_plan(spec: ClusterSpec, site: Site, kept: Kept | None) -> Plan:
     if kept is None:
         spec.check()
-        setting_warnings = _weigh_settings(spec)
+        costs = weigh_settings(spec)
         how_to_grow = "use {flags}"
     else:
         # Only a new cluster needs a block of ports with room for all nodes in a row: an existing one keeps its ports.
         replace(spec, base_port=None).check()
-        setting_warnings = ()
+        costs = ()
         how_to_grow = f"use `valkey-bootstrap scale {spec.name} {{flags}}`"
     spec = replace(spec, replicas=spec.replicas_each)
     decided, notes, warnings = _decide(spec, site, kept)
@@ -57,10 +69,10 @@ def build_plan(spec: ClusterSpec, site: Site, *, kept: Kept | None = None) -> Pl
         server=site.server,
         runtime=site.runtime,
         nodes=nodes,
-        creations=_creations(spec, decided.network, nodes),
+        creations=creations(spec, decided.network, nodes),
         arithmetic=_arithmetic(shards),
         placement=describe(shards),
-        warnings=(*_failover_warning(shards, how_to_grow), *_warnings(spec, site), *setting_warnings, *warnings),
+        warnings=(*_failover_warning(shards, how_to_grow), *setting_warnings(spec, site), *costs, *warnings),
         notes=notes,
         assumptions=site.assumptions,
         network=decided.network,
@@ -137,13 +149,11 @@ def _decide_for_new_cluster(spec: ClusterSpec, site: Site) -> _Decisions:
         network = choose_network(spec.name, spec.nodes, site.engine.taken_subnets)
         notes = announcement_notes(announcement, spec, site.engine)
         warnings = announcement_warnings(announcement, spec, site.engine)
-    elif spec.bind is not None and not Address(spec.bind, 1).loopback:
-        opened_to = "all networks" if spec.bind == EVERYWHERE else f"the network of {spec.bind}"
-        demand_password(spec, opened_to)
-        if spec.user and not spec.tls:
-            remedy = "use --tls, or block them; in a container, do not publish them"
-            opened = "other machines can also reach the bus ports, which connect the nodes and have no password"
-            warnings = (f"{opened} ({remedy})",)
+    elif demand_password_for_bind(spec) and spec.user and not spec.tls:
+        remedy = "use --tls, or block them; in a container, do not publish them"
+        opened = "other machines can also reach the bus ports, which connect the nodes and have no password"
+        warnings = (f"{opened} ({remedy})",)
+
     block = choose_block(spec, site, ports_used(announcement, publish=spec.publish))
     if block.note:
         notes = (block.note, *notes)
@@ -165,45 +175,19 @@ def _members(spec: ClusterSpec, site: Site, decided: Kept) -> list[PlannedNode]:
 
 
 def _new_members(spec: ClusterSpec, site: Site, base: int) -> tuple[PlannedNode, ...]:
-    places = [_place_in_turn(spec, site, index) for index in range(spec.nodes)]
+    places = [place_in_turn(spec, site, index) for index in range(spec.nodes)]
     placement = place(places, replica_counts(spec))
     nodes = [new_node(spec.name, index, base + index, places[at]) for index, at in enumerate(placement.order)]
     return deal(nodes, placement)
 
 
-def _place_in_turn(spec: ClusterSpec, site: Site, index: int) -> Place:
-    """Return the place with this index. Hosts and simulated zones are taken in turn."""
-    host = site.hosts[index % len(site.hosts)]
-    if spec.zones:
-        return Place(host.name, spec.zones[index % len(spec.zones)])
-    return Place(host.name, host.zone)
-
-
 def _configured(node: PlannedNode, spec: ClusterSpec, site: Site, decided: Kept) -> PlannedNode:
     modules = server_modules(spec, site.server)
     if decided.announcement is None or decided.network is None:
-        announced = node.addresses.announced
-        if announced is None and spec.announce_host is not None:
-            announced = Address(spec.announce_host, node.port)
-        node = replace(node, addresses=local_addresses(node.port, announced), modules=modules, container=None)
+        node = replace(node, addresses=process_addresses(node, spec), modules=modules, container=None)
         return replace(node, settings=server_settings(spec, site.server, node))
-    own = decided.network.address(node.index)
-    gateway = decided.network.gateway
-    # A command in a container publishes nothing on 127.0.0.1, where it could not connect. Nodes that it created stay as
-    # they are, even if the cluster is planned again on the machine itself.
-    local = site.engine is not None and site.engine.place != "nested" and node.addresses.host.loopback
-    publish = spec.publish and local
-    reached = reach(decided.announcement, node.name, node.port, own, gateway, publish=publish, tls=spec.tls)
-    container = Container(
-        image=site.server.path,
-        program=site.server.program,
-        network=decided.network.name,
-        address=own,
-        published=reached.published,
-        hosts=reached.hosts,
-        volume="" if spec.ephemeral else f"{node.name}-data",
-        memory=memory_bytes(spec.memory) if spec.memory else 0,
-    )
+    reached = reach_container(node, spec, site, decided.announcement, decided.network)
+    container = container_of(node, spec, site, decided.network, reached)
     node = replace(node, addresses=reached.addresses, modules=modules, container=container)
     return replace(node, settings=server_settings(spec, site.server, node, reached))
 
@@ -230,47 +214,6 @@ def _arithmetic(shards: Sequence[Sequence[Place]]) -> str:
         noun = "extra replica" if even else "replica"
         parts.append(plural(extra, noun))
     return f"{plural(nodes, 'node')} = {' + '.join(parts)}"
-
-
-def _creations(spec: ClusterSpec, network: Network | None, nodes: Sequence[PlannedNode]) -> tuple[Creation, ...]:
-    if network is None:
-        folder = Creation("folder", spec.name, "configuration, data and logs of the servers")
-        return (folder, *(Creation("server", node.name, _server_detail(node)) for node in nodes))
-    return (
-        Creation("network", network.name, f"{network.subnet}, gateway {network.gateway}"),
-        *(
-            Creation("volume", node.container.volume, f"data of {node.name}")
-            for node in nodes
-            if node.container and node.container.volume
-        ),
-        *(Creation("container", node.name, _server_detail(node)) for node in nodes),
-    )
-
-
-def _server_detail(node: PlannedNode) -> str:
-    what = f"slots {slot_math.format_ranges(node.slots)}" if node.slots else "replica"
-    return f"{node.addresses.host}, bus {node.addresses.bus_port}, {what}"
-
-
-def _weigh_settings(spec: ClusterSpec) -> tuple[str, ...]:
-    """Return the warnings about the settings of a new cluster. Raises `SpecError` if it could never be ready."""
-    refuse_unwritable(spec.settings)
-    costs = costs_of_start(spec, spec.settings)
-    problems = [Problem("settings", cost.text, cost.hint(as_flags)) for cost in costs if cost.fatal]
-    if problems:
-        raise SpecError(problems)
-    return tuple(cost.with_advice(as_flags) for cost in costs)
-
-
-def _warnings(spec: ClusterSpec, site: Site) -> tuple[str, ...]:
-    warnings = tuple(
-        f"{key} {spec.settings[key]} {why}"
-        for key, why in WARNED_SETTINGS.items()
-        if spec.settings.get(key, "no") not in ("no", "")
-    )
-    if spec.zones and not site.server.has("availability-zone"):
-        warnings += (f"zones only decide where replicas go: {site.server} has no `availability-zone` setting",)
-    return warnings
 
 
 def _module_warnings(spec: ClusterSpec, server: ServerInfo) -> tuple[str, ...]:

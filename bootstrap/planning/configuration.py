@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
 
 from valkey_bootstrap.planning.addressing import EVERYWHERE, LOOPBACK, Address, Reach
-from valkey_bootstrap.planning.plan import PlannedNode
+from valkey_bootstrap.planning.modes import Mode
+from valkey_bootstrap.planning.plan import Node, PlannedNode
 from valkey_bootstrap.planning.quoting import quoted
 from valkey_bootstrap.planning.server_facts import BUS_PROTECTION
 from valkey_bootstrap.planning.settings import as_servers_read
@@ -13,6 +15,9 @@ from valkey_bootstrap.planning.site import ServerInfo
 from valkey_bootstrap.planning.spec import ClusterSpec, looks_like_an_address, module_words
 
 CONFIG_FILE = "valkey.conf"
+
+SENTINEL_FILE = "sentinel.conf"
+"""The configuration of a Sentinel, in which it also keeps what it knows."""
 ANNOUNCE_HOSTNAME = "cluster-announce-hostname"
 ENDPOINT_TYPE = "cluster-preferred-endpoint-type"
 
@@ -29,11 +34,34 @@ VOLUME_FOLDER = "/data"
 DATA_FOLDER = f"{VOLUME_FOLDER}/server"
 """Where a container's server works. Unlike the volume itself, it can belong to the server's user before the start."""
 
+CONTAINER_SETTINGS = {
+    # The server listens on all interfaces of its container. The container's network and the published ports decide
+    # which clients reach them. Protected mode is off, because it would refuse every node and client outside the
+    # container.
+    "bind": EVERYWHERE,
+    "dir": DATA_FOLDER,
+    # An empty name stands for stdout, which the engine keeps as the container's log.
+    "logfile": "",
+}
+
+
 NODE_TIMEOUT = "5000"
 """Milliseconds of silence until a node is suspected to have failed: a third of the servers' own default."""
 
 DEFAULT_SETTINGS: Mapping[str, str] = {"cluster-node-timeout": NODE_TIMEOUT, "appendonly": "yes"}
 """The settings that every server gets unless the specification has other values for them."""
+
+REPLICATED_SETTINGS: Mapping[str, str] = {
+    "appendonly": "yes",
+    # With `everysec`, a server that is killed while it waits for its disk loses writes that it has acknowledged.
+    "appendfsync": "no",
+    # Without these two, a replica gets its first writes a second late.
+    "repl-diskless-sync": "no",
+    "repl-diskless-load": "swapdb",
+    # A server that saves nothing must not start with the copy that it once made for a replica.
+    "rdb-del-sync-files": "yes",
+}
+"""What servers without cluster mode get instead of `DEFAULT_SETTINGS`."""
 
 _EMPTY_RDB = b"REDIS0009\xff" + bytes(8)
 """An RDB file that ends at once, without a checksum."""
@@ -43,6 +71,27 @@ _EMPTY_AOF_SEQUENCE = 1000
 
 ConfigLine = tuple[str, ...]
 """A line of a configuration file: a setting and its values."""
+
+
+def default_settings(mode: Mode) -> Mapping[str, str]:
+    return DEFAULT_SETTINGS if mode == "cluster" else REPLICATED_SETTINGS
+
+
+def config_file(node: Node) -> str:
+    return SENTINEL_FILE if node.sentinel else CONFIG_FILE
+
+
+def identity_file(node: Node) -> str:
+    """Return the file without which a node counts as one that never ran, or has lost its folder."""
+    return NODES_FILE if node.in_cluster_mode else config_file(node)
+
+
+def program_arguments(node: Node, folder: str) -> list[str]:
+    """Return the arguments with which the server program starts as this node, whose files are in a folder."""
+    arguments = [f"{folder}/{config_file(node)}"]
+    if node.sentinel:
+        arguments.append("--sentinel")
+    return arguments
 
 
 def render_config(node: PlannedNode, secret: Sequence[ConfigLine] = ()) -> bytes:
@@ -62,15 +111,15 @@ def server_settings(
 ) -> tuple[tuple[str, str], ...]:
     """Return the settings of a node in the order of its file. `reached` is None for a local process."""
     if reached is None:
-        found = _process_settings(spec, node)
+        found = process_settings(spec, node)
         for_clients = node.addresses.announced
     else:
-        found = _container_settings(reached)
+        found = CONTAINER_SETTINGS | dict(reached.settings)
         for_clients = reached.for_clients
     if for_clients:
         found |= client_settings(for_clients, node.port, server, tls=spec.tls)
     found |= {
-        **_port_settings(node.port, tls=spec.tls),
+        **port_settings(node.port, tls=spec.tls),
         "protected-mode": "no",
         "cluster-enabled": "yes",
         "cluster-config-file": NODES_FILE,
@@ -85,6 +134,14 @@ def server_settings(
     if node.zone and server.has("availability-zone"):
         found["availability-zone"] = node.zone
     return tuple({**found, **spec.settings}.items())
+
+
+def role_lines(content: bytes) -> list[ConfigLine]:
+    """Return the line of a configuration file that makes its server a replica, if it has one."""
+    found = re.search(rb'^(?:replicaof|slaveof) "?(?P<host>[^\s"]+)"? "?(?P<port>\d+)"?$', content, re.MULTILINE)
+    if found is None:
+        return []
+    return [("replicaof", found["host"].decode(errors="replace"), found["port"].decode())]
 
 
 def saves_every_write(settings: Mapping[str, str]) -> bool:
@@ -136,7 +193,7 @@ def server_modules(spec: ClusterSpec, server: ServerInfo) -> tuple[tuple[str, ..
     return tuple((of_image | of_spec).values())
 
 
-def _process_settings(spec: ClusterSpec, node: PlannedNode) -> dict[str, str]:
+def process_settings(spec: ClusterSpec, node: PlannedNode) -> dict[str, str]:
     # By default the server listens on the loopback interface only, because without a password it must not be reachable
     # from the network. Nodes and this package always connect there. Protected mode is off, because it would refuse the
     # connections from other machines that `bind` allows.
@@ -167,20 +224,7 @@ def client_port_setting(*, tls: bool) -> str:
     return "cluster-announce-client-tls-port" if tls else "cluster-announce-client-port"
 
 
-def _container_settings(reached: Reach) -> dict[str, str]:
-    return {
-        # The server listens on all interfaces of its container. The container's network and the published ports decide
-        # which clients reach them. Protected mode is off, because it would refuse every node and client outside the
-        # container.
-        "bind": EVERYWHERE,
-        "dir": DATA_FOLDER,
-        # An empty name stands for stdout, which the engine keeps as the container's log.
-        "logfile": "",
-        **dict(reached.settings),
-    }
-
-
-def _port_settings(port: int, *, tls: bool) -> dict[str, str]:
+def port_settings(port: int, *, tls: bool) -> dict[str, str]:
     """Return the settings of the data port. TLS files are named relative to the server's working folder (``dir``)."""
     if not tls:
         return {"port": str(port)}

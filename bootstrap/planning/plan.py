@@ -16,13 +16,13 @@ from valkey_bootstrap.old_arguments import takes_old
 from valkey_bootstrap.planning.addressing import Address, Announcement, NodeAddresses
 from valkey_bootstrap.planning.layout import Layout, Shard, make_layout
 from valkey_bootstrap.planning.site import ServerInfo
-from valkey_bootstrap.planning.slots import SlotRange
+from valkey_bootstrap.planning.slots import ALL_SLOTS, SlotRange
 from valkey_bootstrap.planning.spec import RESERVED_SETTINGS, ClusterSpec
 from valkey_bootstrap.planning.subnets import Network
 
 FORMAT_VERSION = 1
 
-Role = Literal["primary", "replica"]
+Role = Literal["primary", "replica", "sentinel"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,6 +60,7 @@ class Node:
         host: the declared machine that it runs on.
         zone: its zone, "" if unknown.
         addresses: the addresses at which it is reached.
+        sentinel: whether it is a Sentinel, which has no keys. Their indexes follow after those of the servers.
     """
 
     name: str
@@ -67,6 +68,12 @@ class Node:
     host: str
     zone: str
     addresses: NodeAddresses
+    sentinel: bool = field(default=False, kw_only=True, repr=False)
+
+    @property
+    def in_cluster_mode(self) -> bool:
+        """Whether its server runs in cluster mode."""
+        return self.addresses.bus_port != 0
 
 
 @takes_old("role", convert=lambda _old, _others: {})  # 6cdf782; the role follows from `primary`
@@ -98,7 +105,23 @@ class PlannedNode(Node):
     @property
     def role(self) -> Role:
         """The role that the node starts with."""
+        if self.sentinel:
+            return "sentinel"
         return "primary" if self.primary is None else "replica"
+
+    @property
+    def served_slots(self) -> tuple[SlotRange, ...]:
+        """The slots whose keys clients write to it at first."""
+        if self.role == "primary" and not self.in_cluster_mode:
+            return ALL_SLOTS
+        return self.slots
+
+    @property
+    def ports(self) -> tuple[int, ...]:
+        """All ports at which it listens."""
+        if self.in_cluster_mode:
+            return (self.port, self.addresses.bus_port)
+        return (self.port,)
 
     def setting(self, key: str, default: str = "") -> str:
         """Return the configured value of a setting."""
@@ -209,6 +232,16 @@ class Plan:
         return tuple(node for node in self.nodes if node.role == "replica")
 
     @property
+    def servers(self) -> tuple[PlannedNode, ...]:
+        """The nodes that have keys."""
+        return tuple(node for node in self.nodes if not node.sentinel)
+
+    @property
+    def sentinels(self) -> tuple[PlannedNode, ...]:
+        """The nodes planned as Sentinels."""
+        return tuple(node for node in self.nodes if node.sentinel)
+
+    @property
     def modules(self) -> tuple[str, ...]:
         """The modules that every node loads, each as its path and its arguments."""
         return tuple(shlex.join(words) for words in self.nodes[0].modules)
@@ -217,7 +250,7 @@ class Plan:
     def layout(self) -> Layout:
         """The planned shards, with nodes given by name."""
         return make_layout(
-            Shard(each.name, each.slots, tuple(node.name for node in self.replicas if node.primary == each.name))
+            Shard(each.name, each.served_slots, tuple(node.name for node in self.replicas if node.primary == each.name))
             for each in self.primaries
         )
 
@@ -232,6 +265,7 @@ class Plan:
             "format_version": FORMAT_VERSION,
             "name": self.name,
             "runtime": self.runtime,
+            **self.spec.discovery.as_dict(),
             "server": {"flavor": self.server.flavor, "version": ".".join(map(str, self.server.version))},
             "primaries": len(self.primaries),
             "replicas": len(self.replicas),

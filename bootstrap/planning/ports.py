@@ -46,12 +46,31 @@ def choose_block(spec: ClusterSpec, site: Site, use: PortUse = "all") -> Block:
     if spec.base_port == "auto":
         return Block(_first_free(_random_bases(spec.nodes, site), spec.nodes, site, use))
     if spec.base_port is None:
-        return _preferred_block(spec, site, use)
+        return _preferred_block(DEFAULT_BASE_PORT, spec.nodes, site, use)
     ports = block_ports(spec.base_port, spec.nodes, use)
     taken = lasting_holders(_in_use(ports, site.taken_ports))
     if taken:
         raise taken_error(taken, hint="choose another --base-port, or leave it out to take the next free block")
     return Block(spec.base_port, warning=_ephemeral_warning(ports, site))
+
+
+def choose_plain_block(wanted: int | Literal["auto"] | None, count: int, usual: int, site: Site, flag: str) -> Block:
+    """Choose ports in a row for nodes without a cluster bus. `wanted` is the value of the `flag`."""
+    if wanted == "auto":
+        return Block(_first_free(_random_bases(count, site), count, site, "data"))
+    if wanted is None:
+        return _preferred_block(usual, count, site, "data")
+    ports = block_ports(wanted, count, "data")
+    # A user may share ports with a stopped cluster on purpose, but hardly thinks of its bus ports.
+    taken = _in_use(ports, _reserved_for_buses(site)) | lasting_holders(_in_use(ports, site.taken_ports))
+    if taken:
+        raise taken_error(taken, hint=f"choose another {flag}, or leave it out to take the next free block")
+    return Block(wanted, warning=_ephemeral_warning(ports, site, flag))
+
+
+def _reserved_for_buses(site: Site) -> dict[int, str]:
+    reserved = site.reserved_ports
+    return {port: owner for port, owner in reserved.items() if reserved.get(port - BUS_OFFSET) == owner}
 
 
 def next_ports(site: Site, used: Collection[int], number: int, use: PortUse, *, base: int) -> tuple[int, ...]:
@@ -94,13 +113,12 @@ def taken_error(taken: Mapping[int, str], *, hint: str = "") -> PortTaken:
     return PortTaken("; ".join(words), ports=taken, hint=hint)
 
 
-def _preferred_block(spec: ClusterSpec, site: Site, use: PortUse) -> Block:
-    nodes = spec.nodes
-    base = _first_free(range(DEFAULT_BASE_PORT, MAX_DATA_PORT - nodes + 2), nodes, site, use)
-    if base == DEFAULT_BASE_PORT:
+def _preferred_block(usual: int, nodes: int, site: Site, use: PortUse) -> Block:
+    base = _first_free(range(usual, MAX_DATA_PORT - nodes + 2), nodes, site, use)
+    if base == usual:
         return Block(base)
-    taken = _in_use(block_ports(DEFAULT_BASE_PORT, nodes, use), {**site.reserved_ports, **site.taken_ports})
-    # The note names a holder in the default block only: that is why the ports do not start at 6379.
+    taken = _in_use(block_ports(usual, nodes, use), {**site.reserved_ports, **site.taken_ports})
+    # The note names a holder in the default block only: that is why the ports do not start there.
     port, holder = min(taken.items())
     return Block(base, note=f"ports start at {base}: {port} is held by {holder}")
 
@@ -138,11 +156,11 @@ def _in_use(ports: Iterable[int], taken: Mapping[int, str]) -> dict[int, str]:
     return {port: taken[port] for port in ports if port in taken}
 
 
-def _ephemeral_warning(ports: Iterable[int], site: Site) -> str:
+def _ephemeral_warning(ports: Iterable[int], site: Site, flag: str = "--base-port") -> str:
     low, high = site.ephemeral_ports
     if any(low <= port <= high for port in ports):
         return (
             f"other programs may take these ports while the cluster is stopped: outgoing connections use {low}-{high} "
-            "(use a lower --base-port)"
+            f"(use a lower {flag})"
         )
     return ""

@@ -17,6 +17,9 @@ _OPENING_BRACE = ord("{")
 
 _RANGES_IN_A_MESSAGE = 10
 
+ALL_SLOTS: tuple[SlotRange, ...] = ((0, SLOTS - 1),)
+"""What a primary without cluster mode serves: the keys of every slot."""
+
 
 def key_slot(key: bytes | str) -> int:
     """Return the slot (0..16383) that a key hashes to; text is taken as UTF-8.

@@ -5,11 +5,19 @@ from __future__ import annotations
 import ipaddress
 import re
 import shlex
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
-from typing import Any, Literal, TypedDict, cast, get_args
+from typing import Any, Literal, NamedTuple, TypedDict, cast, get_args
 
 from valkey_bootstrap.errors import Problem, SpecError
+from valkey_bootstrap.planning.modes import (
+    DEFAULT_REPLICAS,
+    DEFAULT_SENTINELS,
+    MAX_SENTINELS,
+    RESERVED_SENTINEL_SETTINGS,
+    Discovery,
+    Mode,
+)
 from valkey_bootstrap.planning.text import plural
 
 MAX_NODES = 1000
@@ -100,6 +108,22 @@ WARNED_SETTINGS: Mapping[str, str] = {
 """Server settings that ``--set`` accepts with a warning, each with the reason."""
 
 
+def warned_settings(mode: Mode) -> Mapping[str, str]:
+    if mode == "cluster":
+        return WARNED_SETTINGS
+    return {key: why for key, why in WARNED_SETTINGS.items() if key != "databases"}
+
+
+class _Unstated(int):
+    """A number of nodes that the user did not give. It follows from the mode, also after `dataclasses.replace`."""
+
+
+_CLUSTER_NODES = _Unstated(6)
+
+SENTINEL_FIELDS = ("sentinels", "quorum", "sentinel_port", "primary_name", "sentinel_settings", "sentinel_auth")
+"""The fields of a specification that only the mode ``sentinel`` has."""
+
+
 class SpecFields(TypedDict, total=False):
     """The fields of a `ClusterSpec` as keyword arguments."""
 
@@ -128,6 +152,13 @@ class SpecFields(TypedDict, total=False):
     modules: Sequence[str]
     settings: Mapping[str, str]
     state_root: str | None
+    mode: Mode
+    sentinels: int | None
+    quorum: int | None
+    sentinel_port: int | Literal["auto"] | None
+    primary_name: str | None
+    sentinel_settings: Mapping[str, str]
+    sentinel_auth: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,7 +169,8 @@ class ClusterSpec:
 
     Args:
         name: the cluster's name: at most 40 lower-case letters, digits and hyphens. Node names begin with it.
-        nodes: the number of nodes, primaries and replicas together.
+        nodes: the number of nodes, primaries and replicas together. Sentinels do not count. Without cluster mode, it
+            follows from `replicas` if it is left out.
         replicas: the number of replicas of each primary; ``primaries = nodes // (replicas + 1)``. Nodes that are left
             over become extra replicas, one per primary in order. ``None`` takes 1 from 6 nodes on, otherwise 0 (see
             `replicas_each`).
@@ -177,10 +209,19 @@ class ClusterSpec:
             that the image loads by itself need not be named.
         settings: further server settings, as in the server's configuration file.
         state_root: the folder that holds the clusters of the process runtime; ``None`` takes the user's state folder.
+        mode: ``cluster``; ``standalone`` for one plain primary, by default without replicas; or ``sentinel`` for such a
+            primary under Sentinels, by default with 2 replicas. The remaining fields are only for the last one.
+        sentinels: the number of Sentinels; ``None`` takes 3.
+        quorum: how many of them must miss the primary before a failover; ``None`` takes the majority.
+        sentinel_port: the port of the first Sentinel, with the same meaning as `base_port`. ``None`` takes 26379 or the
+            next free block, and a random one if `base_port` is ``"auto"``.
+        primary_name: the name by which clients ask the Sentinels for the primary; ``None`` takes ``mymaster``.
+        sentinel_settings: further settings of the Sentinels, such as ``down-after-milliseconds``.
+        sentinel_auth: let the Sentinels ask for the password, too. Usually only the servers do.
     """
 
     name: str = "valkey"
-    nodes: int = 6
+    nodes: int = _CLUSTER_NODES
     replicas: int | None = None
     extra_replica_of: Sequence[str] = ()
     min_primaries: int = 1
@@ -204,6 +245,13 @@ class ClusterSpec:
     modules: Sequence[str] = ()
     settings: Mapping[str, str] = field(default_factory=dict)
     state_root: str | None = None
+    mode: Mode = "cluster"
+    sentinels: int | None = None
+    quorum: int | None = None
+    sentinel_port: int | Literal["auto"] | None = None
+    primary_name: str | None = None
+    sentinel_settings: Mapping[str, str] = field(default_factory=dict)
+    sentinel_auth: bool = False
 
     def __post_init__(self) -> None:
         # Copy lists and dicts, so that a caller cannot change the frozen specification through them. A value of a wrong
@@ -218,15 +266,34 @@ class ClusterSpec:
             object.__setattr__(self, "modules", modules)
         if str(self.announce) == "same-port":  # its name in 6cdf782
             object.__setattr__(self, "announce", "client-address")
+        if isinstance(self.sentinel_settings, Mapping):
+            object.__setattr__(self, "sentinel_settings", {**self.sentinel_settings})
+        if isinstance(self.nodes, _Unstated):
+            object.__setattr__(self, "nodes", _unstated_nodes(self.mode, self.replicas))
+
+    @property
+    def discovery(self) -> Discovery:
+        """How clients find the server that has a key."""
+        return Discovery.of(self.mode, self.primary_name, sentinel_auth=self.sentinel_auth)
+
+    @property
+    def sentinel_count(self) -> int:
+        """The number of Sentinels: `sentinels`, or the default of the mode."""
+        if self.mode != "sentinel":
+            return 0
+        return self.sentinels or DEFAULT_SENTINELS
 
     @property
     def replicas_each(self) -> int:
         """The number of replicas of each primary: `replicas`, or the default for the number of nodes.
 
         By default there are replicas only if that leaves 3 primaries. With fewer, no replica would take over by itself.
+        Without cluster mode, all servers but one are replicas.
         """
         if self.replicas is not None:
             return self.replicas
+        if self.mode != "cluster":
+            return self.nodes - 1
         return 1 if self.nodes >= _REPLICAS_FROM_NODES else 0
 
     def check(self) -> None:
@@ -240,14 +307,30 @@ class ClusterSpec:
         wrong = tuple(_field_problems(self))
         # The topology and the ports can only be checked if the fields that they are calculated from are valid.
         invalid = {problem.field for problem in wrong}
+        if "mode" in invalid:
+            return wrong
+        rules = _CLUSTER_RULES if self.mode == "cluster" else _REPLICATED_RULES
         if isinstance(self.name, str) and not invalid & {"nodes", "replicas", "min_primaries", "extra_replica_of"}:
-            wrong += tuple(_topology_problems(self))
-        if not invalid & {"nodes", "base_port"}:
-            wrong += tuple(_port_problems(self))
+            wrong += tuple(rules.shape(self))
+        if not invalid & {"nodes", "base_port", "sentinels", "sentinel_port"}:
+            wrong += tuple(rules.ports(self))
         return wrong
 
 
-_OTHER_FLAGS = {"publish": "--no-publish", "modules": "--module", "settings": "--set"}
+def _unstated_nodes(mode: str, replicas: object) -> _Unstated:
+    if mode not in ("standalone", "sentinel"):
+        return _CLUSTER_NODES
+    if isinstance(replicas, int) and 0 <= replicas < MAX_NODES:
+        return _Unstated(replicas + 1)
+    return _Unstated(DEFAULT_REPLICAS[mode] + 1)
+
+
+_OTHER_FLAGS = {
+    "publish": "--no-publish",
+    "modules": "--module",
+    "settings": "--set",
+    "sentinel_settings": "--sentinel-set",
+}
 SPEC_FLAGS: Mapping[str, str] = {
     each.name: _OTHER_FLAGS.get(each.name, f"--{each.name.replace('_', '-')}") for each in fields(ClusterSpec)
 }
@@ -265,14 +348,14 @@ def parse_spec(raw: Mapping[str, object]) -> ClusterSpec:
     return spec
 
 
-_NUMBER_FIELDS = ("nodes", "replicas", "min_primaries", "base_port")
-_BOOLEAN_FIELDS = ("publish", "insecure", "ephemeral", "tls")
+_NUMBER_FIELDS = ("nodes", "replicas", "min_primaries", "base_port", "sentinels", "quorum", "sentinel_port")
+_BOOLEAN_FIELDS = ("publish", "insecure", "ephemeral", "tls", "sentinel_auth")
 _LIST_FIELDS = ("extra_replica_of", "zones", "modules")
 
 
 def _parse_field(name: str, value: object) -> Any:
     """Return the value in the type of its field. If that fails, it stays as it is, and `problems` reports it."""
-    if name == "settings" and isinstance(value, Mapping):
+    if name in ("settings", "sentinel_settings") and isinstance(value, Mapping):
         return {str(key): _setting_text(each) for key, each in value.items()}
     if not isinstance(value, str):
         return value
@@ -314,6 +397,10 @@ def node_name(cluster: str, index: int) -> str:
     if cluster[-1:].isdigit():
         return f"{cluster}-{index}"
     return f"{cluster}{index}"
+
+
+def sentinel_name(cluster: str, number: int) -> str:
+    return f"{cluster}-sentinel{number}"
 
 
 def replica_counts(spec: ClusterSpec) -> tuple[int, ...]:
@@ -360,9 +447,8 @@ def _field_problems(spec: ClusterSpec) -> Iterator[Problem]:
         yield from _number("replicas", spec.replicas, 0, MAX_NODES - 1)
     yield from _number("min_primaries", spec.min_primaries, 1, MAX_NODES)
     yield from _choice("runtime", spec.runtime, get_args(RuntimeKind))
-    port = spec.base_port
-    if port not in (None, "auto") and (not isinstance(port, int) or isinstance(port, bool)):
-        yield Problem("base_port", f"{port!r} is not a port", "use a number or auto")
+    yield from _choice("mode", spec.mode, get_args(Mode))
+    yield from _first_port_problems("base_port", spec.base_port)
     if not isinstance(spec.extra_replica_of, tuple):
         yield Problem("extra_replica_of", f"{spec.extra_replica_of!r} is not a list of names", "use a tuple of names")
     yield from _container_problems(spec)
@@ -370,7 +456,36 @@ def _field_problems(spec: ClusterSpec) -> Iterator[Problem]:
     if spec.user is not None and not _matches(_USER, spec.user):
         yield Problem("user", f"{spec.user!r} is not the name of a user", "use letters, digits, and . _ @ -")
     yield from _module_problems(spec.modules)
-    yield from _setting_problems(spec.settings)
+    yield from _setting_problems("settings", spec.settings, RESERVED_SETTINGS)
+    yield from _sentinel_problems(spec)
+
+
+def _first_port_problems(name: str, port: object) -> Iterator[Problem]:
+    if port not in (None, "auto") and (not isinstance(port, int) or isinstance(port, bool)):
+        yield Problem(name, f"{port!r} is not a port", "use a number or auto")
+
+
+def _sentinel_problems(spec: ClusterSpec) -> Iterator[Problem]:
+    if spec.mode in ("cluster", "standalone"):
+        for name in SENTINEL_FIELDS:
+            value = getattr(spec, name)
+            if not (value is None or value is False or value == {}):
+                yield Problem(name, "is only for Sentinels", f"add --mode sentinel, or leave out {SPEC_FLAGS[name]}")
+        return
+    if spec.sentinels is not None and not _is_between(spec.sentinels, 1, MAX_SENTINELS):
+        yield Problem("sentinels", f"{spec.sentinels!r} is not a number of Sentinels", f"use 1 to {MAX_SENTINELS}")
+    elif spec.quorum is not None and not _is_between(spec.quorum, 1, spec.sentinel_count):
+        sentinels = plural(spec.sentinel_count, "Sentinel")
+        yield Problem("quorum", f"{spec.quorum!r} is no quorum of {sentinels}", f"use 1 to {spec.sentinel_count}")
+    yield from _first_port_problems("sentinel_port", spec.sentinel_port)
+    if spec.primary_name is not None and not _matches(_ZONE, spec.primary_name):
+        yield Problem("primary_name", f"{spec.primary_name!r} is not a name", "use letters, digits, and . _ -")
+    reserved = {**RESERVED_SETTINGS, **RESERVED_SENTINEL_SETTINGS}
+    yield from _setting_problems("sentinel_settings", spec.sentinel_settings, reserved)
+
+
+def _is_between(value: object, low: int, high: int) -> bool:
+    return isinstance(value, int) and not isinstance(value, bool) and low <= value <= high
 
 
 def _matches(pattern: str, value: object) -> bool:
@@ -568,6 +683,53 @@ def _port_problems(spec: ClusterSpec) -> Iterator[Problem]:
         yield Problem("base_port", text, f"use 1 to {highest}")
 
 
+def _replicated_shape_problems(spec: ClusterSpec) -> Iterator[Problem]:
+    if spec.nodes != spec.replicas_each + 1:
+        text = f"one primary with {plural(spec.replicas_each, 'replica')} is not {plural(spec.nodes, 'server')}"
+        yield Problem("nodes", text, "leave out --nodes or --replicas")
+    if spec.extra_replica_of:
+        yield Problem("extra_replica_of", "is only for clusters", "use --replicas")
+    if spec.min_primaries > 1:
+        yield Problem("min_primaries", f"--mode {spec.mode} has one primary", "leave out --min-primaries")
+
+
+def _replicated_port_problems(spec: ClusterSpec) -> Iterator[Problem]:
+    blocks = {"base_port": (spec.base_port, spec.nodes), "sentinel_port": (spec.sentinel_port, spec.sentinel_count)}
+    used: set[int] = set()
+    for name, (first, count) in blocks.items():
+        if not isinstance(first, int):
+            continue
+        highest = MAX_PORT - count + 1
+        ports = range(first, first + count)
+        if not 1 <= first <= highest:
+            yield Problem(name, f"{first} leaves no room for {plural(count, 'port')}", f"use 1 to {highest}")
+        elif not used.isdisjoint(ports):
+            shared = min(used.intersection(ports))
+            yield Problem(name, f"a server has the port {shared}", f"use {max(used) + 1}, or leave it out")
+        used.update(ports)
+
+
+class _ModeRules(NamedTuple):
+    """The checks that need valid fields, and differ between modes."""
+
+    shape: Callable[[ClusterSpec], Iterator[Problem]]
+    ports: Callable[[ClusterSpec], Iterator[Problem]]
+
+
+_CLUSTER_RULES = _ModeRules(_topology_problems, _port_problems)
+_REPLICATED_RULES = _ModeRules(_replicated_shape_problems, _replicated_port_problems)
+
+
+def given_ports(spec: ClusterSpec) -> frozenset[int]:
+    """Return the ports for clients that the user chose. They are never replaced by free ones."""
+    ports: set[int] = set()
+    if isinstance(spec.base_port, int):
+        ports.update(range(spec.base_port, spec.base_port + spec.nodes))
+    if isinstance(spec.sentinel_port, int):
+        ports.update(range(spec.sentinel_port, spec.sentinel_port + spec.sentinel_count))
+    return frozenset(ports)
+
+
 def _zone_problems(zones: object) -> Iterator[Problem]:
     if not isinstance(zones, tuple):
         yield Problem("zones", f"{zones!r} is not a list of names", "use a tuple such as ('a', 'b')")
@@ -605,19 +767,17 @@ def _has_control_characters(text: str) -> bool:
     return any(char < " " for char in text)
 
 
-def _setting_problems(settings: object) -> Iterator[Problem]:
+def _setting_problems(name: str, settings: object, reserved: Mapping[str, str]) -> Iterator[Problem]:
     if not isinstance(settings, dict):
-        yield Problem("settings", f"{settings!r} is not a table of settings", "use a mapping of names to values")
+        yield Problem(name, f"{settings!r} is not a table of settings", "use a mapping of names to values")
         return
     for key, value in settings.items():
         if not _matches(_SETTING, key):
-            yield Problem(
-                "settings", f"{key!r} is not the name of a server setting", "use KEY=VALUE, as in valkey.conf"
-            )
-        elif key in RESERVED_SETTINGS:
-            yield Problem("settings", f"{key} is reserved: {RESERVED_SETTINGS[key]}", f"leave out {key}")
+            yield Problem(name, f"{key!r} is not the name of a server setting", "use KEY=VALUE, as in valkey.conf")
+        elif key in reserved:
+            yield Problem(name, f"{key} is reserved: {reserved[key]}", f"leave out {key}")
         elif not isinstance(value, str) or _has_control_characters(value):
-            yield Problem("settings", f"the value of {key} must be text of one line", "leave out control characters")
+            yield Problem(name, f"the value of {key} must be text of one line", "leave out control characters")
 
 
 def split_modules(settings: Mapping[str, str], modules: Sequence[str]) -> tuple[dict[str, str], Sequence[str]]:

@@ -13,10 +13,10 @@ async def take_census(clients: Clients) -> dict[str, Stock]:
 
     async def ask(name: str) -> Stock | None:
         info, nodes = await clients.run(name, *CENSUS_COMMANDS)
-        if isinstance(info, ServerError) or isinstance(nodes, ServerError):
+        if isinstance(info, ServerError):
             return None
         try:
-            return read_stock(str(info), str(nodes))
+            return read_stock(str(info), None if isinstance(nodes, ServerError) else str(nodes))
         except ValueError:
             return None
 

@@ -1,4 +1,4 @@
-"""Connects to nodes, and makes the cluster clients that users get. No other module imports hiredis or redis-py.
+"""Connects to nodes, and makes the cluster clients that users get. Only `user_clients` imports redis-py, too.
 
 This package sends commands to a certain node, needs error replies as values, and must see exactly what the server sent.
 So it speaks RESP2 over a plain stream, and hiredis parses the replies. The clients of redis-py retry, follow

@@ -11,7 +11,8 @@ from typing import Self
 from valkey_bootstrap.concurrency import in_thread
 from valkey_bootstrap.errors import NodeFailed, UsageError
 from valkey_bootstrap.planning.addressing import Address
-from valkey_bootstrap.planning.configuration import NODE_TIMEOUT, saves_nothing
+from valkey_bootstrap.planning.configuration import NODE_TIMEOUT, default_settings, saves_nothing
+from valkey_bootstrap.planning.modes import Discovery
 from valkey_bootstrap.planning.plan import Node, PlannedNode
 from valkey_bootstrap.planning.spec import DEFAULT_USER, ClusterSpec
 from valkey_bootstrap.planning.text import listing
@@ -93,8 +94,31 @@ class Deployment(LoginFields):
 
     @property
     def addresses(self) -> Mapping[str, Address]:
-        """Node name -> the address at which this package connects to the node."""
-        return {node.name: node.addresses.control for node in self.nodes}
+        """Node name -> the address at which this package connects to it. Sentinels are left out."""
+        return {node.name: node.addresses.control for node in self.nodes if not node.sentinel}
+
+    @property
+    def sentinels(self) -> Mapping[str, Address]:
+        """The same as `addresses`, for the Sentinels."""
+        return {node.name: node.addresses.control for node in self.nodes if node.sentinel}
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        """The names of all nodes."""
+        return tuple(node.name for node in self.nodes)
+
+    @property
+    def discovery(self) -> Discovery:
+        """The mode of the servers, and how clients find them."""
+        return Discovery()
+
+    @property
+    def sentinel_credentials(self) -> Credentials:
+        """What a client needs to connect to the Sentinels. They have no users, and refuse a needless password."""
+        login = self.access.credentials
+        if self.discovery.sentinel_auth:
+            return replace(login, user=DEFAULT_USER)
+        return replace(login, user=None, password=None, password_file="")
 
     @property
     def announced(self) -> Mapping[str, Address]:
@@ -103,7 +127,11 @@ class Deployment(LoginFields):
 
     @property
     def topology(self) -> Topology:
-        return ClusterTopology(self.nodes, self.announced)
+        if self.discovery.has_slots:
+            return ClusterTopology(self.nodes, self.announced)
+        from valkey_bootstrap.reconcile.topologies.replicated import ReplicatedTopology
+
+        return ReplicatedTopology(self.nodes, self.discovery.primary_name)
 
     def command(self, verb: str) -> str:
         """Return a command line of this program for this cluster, in backticks. External servers need the login."""
@@ -117,7 +145,18 @@ class Deployment(LoginFields):
 
     @asynccontextmanager
     async def clients(self) -> AsyncIterator[Clients]:
+        """Provide connections to the servers that have keys."""
         async with open_clients(self.access.connect, self.addresses, self.topology.poll) as clients:
+            yield clients
+
+    @asynccontextmanager
+    async def all_clients(self) -> AsyncIterator[Clients]:
+        """Provide connections to all nodes, the Sentinels included."""
+        connectors = dict.fromkeys(self.addresses.values(), self.access.connect)
+        if self.sentinels:
+            connectors |= dict.fromkeys(self.sentinels.values(), self.access.connector(self.sentinel_credentials))
+        addresses = {**self.addresses, **self.sentinels}
+        async with open_clients(lambda where: connectors[where](where), addresses, self.topology.poll) as clients:
             yield clients
 
     async def refreshed(self) -> Self:
@@ -134,12 +173,29 @@ class Managed(Deployment):
 
     @classmethod
     def of(cls, record: Record, runtime: Runtime, access: Access) -> Self:
-        nodes = tuple(Node(each.name, each.index, each.host, each.zone, each.addresses) for each in record.nodes)
+        nodes = tuple(
+            Node(each.name, each.index, each.host, each.zone, each.addresses, sentinel=each.sentinel)
+            for each in record.nodes
+        )
         return cls(record.name, runtime, access, nodes, record)
 
     @property
     def spec(self) -> ClusterSpec:
         return spec_of(self.record)
+
+    @property
+    def discovery(self) -> Discovery:
+        return self.record.discovery
+
+    @property
+    def running_servers(self) -> frozenset[str]:
+        """The nodes that ran when the record was read, without Sentinels."""
+        return self.record.running.intersection(self.addresses)
+
+    @property
+    def default_settings(self) -> Mapping[str, str]:
+        """The settings that its servers get unless its specification has other values for them."""
+        return default_settings(self.discovery.mode)
 
     @property
     def watcher(self) -> str:
@@ -156,6 +212,8 @@ class Managed(Deployment):
 
     @property
     def configured(self) -> Mapping[str, str]:
+        if not self.discovery.has_slots:
+            return {}
         own = {key: value.lower() for key, value in self.spec.settings.items() if key in DEFAULTS}
         return {**DEFAULTS, "cluster-node-timeout": NODE_TIMEOUT, **own}
 

@@ -280,7 +280,7 @@ def read_poll(replies: Sequence[Reply]) -> View:
     *sections, cluster, nodes, slots, functions = replies
     for reply in sections:
         if isinstance(reply, ServerError):
-            return _refused(reply)
+            return refused_poll(reply)
     info: Mapping[str, str] = {key: value for text in sections for key, value in parse_info(str(text)).items()}
     if info.get("cluster_enabled") != "1":
         return NodeView(id="", flavor=flavor_of(info), version=version_of(info), cluster_mode=False)
@@ -288,10 +288,10 @@ def read_poll(replies: Sequence[Reply]) -> View:
     required = (nodes, slots) if hidden else (cluster, nodes, slots)
     for reply in required:
         if isinstance(reply, ServerError):
-            return _refused(reply)
+            return refused_poll(reply)
     if isinstance(functions, ServerError) and functions.text.startswith("LOADING"):
         # Since Valkey 8, a server answers all other commands while it loads its data, but does not know all keys yet.
-        return _refused(functions)
+        return refused_poll(functions)
     cluster_info = {"cluster_state": HIDDEN} if hidden else parse_info(str(cluster))
     state = cluster_info.get("cluster_state", "fail")
     try:
@@ -300,7 +300,8 @@ def read_poll(replies: Sequence[Reply]) -> View:
         return Silent(f"its replies cannot be read: {error}", "garbage")
 
 
-def _refused(error: ServerError) -> Silent:
+def refused_poll(error: ServerError) -> Silent:
+    """Return the view of a node that has answered a poll with an error."""
     if error.text.startswith(("NOAUTH", "WRONGPASS")):
         return Silent(f"refuses the login: {error.text}", "login")
     if error.text.startswith("NOPERM"):

@@ -87,7 +87,7 @@ async def prove(
 
         views = await Loop(clients, reporter, tell_rest, plan.announced, tempo, unfinished).run(goal)
         layout = _agreed(plan, views, exact=proof.exact)
-        await _check_modules(plan, clients)
+        await check_modules(plan, clients)
     for warning in _layout_warnings(plan, layout, exact=proof.exact):
         reporter.warn(warning)
     return views
@@ -157,7 +157,7 @@ def _scale_command(plan: Plan) -> str:
     return f"`valkey-bootstrap scale {plan.name} --nodes {len(plan.nodes)} --replicas {plan.spec.replicas}`"
 
 
-async def _check_modules(plan: Plan, clients: Clients) -> None:
+async def check_modules(plan: Plan, clients: Clients) -> None:
     """Check that every node has loaded its planned modules. Nodes that need none are not asked."""
     wanted = {node.name: [path for path, *_ in node.modules] for node in plan.nodes if node.modules}
     replies = await clients.run_checked({name: [("MODULE", "LIST")] for name in wanted})
@@ -183,7 +183,7 @@ def module_paths(reply: Reply) -> set[str]:
 async def write_everywhere(
     layout: Layout, nodes: Mapping[str, NodeView], clients: Clients, connect: Connect, reporter: Reporter
 ) -> None:
-    """Write, read and delete a key on every primary, at the address that it announces to clients."""
+    """Write, read and delete a key on every primary, at the address that the `nodes` announce for it to clients."""
     proofs = {shard.primary: proof_commands(shard.slots) for shard in layout.shards if shard.slots}
 
     async def write_to(name: str) -> None:

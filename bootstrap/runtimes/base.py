@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeAlias
 from valkey_bootstrap.errors import Conflict, UsageError
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.planning.addressing import Announcement
+from valkey_bootstrap.planning.modes import Discovery
 from valkey_bootstrap.planning.plan import Facts, Kept, Plan, PlannedNode, UnfinishedChange
 from valkey_bootstrap.planning.site import ServerInfo, Site
 from valkey_bootstrap.planning.spec import Pull
@@ -114,6 +115,13 @@ class Record:
     def kept(self) -> Kept:
         """What a new plan for this cluster keeps: its first port, its announcement, its network and its nodes."""
         return Kept(self.base_port, self.announcement, self.network, self.nodes)
+
+    @property
+    def discovery(self) -> Discovery:
+        """The mode of the servers, and how clients find them."""
+        spec = self.spec
+        sentinel_auth = spec.get("sentinel_auth", False)
+        return Discovery.of(spec.get("mode", "cluster"), spec.get("primary_name"), sentinel_auth=sentinel_auth)
 
     @property
     def upgrading(self) -> bool:
@@ -253,6 +261,12 @@ class Runtime(Protocol):
                 or a volume from before.
         """
 
+    async def provide(self, name: str, node: PlannedNode) -> None:
+        """Create a node if it does not exist, without starting it. Then its files can be read and replaced.
+
+        The node may have files already: its container may have been removed, and its volume kept.
+        """
+
     async def note_program(self, name: str, node: str) -> None:
         """Note which program a node runs, once `start` has started it and it has answered. See `Record.programs`."""
 
@@ -264,6 +278,9 @@ class Runtime(Protocol):
 
     async def read_beginning(self, name: str, node: str, file: str, size: int) -> bytes:
         """Return the first `size` bytes of what `read` returns. The file may be too large for memory."""
+
+    async def changed_at(self, name: str, node: str, file: str) -> float:
+        """Return when a file in a node's folder was last written, in seconds since 1970. 0 if it does not exist."""
 
     async def store_secrets(self, name: str, files: Mapping[str, bytes]) -> None:
         """Store secret files of a cluster where only the user can read them, until the cluster is removed."""

@@ -39,7 +39,7 @@ _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 _MACHINE_ID = Path("/etc/machine-id")
 
 
-def spawn(server: str, config: Path, folder: Path) -> int:
+def spawn(server: str, arguments: Sequence[str], folder: Path) -> int:
     """Start a server in a session of its own, and return its process id.
 
     The server appends its output to its log file, which stays locked until the server ends (see `in_use`). It inherits
@@ -55,7 +55,7 @@ def spawn(server: str, config: Path, folder: Path) -> int:
         _lock(log)
         # `os.posix_spawn` cannot start sessions in the Python of conda-forge.
         started = subprocess.Popen(
-            [server, str(config)],
+            [server, *arguments],
             env=server_environment(),
             stdin=subprocess.DEVNULL,
             stdout=log,

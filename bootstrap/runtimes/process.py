@@ -26,11 +26,18 @@ import anyio
 from valkey_bootstrap.concurrency import in_thread
 from valkey_bootstrap.errors import Conflict, NodeFailed, RuntimeUnavailable
 from valkey_bootstrap.events import Reporter
-from valkey_bootstrap.planning.configuration import ACL_FILE, CONFIG_FILE, NODES_FILE
+from valkey_bootstrap.planning.configuration import (
+    ACL_FILE,
+    CONFIG_FILE,
+    NODES_FILE,
+    SENTINEL_FILE,
+    identity_file,
+    program_arguments,
+)
 from valkey_bootstrap.planning.plan import Facts, Plan, PlannedNode
 from valkey_bootstrap.planning.ports import lasting_holders, taken_error
 from valkey_bootstrap.planning.site import Host, ServerInfo, Site
-from valkey_bootstrap.planning.spec import Pull
+from valkey_bootstrap.planning.spec import Pull, given_ports
 from valkey_bootstrap.runtimes import daemons
 from valkey_bootstrap.runtimes.base import (
     LOG_LINES,
@@ -159,10 +166,11 @@ class ProcessRuntime:
         with state_errors(folder), _ports_lock(self.root):
             if self._record(folder) is None:
                 # Ports may be taken since the survey. Those that the user chose may belong to a stopped cluster.
-                if isinstance(plan.spec.base_port, int):
-                    _refuse_taken(plan.nodes, {}, patient=True)
-                else:
-                    _refuse_taken(plan.nodes, reserved_ports(self._inventory(None)))
+                given = given_ports(plan.spec)
+                _refuse_taken([node for node in plan.nodes if node.port in given], {}, patient=True)
+                chosen = [node for node in plan.nodes if node.port not in given]
+                if chosen:
+                    _refuse_taken(chosen, reserved_ports(self._inventory(None)))
                 self._make_folder(folder, plan)
             for node in plan.nodes:
                 (folder / node.name).mkdir(mode=0o700, exist_ok=True)
@@ -209,12 +217,18 @@ class ProcessRuntime:
             folder.mkdir(mode=0o700, exist_ok=True)
             if (folder / NODES_FILE).exists():
                 files = {NODES_FILE: _repaired_nodes_file(folder, self._server), **files}
-                if (folder / ACL_FILE).exists():
-                    files = {file: content for file, content in files.items() if file != ACL_FILE}
+            if (folder / identity_file(node)).exists() and (folder / ACL_FILE).exists():
+                files = {file: content for file, content in files.items() if file != ACL_FILE}
             if not any(folder.iterdir()):
                 files = {**first, **files}
             _put_files(folder, files)
-            daemons.spawn(self._server.path, folder / CONFIG_FILE, folder)
+            daemons.spawn(self._server.path, program_arguments(node, str(folder)), folder)
+
+    @_in_a_thread
+    def provide(self, name: str, node: PlannedNode) -> None:
+        folder = self._folder(name) / node.name
+        with state_errors(folder):
+            folder.mkdir(mode=0o700, exist_ok=True)
 
     @_in_a_thread
     def note_program(self, name: str, node: str) -> None:
@@ -238,6 +252,13 @@ class ProcessRuntime:
         with state_errors(path), suppress(FileNotFoundError), path.open("rb") as opened:
             return opened.read(size)
         return b""
+
+    @_in_a_thread
+    def changed_at(self, name: str, node: str, file: str) -> float:
+        path = self._folder(name) / node / file
+        with state_errors(path), suppress(FileNotFoundError):
+            return path.stat().st_mtime
+        return 0.0
 
     @_in_a_thread
     def store_secrets(self, name: str, files: Mapping[str, bytes]) -> None:
@@ -372,7 +393,9 @@ class ProcessRuntime:
         record = replace(
             record,
             running=frozenset(folders[each] for each in daemons.running(list(folders))),
-            empty=frozenset(name for each, name in folders.items() if not (each / NODES_FILE).exists()),
+            empty=frozenset(
+                node.name for node in record.nodes if not (folder / node.name / identity_file(node)).exists()
+            ),
             orphan=daemons.owner_gone(record.owner),
         )
         noted = {name: _noted_program(each) for each, name in folders.items()}
@@ -459,7 +482,7 @@ def _refuse_taken(nodes: Sequence[PlannedNode], reserved: Mapping[int, str], *, 
     """Raise `PortTaken` if a port is in use or reserved. `patient` accepts those that become free by themselves."""
     from valkey_bootstrap.runtimes import listening
 
-    ports = [port for node in nodes for port in (node.port, node.addresses.bus_port)]
+    ports = [port for node in nodes for port in node.ports]
     taken = listening.held(ports)
     if patient:
         taken = lasting_holders(taken)
@@ -473,7 +496,7 @@ def _server(folder: Path, pid: int | None) -> Server:
     if pid is not None:
         state: ServerState = "paused" if daemons.paused(pid) else "running"
         return Server(state, f"pid {pid}", log=log, pid=pid)
-    if (folder / CONFIG_FILE).exists():
+    if (folder / CONFIG_FILE).exists() or (folder / SENTINEL_FILE).exists():
         return Server("stopped", log=log)
     return Server("missing", log=log)
 

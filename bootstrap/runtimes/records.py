@@ -8,13 +8,14 @@ from dataclasses import asdict, replace
 from typing import Any, TypeVar
 
 from valkey_bootstrap.planning.addressing import Address, Announcement, NodeAddresses, ports_used, serves
-from valkey_bootstrap.planning.configuration import DEFAULT_SETTINGS
+from valkey_bootstrap.planning.configuration import default_settings
+from valkey_bootstrap.planning.modes import DEFAULT_SENTINEL_SETTINGS, majority
 from valkey_bootstrap.planning.plan import Plan, PlannedNode, UnfinishedChange
 from valkey_bootstrap.planning.ports import block_ports
 from valkey_bootstrap.planning.settings import as_servers_read, with_changes
 from valkey_bootstrap.planning.site import ServerInfo
 from valkey_bootstrap.planning.slots import SLOTS, SlotRange
-from valkey_bootstrap.planning.spec import ClusterSpec, memory_bytes, parse_spec, split_modules
+from valkey_bootstrap.planning.spec import SENTINEL_FIELDS, ClusterSpec, memory_bytes, parse_spec, split_modules
 from valkey_bootstrap.planning.subnets import Network
 from valkey_bootstrap.runtimes.base import Record
 from valkey_bootstrap.runtimes.binaries import binary_path
@@ -28,6 +29,9 @@ PLAIN_FORMAT = 1
 
 FORMAT_WITH_STATE = 2
 """The format of a record while something lasts that older versions would mishandle. They refuse this format."""
+
+FORMAT_WITH_MODE = 3
+"""The format of a record of servers without cluster mode. Older versions would take them for a cluster."""
 
 # The types in a record, see `check_types`.
 _NODE = {"name": str, "index": int, "primary": str | None, "slots": [[int]]}
@@ -50,6 +54,11 @@ OPEN: Mapping[str, tuple[Any, ...]] = {
     "user": (None,),
     "modules": ([],),
     "tls": (False,),
+    "sentinels": (None,),
+    "quorum": (None,),
+    "sentinel_port": (None, "auto"),
+    "primary_name": (None,),
+    "sentinel_auth": (False,),
 }
 
 
@@ -61,9 +70,19 @@ def identity(spec: ClusterSpec) -> dict[str, Any]:
     fields = asdict(spec)
     for name in ("runtime", "pull", "state_root", "min_primaries", "insecure"):
         del fields[name]
+    fields["nodes"] = int(spec.nodes)
     fields["zones"] = list(spec.zones)
     fields["modules"] = list(spec.modules)
     fields["extra_replica_of"] = [str(ref) for ref in spec.extra_replica_of]
+    return fields
+
+
+def _recorded_spec(spec: ClusterSpec) -> dict[str, Any]:
+    """Return the `identity` without the fields that a cluster does not use. Older versions would refuse them."""
+    fields = identity(spec)
+    if spec.mode == "cluster":
+        for name in ("mode", *SENTINEL_FIELDS):
+            del fields[name]
     return fields
 
 
@@ -90,8 +109,6 @@ def differences(spec: ClusterSpec, record: Record, given: Collection[str] | None
     def fulfilled(name: str) -> bool:
         has = recorded[name]
         wanted = requested[name]
-        if wanted == has or wanted in OPEN.get(name, ()):
-            return True
         match name:
             case "audience" if record.announcement is not None:
                 served = serves(record.announcement)
@@ -100,19 +117,24 @@ def differences(spec: ClusterSpec, record: Record, given: Collection[str] | None
                 return memory_bytes(has) == memory_bytes(wanted)  # for example 1g and 1024m
             # The cluster may have more settings and modules than those that the user gave.
             case "settings":
-                return _has_settings(has, wanted, exactly=not given)
+                return _has_settings(has, wanted, default_settings(recorded["mode"]), exactly=not given)
+            case "sentinel_settings" if given:
+                return bool(wanted.items() <= {**DEFAULT_SENTINEL_SETTINGS, **has}.items())
             case "modules" if given:
                 return set(wanted) <= set(has)
             case _:
                 return False
 
     compared = [name for name in requested if given is None or name in given]
-    return {name: (recorded[name], requested[name]) for name in compared if not fulfilled(name)}
+    unequal = [name for name in compared if requested[name] not in (recorded[name], *OPEN.get(name, ()))]
+    return {name: (recorded[name], requested[name]) for name in unequal if not fulfilled(name)}
 
 
-def _has_settings(recorded: Mapping[str, str], wanted: Mapping[str, str], *, exactly: bool) -> bool:
-    in_effect = {**DEFAULT_SETTINGS, **recorded}
-    requested = with_changes(DEFAULT_SETTINGS if exactly else in_effect, wanted)
+def _has_settings(
+    recorded: Mapping[str, str], wanted: Mapping[str, str], defaults: Mapping[str, str], *, exactly: bool
+) -> bool:
+    in_effect = {**defaults, **recorded}
+    requested = with_changes(defaults if exactly else in_effect, wanted)
     return as_servers_read(requested) == as_servers_read(in_effect)
 
 
@@ -126,6 +148,14 @@ def _in_effect(record: Record) -> dict[str, Any]:
         fields["image"] = record.server_path
     if record.announcement is not None:
         fields |= {"announce": record.announcement.strategy, "announce_host": record.announcement.name or None}
+    sentinels = [node for node in record.nodes if node.sentinel]
+    if sentinels:
+        fields |= {
+            "sentinels": len(sentinels),
+            "quorum": fields["quorum"] or majority(len(sentinels)),
+            "sentinel_port": sentinels[0].port,
+            "primary_name": record.discovery.primary_name,
+        }
     return fields
 
 
@@ -134,7 +164,7 @@ def dump_record(plan: Plan, *, created_at: str, owner: dict[str, Any], state: St
     record = Record(
         name=plan.name,
         runtime=plan.runtime,
-        spec=identity(plan.spec),
+        spec=_recorded_spec(plan.spec),
         base_port=plan.base_port,
         nodes=plan.nodes,
         created_at=created_at,
@@ -216,13 +246,15 @@ def _fields_of(part: Announcement | Network | UnfinishedChange | None) -> dict[s
 
 
 def _format_of(record: Record) -> int:
+    if not record.discovery.has_slots:
+        return FORMAT_WITH_MODE
     if record.upgrading or record.state.misleads_older_versions:
         return FORMAT_WITH_STATE
     return PLAIN_FORMAT
 
 
 def node_document(node: PlannedNode) -> dict[str, Any]:
-    return {
+    document = {
         "name": node.name,
         "index": node.index,
         "host": node.host,
@@ -238,6 +270,9 @@ def node_document(node: PlannedNode) -> dict[str, Any]:
         "primary": node.primary,
         "slots": [list(pair) for pair in node.slots],
     }
+    if node.sentinel:
+        document["sentinel"] = True
+    return document
 
 
 def _text(address: Address | None) -> str | None:
@@ -249,8 +284,8 @@ def load_record(text: str, *, runtime: str, folder: str) -> Record:
     try:
         document = json.loads(text)
         version = document["format_version"]
-        if version not in (PLAIN_FORMAT, FORMAT_WITH_STATE):
-            raise ValueError(f"a newer valkey-bootstrap wrote it, in format {version} instead of {FORMAT_WITH_STATE}")
+        if version not in (PLAIN_FORMAT, FORMAT_WITH_STATE, FORMAT_WITH_MODE):
+            raise ValueError(f"a newer valkey-bootstrap wrote it, in format {version} instead of {FORMAT_WITH_MODE}")
         check_types(document, _RECORD)
         return _read_record(in_current_words(document), runtime, folder)
     except (KeyError, TypeError, AttributeError) as error:
@@ -315,8 +350,15 @@ def reserved_ports(records: Sequence[Record]) -> dict[int, str]:
         port: f'the cluster "{record.name}"'
         for record in records
         for node in record.nodes
-        for port in block_ports(node.port, 1, ports_used(record.announcement, publish=record.spec.get("publish", True)))
+        for port in _ports_on_this_machine(node, record)
     }
+
+
+def _ports_on_this_machine(node: PlannedNode, record: Record) -> list[int]:
+    use = ports_used(record.announcement, publish=record.spec.get("publish", True))
+    if use == "all" and not node.in_cluster_mode:
+        use = "data"
+    return list(block_ports(node.port, 1, use))
 
 
 def _node(document: dict[str, Any]) -> PlannedNode:
@@ -336,6 +378,7 @@ def _node(document: dict[str, Any]) -> PlannedNode:
         ),
         primary=document["primary"],
         slots=tuple(map(_slot_range, document["slots"])),
+        sentinel=document.get("sentinel") is True,
     )
 
 

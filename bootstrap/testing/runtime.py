@@ -35,6 +35,8 @@ from valkey_bootstrap.runtimes.stored_state import StoredState
 from valkey_bootstrap.testing.answers import FakeServer, nodes_file
 from valkey_bootstrap.testing.servers import FakeServers
 
+_ONLY_CLUSTERS = "servers in memory only run in cluster mode"
+
 INDEX = append_only_index({})
 
 
@@ -234,6 +236,12 @@ class FakeRuntime:
 
     async def read_beginning(self, name: str, node: str, file: str, size: int) -> bytes:
         return (await self.read(name, node, file))[:size]
+
+    async def provide(self, name: str, node: PlannedNode) -> None:
+        raise NotImplementedError(_ONLY_CLUSTERS)
+
+    async def changed_at(self, name: str, node: str, file: str) -> float:
+        raise NotImplementedError(_ONLY_CLUSTERS)
 
     async def store_secrets(self, name: str, files: Mapping[str, bytes]) -> None:
         await anyio.lowlevel.checkpoint()

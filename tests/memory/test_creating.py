@@ -281,7 +281,7 @@ def test_a_timeout_says_what_the_nodes_report(command: Memory, monkeypatch: pyte
 def test_a_creation_that_ran_out_of_time_asks_for_more(command: Memory, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("valkey_bootstrap.operations.observe.timeout_causes.SETTLE_SECONDS", 0)
     monkeypatch.setattr(
-        "valkey_bootstrap.operations.lifecycle.create.form_and_prove",
+        "valkey_bootstrap.operations.steering.cluster.form_and_prove",
         lambda formation: form_and_prove(replace(formation, deadline=Deadline(at=0, seconds=2))),
     )
     told = command.fails(6, "--nodes", 6)

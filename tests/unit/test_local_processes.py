@@ -92,7 +92,7 @@ def spawn_sleeper(program: Path, folder: Path) -> int:
     """Write a program that only sleeps, start it as the server of a folder, and return its process id."""
     program.write_text("#!/bin/sh\nexec sleep 60\n")
     program.chmod(0o700)
-    return daemons.spawn(str(program), folder / "valkey.conf", folder)
+    return daemons.spawn(str(program), [str(folder / "valkey.conf")], folder)
 
 
 async def test_a_server_is_recognised_behind_a_link(tmp_path: Path) -> None:
@@ -255,7 +255,7 @@ def test_a_server_does_not_get_the_variable_with_the_password(tmp_path: Path, mo
     server = tmp_path / "server"
     server.write_text("#!/bin/sh\nenv\n")
     server.chmod(0o700)
-    os.waitpid(daemons.spawn(str(server), tmp_path / "valkey.conf", tmp_path), 0)
+    os.waitpid(daemons.spawn(str(server), [str(tmp_path / "valkey.conf")], tmp_path), 0)
     told = (tmp_path / daemons.LOG_FILE).read_text()
     assert "PATH=" in told
     assert "needle" not in told
@@ -267,7 +267,7 @@ def test_a_server_gets_signals_that_its_creator_blocks(tmp_path: Path) -> None:
     server.chmod(0o700)
     before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
     try:
-        os.waitpid(daemons.spawn(str(server), tmp_path / "valkey.conf", tmp_path), 0)
+        os.waitpid(daemons.spawn(str(server), [str(tmp_path / "valkey.conf")], tmp_path), 0)
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
     assert (tmp_path / daemons.LOG_FILE).read_text() == "set()\n"
@@ -275,7 +275,7 @@ def test_a_server_gets_signals_that_its_creator_blocks(tmp_path: Path) -> None:
 
 def test_a_server_that_the_system_does_not_start_is_named(tmp_path: Path) -> None:
     with pytest.raises(RuntimeUnavailable, match=f"cannot start {tmp_path}/server: no such file"):
-        daemons.spawn(f"{tmp_path}/server", tmp_path / "valkey.conf", tmp_path)
+        daemons.spawn(f"{tmp_path}/server", [str(tmp_path / "valkey.conf")], tmp_path)
 
 
 def test_the_exit_code_of_an_owner_is_left_to_its_parent() -> None:

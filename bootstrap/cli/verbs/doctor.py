@@ -121,7 +121,7 @@ def _summary_line(found: Diagnosis) -> str:
     if warnings:
         counts.append(plural(warnings, "warning"))
     state = "is healthy" if found.healthy else "is not healthy"
-    return f'Cluster "{found.status.name}" {state}: {", ".join(counts)}'
+    return f'{found.status.discovery.title} "{found.status.name}" {state}: {", ".join(counts)}'
 
 
 def _joined(findings: Iterable[Finding]) -> Iterator[Finding]:

@@ -67,19 +67,19 @@ def reset(given: tuple[str, ...], empty: bool, dry_run: bool, timeout: float, **
         sources = await read_sources(deployment)
         return await operation.preview_reset(deployment, frame.reporter(deployment), timeout=timeout, sources=sources)
 
-    async def work(deployment: Deployment) -> Sequence[str]:
+    async def work(deployment: Deployment) -> tuple[str, Sequence[str]]:
         sources = await read_sources(deployment)
         await operation.reset(deployment, None, frame.reporter(deployment), timeout=timeout, sources=sources)
-        return sources.places if sources else ()
+        return deployment.discovery.title, sources.places if sources else ()
 
     name = frame.query.name
     if dry_run:
         frame.show_preview(frame.on_deployment(preview), f'Reset of "{name}"')
         return
-    loaded = frame.on_deployment(work)
+    title, loaded = frame.on_deployment(work)
     state = f"has the data of {listing(loaded)}" if loaded else "is empty"
     document = {"format_version": FORMAT_VERSION, "name": name, "sources": loaded}
-    frame.show(document, told=[f'Cluster "{name}" is reset, and {state}'])
+    frame.show(document, told=[f'{title} "{name}" is reset, and {state}'])
 
 
 def _require_name(clusters: Sequence[str], name: str) -> None:

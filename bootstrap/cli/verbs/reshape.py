@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from valkey_bootstrap.cli import options, render, style
+from valkey_bootstrap.cli.environment import hosts_line
 from valkey_bootstrap.cli.signals import CARRY_ON, Interrupted
 from valkey_bootstrap.cli.verb import ClusterFrame, no_node, refuse_count, typed
 from valkey_bootstrap.errors import UsageError
@@ -227,7 +228,7 @@ def _change_shape(
         return
     frame.output.tell(_ending(made))
     text = render.status_text(made.status, frame.stdout, frame.output.verbose) if made.status else ()
-    frame.show(made.as_dict(), text, quiet=[render.hosts_line(made.deployment.nodes)])
+    frame.show(made.as_dict(), text, quiet=[hosts_line(made.deployment.nodes)])
 
 
 def _ending(made: ShapeChange) -> str:

@@ -8,11 +8,13 @@ from typing import Any
 import click
 
 from valkey_bootstrap.cli import options, render
+from valkey_bootstrap.cli.environment import hosts_line
 from valkey_bootstrap.cli.signals import until_ctrl_c
 from valkey_bootstrap.cli.verb import EXIT_NOT_HEALTHY, ClusterFrame, Exit, Frame, refuse_count
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
+from valkey_bootstrap.planning.text import plural
 
 
 @click.command("list", short_help="List the clusters that this tool created.")
@@ -101,6 +103,6 @@ def wait(nodes: int | None, serving: bool, timeout: float, **flags: Any) -> None
     reporter = Reporter(",".join(frame.query.clusters) or frame.query.default, frame.progress)
     # `Cluster.wait` has a fixed list of nodes. Here the cluster is looked up each time, since nodes may still join.
     found = frame.run(lambda: wait_healthy(frame.find, reporter, nodes=nodes, timeout=timeout, serving=serving))
-    state = "is healthy" if found.healthy else "serves all slots"
-    text = f'Cluster "{found.name}" {state}: {len(found.nodes)} nodes'
-    frame.show(found.as_dict(), [text], quiet=[render.hosts_line(found.nodes)])
+    state = "is healthy" if found.healthy else found.discovery.serving
+    text = f'{found.discovery.title} "{found.name}" {state}: {plural(len(found.nodes), "node")}'
+    frame.show(found.as_dict(), [text], quiet=[hosts_line(found.nodes)])

@@ -63,6 +63,7 @@ def announce_plan(plan: Plan, reporter: Reporter, *, exists: bool) -> None:
         primaries=len(plan.primaries),
         replicas=len(plan.replicas),
         runtime=plan.runtime,
+        mode=plan.spec.mode,
         server=server,
         summary=plan.arithmetic,
         exists=exists,

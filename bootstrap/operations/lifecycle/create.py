@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING
@@ -40,7 +40,7 @@ from valkey_bootstrap.operations.state.table import Condition, Intent
 from valkey_bootstrap.operations.steering import steering_of
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.secret_values import SecretValues
-from valkey_bootstrap.planning.spec import ClusterSpec
+from valkey_bootstrap.planning.spec import ClusterSpec, given_ports
 from valkey_bootstrap.reconcile.deployment import Access, Managed, existing_record, record_of
 from valkey_bootstrap.reconcile.rules.views import Views
 from valkey_bootstrap.runtimes import choose_runtime
@@ -212,8 +212,8 @@ class _Creation:
                     change = await self.admit(record)
                     continue
                 if isinstance(error, PortTaken):
-                    if isinstance(self.spec.base_port, int):
-                        raise  # the user chose these ports
+                    if _user_chose(error.ports, self.spec):
+                        raise
                     # The next survey may miss them again: it does not see all programs on the engine's machine.
                     busy_ports |= error.ports
                 self.reporter.emit("note.made", message=f"{error.message}: taking another one")
@@ -375,6 +375,14 @@ class _Creation:
             state=state,
             unprotected=unprotected,
         )
+
+
+def _user_chose(ports: Collection[int], spec: ClusterSpec) -> bool:
+    """Return whether the user gave all ports of the nodes, or one of these."""
+    given = given_ports(spec)
+    if len(given) == spec.nodes + spec.sentinel_count:
+        return True
+    return not given.isdisjoint(ports)
 
 
 def _taken_by_own_servers(error: Taken, record: Record) -> bool:

@@ -36,5 +36,5 @@ async def read_for_plan(sources: Sources, plan: Plan, runtime: Runtime, reporter
     if data.snapshots and is_untested(server):
         server = await with_format(server, runtime)
     has_modules = server.brings_modules or any(node.modules for node in plan.nodes)
-    refuse_unfit(data, Target(server, plan.spec.settings, has_modules))
+    refuse_unfit(data, Target(server, plan.spec.settings, has_modules, plan.spec.discovery.has_slots))
     return data

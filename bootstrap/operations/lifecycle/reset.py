@@ -66,7 +66,7 @@ async def reset(
             await change.record(replace(change.stored, loading=await sources.full_names()))
         await change.finish_other_work()
         cluster, plan = await _restore_nodes(change.cluster, plan, reporter)
-        async with cluster.clients() as clients:
+        async with cluster.all_clients() as clients:
             await _empty_and_repair(cluster, plan, clients, reporter, deadline)
         if sources is not None:
             await _load(cluster, plan, sources, reporter, timeout)
@@ -118,7 +118,7 @@ async def _check_sources(change: Change[Managed], sources: Sources, timeout: flo
     if not data.scripts or await check():
         return
     await change.finish_other_work()
-    if cluster.record.running:
+    if cluster.running_servers:
         if await check():
             return
         raise NodeFailed(
@@ -157,7 +157,7 @@ async def _restore_nodes(cluster: Managed, plan: Plan | None, reporter: Reporter
         return cluster, await plan_again(cluster, reporter)
     if not _is_configured_as_planned(cluster, plan):
         with_planned_nodes = replace(cluster, record=replace(cluster.record, nodes=plan.nodes))
-        plan = await plan_with(with_planned_nodes, nodes=len(plan.nodes), replicas=plan.spec.replicas)
+        plan = await plan_with(with_planned_nodes, nodes=len(plan.servers), replicas=plan.spec.replicas)
         plan = await prepared(plan, cluster.runtime)
     if await _undo_changes(plan, cluster.record, cluster.runtime):
         cluster = await cluster.refreshed()
@@ -250,7 +250,7 @@ async def _empty(plan: Plan, clients: Clients, views: Views) -> None:
     """Delete all keys, functions and scripts, also on the replicas."""
     replica_counts = {shard.primary: len(shard.replicas) for shard in plan.layout.shards}
     commands: dict[str, list[Command]] = {}
-    for name in clients.names:
+    for name in plan.layout.nodes:
         if name in replica_counts:
             commands[name] = _commands_for_primary(views[name], replica_counts[name])
         else:

@@ -56,5 +56,6 @@ async def start_some(
         steering = steering_of(cluster)
         await steering.start(formation, cluster.runtime, only=names)
         await steering.join(formation, cluster, names)
-        views = await with_stopped(cluster, await clients.poll())
+        async with cluster.all_clients() as everyone:
+            views = await with_stopped(cluster, await everyone.poll())
         return make_status(cluster, await change.final_state(), views)

@@ -21,7 +21,7 @@ async def stop(cluster: Deployment, refs: Sequence[str | int], reporter: Reporte
         record = deployment.record
         named = [await find_node(deployment, ref) for ref in refs]
         chosen = {node.name for node in named or deployment.nodes}
-        running = [name for name in deployment.addresses if name in chosen & record.running]
+        running = [name for name in deployment.names if name in chosen & record.running]
         async with deployment.clients() as clients:
             await save_again(deployment, clients, reporter)
             await warn_of_losses(change, clients.only(running), restarts=False)

@@ -55,18 +55,21 @@ async def call(
     Args:
         which: ``all``, ``primaries``, ``replicas``, or one or several nodes as `resolve_node` takes them. ``owner`` is
             the primary that has the command's first key; for commands without a key, it stands for all nodes.
+            Unless they are named, Sentinels get only the command `SENTINEL`, and servers do not get that one.
         timeout: seconds that a node may take to answer. One that is silent already gets only the usual time.
     """
     if not command:
         hint = f"put the command at the end: `valkey-bootstrap call -c {deployment.name} PING`"
         raise UsageError("the command for the nodes is missing", hint=hint)
     deployment = await deployment.refreshed()
-    async with deployment.clients() as clients:
+    async with deployment.all_clients() as clients:
         views = await clients.poll()
         nodes = describe_nodes(deployment, views)
         roles = {node.name: node.role for node in nodes}
+        if which in ("all", "owner") and command[0].upper() == "SENTINEL" and deployment.sentinels:
+            which = list(deployment.sentinels)
         if which == "owner":
-            which = await _owner_of_first_key(command, nodes, clients, views) or "all"
+            which = await _owner_of_first_key(command, clients, views, nodes) or "all"
         chosen = [node.name for node in await _choose_nodes(deployment, which, roles, views)]
         limits = {name: None if isinstance(view, Silent) else timeout for name, view in views.items()}
         replies, errors = await run_per_node(chosen, lambda name: clients.read(name, command, within=limits[name]))
@@ -87,7 +90,7 @@ def _has_shut_down(command: Command, error: BootstrapError) -> bool:
 
 
 async def _owner_of_first_key(
-    command: Command, nodes: Sequence[NodeStatus], clients: Clients, views: Views
+    command: Command, clients: Clients, views: Views, nodes: Sequence[NodeStatus]
 ) -> Sequence[str]:
     """Return the primary that has the first key of a command. The result is empty if there is no key or no owner.
 
@@ -103,19 +106,22 @@ async def _owner_of_first_key(
     if not keys:
         return []
     slot = key_slot(keys[0].encode(errors="surrogateescape"))
-    return [node.name for node in nodes if slot in expand(node.slots)]
+    slots = {node.name: node.slots for node in nodes} | {
+        name: view.slots for name, view in answering_nodes(views).items()
+    }
+    return [name for name, ranges in slots.items() if slot in expand(ranges)]
 
 
 async def _choose_nodes(
     deployment: Deployment, which: Which | int | Sequence[str | int], roles: dict[str, Role | None], views: Views
 ) -> Sequence[Node]:
     if which == "all":
-        return deployment.nodes
+        return [node for node in deployment.nodes if not node.sentinel]
     if which == "primaries":
         return [node for node in deployment.nodes if roles[node.name] == "primary"]
     if which == "replicas":
         return [node for node in deployment.nodes if roles[node.name] == "replica"]
-    ids = {name: getattr(view, "id", "") for name, view in views.items()}
+    ids = {name: part.id for name, part in deployment.topology.parts(views).items() if name in answering_nodes(views)}
     refs = [which] if isinstance(which, str | int) else which
     names = await by_host_names(deployment, refs)
     found = [resolve_node(names.get(ref, ref), deployment.nodes, ids) for ref in refs]

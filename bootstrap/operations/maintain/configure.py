@@ -34,7 +34,6 @@ from valkey_bootstrap.operations.state.frame import Change, changing
 from valkey_bootstrap.operations.state.preview import Preview, Step
 from valkey_bootstrap.operations.state.table import Intent
 from valkey_bootstrap.planning.configuration import (
-    DEFAULT_SETTINGS,
     relies_on_snapshots,
     saves_every_write,
 )
@@ -48,7 +47,7 @@ from valkey_bootstrap.planning.settings import (
     usual_name,
     with_changes,
 )
-from valkey_bootstrap.planning.spec import RESERVED_SETTINGS, WARNED_SETTINGS
+from valkey_bootstrap.planning.spec import RESERVED_SETTINGS, warned_settings
 from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment, Managed, managed
@@ -85,10 +84,14 @@ class Settings:
 
 @dataclass(frozen=True, slots=True)
 class _Request:
-    """What the user asks for: the `given` values, and the defaults of the settings in `unset`."""
+    """What the user asks for: the `given` values, and the defaults of the settings in `unset`.
+
+    `own_defaults` are the values that this tool gives the servers instead of their defaults.
+    """
 
     given: Mapping[str, str]
     unset: tuple[str, ...]
+    own_defaults: Mapping[str, str]
 
     @property
     def keys(self) -> set[str]:
@@ -97,13 +100,13 @@ class _Request:
     @property
     def known_values(self) -> dict[str, str]:
         """The new values that are known beforehand: the given ones, and this tool's own defaults."""
-        defaults = {key: DEFAULT_SETTINGS[key] for key in self.unset if key in DEFAULT_SETTINGS}
+        defaults = {key: self.own_defaults[key] for key in self.unset if key in self.own_defaults}
         return {**defaults, **self.given}
 
     @property
     def unknown_defaults(self) -> set[str]:
         """The settings that get the servers' default, which this tool does not know."""
-        return set(self.unset) - DEFAULT_SETTINGS.keys()
+        return set(self.unset) - self.own_defaults.keys()
 
 
 @dataclass(frozen=True, slots=True)
@@ -156,7 +159,9 @@ async def _listed(cluster: Managed, state: ClusterState) -> Settings:
         running = clients.only(cluster.record.running)
         by_hand = await set_by_hand(cluster, state, running)
         users = await list_users(cluster, running)
-    configured = {key: _shown(key, value) for key, value in {**DEFAULT_SETTINGS, **cluster.spec.settings}.items()}
+    configured = {
+        key: _shown(key, value) for key, value in {**cluster.default_settings, **cluster.spec.settings}.items()
+    }
     return Settings(cluster.name, dict(sorted(configured.items())), by_hand, users)
 
 
@@ -172,7 +177,7 @@ async def configure(
 ) -> Settings:
     """Give all nodes these settings, take back those of `unset`, and record that."""
     own = _own(deployment)
-    request = _checked_request(own.name, given, unset)
+    request = _checked_request(own, given, unset)
     async with (
         changing(own, intent_to_set(request.given, request.unset), reporter) as change,
         change.cluster.clients() as clients,
@@ -186,9 +191,9 @@ async def configure(
         after = await _with_settings(before, settings)
         _refuse_appendonly_while_stopped(cluster, settings)
         await weigh(cluster, _new_settings(cluster, request), reporter, timeout=timeout)
-        _warn_of_risks(request, reporter)
+        _warn_of_risks(cluster, request, reporter)
         await warn_if_served(cluster, reporter)
-        if cluster.record.running:
+        if cluster.running_servers:
             await _change_running(before, after, request)
         else:
             await _change_stopped(before, after)
@@ -201,7 +206,7 @@ async def preview_configure(
 ) -> Preview:
     """Do those checks of `configure` that change nothing, and return the changes and the restarts."""
     own = _own(deployment)
-    request = _checked_request(own.name, given, unset)
+    request = _checked_request(own, given, unset)
     async with (
         changing(own, intent_to_set(request.given, request.unset), reporter, dry_run=True) as change,
         change.cluster.clients() as clients,
@@ -211,8 +216,8 @@ async def preview_configure(
         plan = await plan_with(cluster, settings=settings)
         _refuse_appendonly_while_stopped(cluster, settings)
         await weigh_running(cluster, _new_settings(cluster, request), reporter)
-        _warn_of_risks(request, reporter)
-        if not cluster.record.running:
+        _warn_of_risks(cluster, request, reporter)
+        if not cluster.running_servers:
             reporter.warn("no server runs, so none has checked the settings")
             return Preview(cluster.name, tuple(_setting_steps(request, {}, request.keys)))
         survey = await _survey_servers(cluster, clients, request)
@@ -256,10 +261,12 @@ async def _refuse_bad_values(survey: _Survey) -> None:
             raise _refusal(survey, reply)
 
 
-def _checked_request(cluster: str, given: Mapping[str, str], unset: Collection[str]) -> _Request:
+def _checked_request(cluster: Managed, given: Mapping[str, str], unset: Collection[str]) -> _Request:
     refuse_unwritable(given)
-    request = _Request({key: unquoted_value(key, value) for key, value in given.items()}, tuple(unset))
-    _refuse_keys(cluster, request)
+    request = _Request(
+        {key: unquoted_value(key, value) for key, value in given.items()}, tuple(unset), cluster.default_settings
+    )
+    _refuse_keys(cluster.name, request)
     return request
 
 
@@ -323,9 +330,10 @@ def _new_settings(cluster: Managed, request: _Request) -> NewSettings:
     return NewSettings(request.given, request.unset, cluster.spec.modules, as_command)
 
 
-def _warn_of_risks(request: _Request, reporter: Reporter) -> None:
-    for key in request.given.keys() & WARNED_SETTINGS.keys():
-        reporter.warn(f"{key} {request.given[key]} {WARNED_SETTINGS[key]}")
+def _warn_of_risks(cluster: Managed, request: _Request, reporter: Reporter) -> None:
+    risks = warned_settings(cluster.discovery.mode)
+    for key in request.given.keys() & risks.keys():
+        reporter.warn(f"{key} {request.given[key]} {risks[key]}")
 
 
 async def warn_if_served(cluster: Managed, reporter: Reporter) -> None:

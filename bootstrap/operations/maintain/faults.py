@@ -32,7 +32,7 @@ from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment, Managed, managed
 from valkey_bootstrap.reconcile.rules.promotion import owner_of
 from valkey_bootstrap.reconcile.rules.topology import current_layout
-from valkey_bootstrap.reconcile.rules.views import Views, answering_nodes
+from valkey_bootstrap.reconcile.rules.views import Views, answering_members, answering_nodes
 from valkey_bootstrap.runtimes.stored_state import BeforeFaults, FaultName, InjectedFault, StoredState
 
 COPY_SECONDS = 1.0
@@ -88,7 +88,7 @@ class FaultRequest:
 async def cause(deployment: Deployment, request: FaultRequest, reporter: Reporter) -> Fault:
     """Cause a fault, and wait for its effect if the request says so."""
     own = managed(deployment, f"{request.kind} them")
-    async with changing(own, Intent(request.kind), reporter) as change, change.cluster.clients() as all_clients:
+    async with changing(own, Intent(request.kind), reporter) as change, change.cluster.all_clients() as all_clients:
         cluster = change.cluster
         # Each poll would wait for the nodes that earlier faults have made silent.
         clients = all_clients.only(cluster.record.running - change.state.lost_nodes)
@@ -100,7 +100,7 @@ async def cause(deployment: Deployment, request: FaultRequest, reporter: Reporte
         victims = await _find_victims(cluster, request, clients)
         lost_primaries = victims.primaries if kind.loses_nodes else []
         if request.wait and lost_primaries:
-            steering.refuse_without_successor(victims)
+            steering.refuse_without_successor(cluster, victims)
         if kind.loses_nodes:
             await _warn_of_settings(victims, lost_primaries, clients, reporter)
 
@@ -126,13 +126,13 @@ def _refuse_unclear_nodes(cluster: Managed, request: FaultRequest) -> None:
         hint = "give --key KEY"
     else:
         clear = (has_key or has_nodes) and not (has_key and has_nodes)
-        hint = f"give --key KEY, or nodes: {listing([*cluster.addresses], 12)}"
+        hint = f"give --key KEY, or nodes: {listing(cluster.names, 12)}"
     if not clear:
         raise UsageError(f"`{request.kind}` does not know which node is meant", hint=hint)
 
 
 async def _find_victims(cluster: Managed, request: FaultRequest, clients: Clients) -> Victims:
-    answering = answering_nodes(await clients.poll_patiently())
+    answering = answering_members(await clients.poll_patiently())
     if request.key is not None:
         slot = key_slot(request.key)
         return Victims([owner_of(slot, answering)], slot, answering)
@@ -149,8 +149,9 @@ async def _find_victims(cluster: Managed, request: FaultRequest, clients: Client
 
 async def _warn_of_settings(victims: Victims, primaries: Sequence[str], clients: Clients, reporter: Reporter) -> None:
     """Warn of settings under which the cluster does not go on without these nodes."""
-    layout = current_layout(victims.all_views)
-    answering = clients.only(victims.all_views)
+    servers = answering_nodes(victims.all_views)
+    layout = current_layout(servers)
+    answering = clients.only(servers)
     await warn_of_refused_writes(replicas_left(layout, victims.names), "during this fault", answering, reporter)
     successors = {name for shard in layout.shards if shard.primary in primaries for name in shard.replicas}
     await warn_of_no_takeover(clients.only(successors.difference(victims.names)), reporter)
@@ -175,7 +176,7 @@ async def _secure_last_writes(name: str, victims: Victims, clients: Clients, pha
     last = await poll_until(clients.only(replicas), missing_writes, phase, COPY_SECONDS)
     confirmed = replicas.keys() - behind(last.views)
     # This also counts the replicas that do not answer.
-    has_replica = any(peer.primary == primary.id for peer in primary.peers.values())
+    has_replica = bool(replicas) or any(peer.primary == primary.id for peer in primary.peers.values())
     if has_replica and not confirmed:
         phase.reporter.warn(f"no replica of {name} has confirmed its last writes: they may be lost")
 
@@ -201,7 +202,7 @@ def _with_fault(stored: StoredState, fault: InjectedFault, victims: Victims) -> 
     """Return the state with one more fault, and with what `heal` has to restore."""
     before = stored.before_faults
     if not stored.faults:
-        shards = current_layout(victims.all_views).shards
+        shards = current_layout(answering_nodes(victims.all_views)).shards
         before = BeforeFaults({shard.primary: shard.replicas for shard in shards})
     if fault.kind == "hold-slot":
         assert victims.slot is not None, "it is refused without a key"

@@ -28,7 +28,7 @@ async def heal(deployment: Deployment, observer: Observer | None, *, timeout: fl
     own = managed(deployment, "heal them")
     reporter = Reporter(own.name, observer)
     await _return_held_slots(own, observer, timeout)
-    async with changing(own, Intent("heal"), reporter) as change, change.cluster.clients() as clients:
+    async with changing(own, Intent("heal"), reporter) as change, change.cluster.all_clients() as clients:
         cluster = change.cluster
         rolling = RollingRestart(change, cluster, await plan_again(cluster, reporter), clients, timeout)
         with reporter.phase("heal", "Healing", "Healed") as phase:

@@ -33,6 +33,7 @@ from valkey_bootstrap.operations.servers.unsaved_users import compare_users
 from valkey_bootstrap.operations.state.frame import Change, changing
 from valkey_bootstrap.operations.state.preview import Preview, Step
 from valkey_bootstrap.operations.state.table import Intent
+from valkey_bootstrap.operations.steering import steering_of
 from valkey_bootstrap.planning.configuration import ACL_FILE
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.spec import DEFAULT_USER
@@ -54,7 +55,9 @@ async def change_password(deployment: Deployment, password: str | None, reporter
         if change.cluster.spec.user is None:
             return await _set_first_password(change, password)
         await _add_password(change, plan, password)
-        return await with_stored_login(change.cluster)
+        cluster = await with_stored_login(change.cluster)
+        await steering_of(cluster).pass_on_login(plan, cluster, reporter)
+        return cluster
 
 
 async def preview_password(
@@ -136,6 +139,7 @@ async def retire_old_password(deployment: Deployment, reporter: Reporter) -> Man
                 await runtime.store_secrets(name, {OLD_PASSWORD_FILE: b""})
                 await write_configuration(plan, cluster, clients)
                 await change.record(replace(change.stored, two_passwords=False))
+        await steering_of(cluster).pass_on_login(plan, cluster, reporter)
         return cluster
 
 
@@ -161,6 +165,7 @@ async def _set_first_password(change: Change[Managed], password: str | None) -> 
             await runtime.amend(plan)
             cluster = await with_stored_login(await cluster.refreshed())
             await write_configuration(plan, cluster, clients)
+    await steering_of(cluster).pass_on_login(plan, cluster, change.reporter)
     change.reporter.warn("new connections need the password from now on")
     return cluster
 

@@ -36,9 +36,9 @@ from valkey_bootstrap.reconcile.deployment import Deployment, Managed, managed
 from valkey_bootstrap.reconcile.rules.agreement import DoubtKind
 from valkey_bootstrap.reconcile.rules.promotion import best_replica, promoted
 from valkey_bootstrap.reconcile.rules.topology import current_layout, lost_nodes
-from valkey_bootstrap.reconcile.rules.views import Silent, View, Views, answering_nodes
+from valkey_bootstrap.reconcile.rules.views import Silent, View, Views, answering_members, answering_nodes
 
-_PASSING: tuple[DoubtKind, ...] = ("belief", "replication", "hidden", "link", "flag", "state")
+_PASSING: tuple[DoubtKind, ...] = ("belief", "replication", "hidden", "link", "flag", "state", "files", "sentinel")
 """The doubts that a restart or a hand-over causes for a moment. A killed command may have left them."""
 
 
@@ -46,7 +46,7 @@ async def restart(deployment: Deployment, refs: Sequence[str | int], reporter: R
     """Restart all servers of a cluster, or those of `refs`, which need not answer."""
     async with (
         changing(managed(deployment), Intent("restart"), reporter) as change,
-        change.cluster.clients() as clients,
+        change.cluster.all_clients() as clients,
     ):
         cluster = change.cluster
         views = await clients.poll_patiently()
@@ -62,7 +62,7 @@ async def preview_restart(deployment: Deployment, refs: Sequence[str | int], rep
     """Do the checks of `restart`, and return what would happen to each node."""
     async with (
         changing(managed(deployment), Intent("restart"), reporter, dry_run=True) as change,
-        change.cluster.clients() as clients,
+        change.cluster.all_clients() as clients,
     ):
         cluster = change.cluster
         views = await clients.poll_patiently()
@@ -77,7 +77,7 @@ async def preview_restart(deployment: Deployment, refs: Sequence[str | int], rep
 
 async def _nodes_to_restart(cluster: Managed, refs: Sequence[str | int], views: Views) -> list[str]:
     named = [(await find_node(cluster, ref)).name for ref in refs]
-    names = list(dict.fromkeys(named or answering_nodes(views)))
+    names = list(dict.fromkeys(named or answering_members(views)))
     refuse_unhealthy(cluster, views, names)
     return names
 
@@ -88,7 +88,10 @@ def refuse_unhealthy(cluster: Managed, views: Views, names: Collection[str], *, 
     With `patient`, doubts that pass by themselves are no obstacle: `RollingRestart.run` waits for their end.
     """
     agreement = cluster.topology.agree(views)
-    silent = views.keys() - answering_nodes(views).keys()
+    if not cluster.discovery.has_slots:
+        # At any moment, a Sentinel may wait for a pong, or a replica may write its files.
+        patient = patient or agreement.only("hidden", "files")
+    silent = views.keys() - answering_members(views).keys()
     # A server that runs a script does not stop before the script ends.
     busy = any(_is_busy(views[name]) for name in names)
     if silent and silent <= set(names) and (patient or not busy):
@@ -120,7 +123,7 @@ def restart_order(names: Collection[str], views: Views) -> RestartOrder:
     A primary can hand over only while all nodes agree. So nodes that do not answer come first, and so do replicas
     that cannot follow a primary that answers. Those of a silent one may have the last copy of its keys.
     """
-    nodes = answering_nodes(views)
+    nodes = answering_members(views)
     ids = {view.id for view in nodes.values()}
     stuck = {name for name, view in nodes.items() if view.link == "down" and view.primary in ids}
     working = {name: view.role for name, view in nodes.items() if name not in stuck}
@@ -141,11 +144,15 @@ def lone_primaries(plan: Plan, names: Collection[str], views: Views) -> list[str
     alone = [shard.primary for shard in shards if shard.slots and not shard.replicas and shard.primary in names]
     holding = [name for name in alone if name not in nodes or nodes[name].keys or nodes[name].functions]
     if holding and saves_nothing(plan.spec.settings):
+        hint = f"give up the keys: `valkey-bootstrap stop {plan.name}`, then `valkey-bootstrap start {plan.name}`"
+        if plan.spec.discovery.has_slots:
+            hint = (
+                f"add a replica first: `valkey-bootstrap add-node -c {plan.name} --replica-of {holding[0]}`; or {hint}"
+            )
         raise Conflict(
             f"a restart would delete the keys of {listing(holding)}: there is no replica, and nothing on disk",
             code="data-loss",
-            hint=f"add a replica first: `valkey-bootstrap add-node -c {plan.name} --replica-of {holding[0]}`; or give "
-            f"up the keys: `valkey-bootstrap stop {plan.name}`, then `valkey-bootstrap start {plan.name}`",
+            hint=hint,
         )
     return alone
 
@@ -156,9 +163,11 @@ def restart_steps(plan: Plan, names: Collection[str], views: Views) -> tuple[Ste
     alone = lone_primaries(plan, names, views)
 
     def describe(name: str) -> str:
+        if name in alone and not plan.spec.discovery.has_slots:
+            return "restarts in place: it has no replica, so clients wait until it has loaded its data"
         if name in alone:
             return "restarts in place: it has no replica, so its slots are away for 2 s and the time to load its data"
-        if name in at_once or not answering_nodes(views)[name].slots:
+        if name in at_once or not answering_members(views)[name].slots:
             return "restarts"
         return f"hands over to {best_replica(name, views) or 'its replica'}, and restarts"
 
@@ -189,6 +198,10 @@ class RollingRestart:
     def reporter(self) -> Reporter:
         return self.change.reporter
 
+    @property
+    def _what_it_serves(self) -> str:
+        return "slots" if self.cluster.discovery.has_slots else "keys"
+
     async def check(self, names: Collection[str], views: Views) -> None:
         """Say before a server stops what would be lost or missing, such as keys, a password or a certificate."""
         runtime = self.cluster.runtime
@@ -198,11 +211,13 @@ class RollingRestart:
         await save_again(self.cluster, self.clients, self.reporter)
         alone = lone_primaries(self.plan, record.running.intersection(names), views)
         if len(alone) == 1:
-            self.reporter.warn(f"{listing(alone)} has no replica: its slots are not available during the restart")
+            self.reporter.warn(
+                f"{listing(alone)} has no replica: its {self._what_it_serves} are not available during the restart"
+            )
         elif alone:
             self.reporter.warn(f"{listing(alone)} have no replica: their slots are not available during the restart")
         await _warn_of_refused_writes(names, views, self.clients, self.reporter)
-        await load_secrets(self.plan, self.cluster, self.clients.only(record.running), starting=())
+        await load_secrets(self.plan, self.cluster, self.clients.only(self.cluster.running_servers), starting=())
 
     async def run(self, names: Collection[str]) -> Views:
         """Restart servers, and return the views of the last poll. A primary first hands over to its best replica."""
@@ -257,18 +272,23 @@ class RollingRestart:
         await self.cluster.runtime.amend(self.plan)
 
     async def _in_turn(self, name: str, tell: Tell) -> Views:
-        views = await self._hand_over(name, tell)
+        before = await self.clients.poll_patiently()
+        views = await self._hand_over(name, before, tell)
         # Clients may have written the first keys meanwhile.
         alone = lone_primaries(self.plan, [name], views)
         began = anyio.current_time()
         views = await self._restart([name], tell)
         if alone:
-            self.reporter.warn(f"the slots of {name} were not available for {anyio.current_time() - began:.1f} s")
+            self.reporter.warn(
+                f"the {self._what_it_serves} of {name} were not available for {anyio.current_time() - began:.1f} s"
+            )
+        nodes = answering_nodes(before)
+        if steering_of(self.cluster).returns_the_lead and name in nodes and nodes[name].slots:
+            return await self.reach(current_layout(nodes), tell)
         return views
 
-    async def _hand_over(self, name: str, tell: Tell) -> Views:
+    async def _hand_over(self, name: str, views: Views, tell: Tell) -> Views:
         """Let the best replica take over, if this node has slots and a replica. Return the views of the last poll."""
-        views = await self.clients.poll_patiently()
         nodes = answering_nodes(views)
         if name not in nodes or not nodes[name].slots:
             return views

@@ -42,6 +42,7 @@ from valkey_bootstrap.operations.servers.unsaved_users import (
 from valkey_bootstrap.operations.state.frame import Change, changing
 from valkey_bootstrap.operations.state.preview import Preview, Step
 from valkey_bootstrap.operations.state.table import Intent
+from valkey_bootstrap.operations.steering import steering_of
 from valkey_bootstrap.planning.configuration import ACL_FILE, CONFIG_FILE
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.spec import DEFAULT_USER
@@ -80,7 +81,7 @@ async def preview_users(deployment: Deployment, acl: str, user: str | None, repo
     async with changing(own, Intent("set --acl-file"), reporter, dry_run=True) as change:
         cluster = change.cluster
         _check_new_user(cluster, user)
-        if not cluster.record.running:
+        if not cluster.running_servers:
             message = f'no server of "{cluster.name}" runs, and only a server can check the users'
             raise Conflict(message, code="not-running", hint=f"start them first: {cluster.command('start')}")
         async with cluster.clients() as clients:
@@ -117,7 +118,7 @@ async def _with_a_running_server(change: Change[Managed], timeout: float) -> Asy
     plan = await plan_again(cluster, change.reporter)
     async with cluster.clients() as clients:
         restart = RollingRestart(change, cluster, plan, clients, timeout)
-        if cluster.record.running:
+        if cluster.running_servers:
             yield restart
             return
         name = (plan.replicas or plan.primaries)[0].name
@@ -148,7 +149,7 @@ async def _replace_users(restart: RollingRestart, acl: str, user: str) -> None:
     await cluster.runtime.store_secrets(cluster.name, {LOST_USERS_FILE: b""})
     await warn_of_replaced_users(cluster, compared, wanted, change.reporter)
 
-    total = plural(len(cluster.nodes), "node")
+    total = plural(len(cluster.addresses), "node")
     with change.reporter.phase("users", "Setting the users", f"Set {plural(len(wanted), 'user')} on {total}"):
         # 2. If the login changes, the old one stays valid until the record has the new one.
         if user != old_user:
@@ -166,6 +167,7 @@ async def _replace_users(restart: RollingRestart, acl: str, user: str) -> None:
             await give_users(running, wanted)
             await store_users(cluster, plan, running, written)
             await cluster.runtime.store_secrets(cluster.name, given_acl_mark(acl))
+    await steering_of(cluster).pass_on_login(plan, cluster, change.reporter)
     await _prove_login(replace(restart, cluster=cluster, plan=plan), switched=user != old_user)
 
 
@@ -182,7 +184,7 @@ async def _check_nodes(cluster: Managed, plan: Plan, running: Clients) -> None:
     """Raise an error if a node could not get the users. It would come back with its old ones."""
     await require_answers(cluster, running)
     await load_secrets(plan, cluster, running, starting=())
-    for name in sorted(cluster.record.with_files - cluster.record.running):
+    for name in sorted(cluster.record.with_files.intersection(cluster.addresses) - cluster.record.running):
         if not await cluster.runtime.read(cluster.name, name, CONFIG_FILE):
             hint = f"start it first: `valkey-bootstrap start {cluster.name} --node {name}`"
             raise Conflict(f"the files of {name} cannot be changed while it is removed", code="not-running", hint=hint)
@@ -225,7 +227,7 @@ async def _prove_login(restart: RollingRestart, *, switched: bool) -> None:
 async def store_users(cluster: Managed, plan: Plan, running: Clients, users: Users) -> None:
     """Make these the users that all nodes start with, also stopped and new ones."""
     files = {ACL_FILE: file_with(users)}
-    nodes = cluster.record.with_files | cluster.record.running
+    nodes = (cluster.record.with_files | cluster.record.running).intersection(cluster.addresses)
     await together(partial(cluster.runtime.put, cluster.name, name, files) for name in nodes)
     # Only now may a configuration name the file.
     await write_configuration(plan, cluster, running, also=nodes)
@@ -235,7 +237,7 @@ async def keep_users(deployment: Deployment, ref: str | int | None, reporter: Re
     """Store the users that all running nodes agree on. With `ref`, give all nodes the users of this node."""
     async with changing(_own(deployment), Intent("set --keep-users"), reporter) as change:
         cluster = change.cluster
-        if not cluster.record.running:
+        if not cluster.running_servers:
             raise await _nothing_runs(cluster)
         plan = await plan_again(cluster, reporter)
         async with cluster.clients() as clients:
@@ -247,7 +249,7 @@ async def keep_users(deployment: Deployment, ref: str | int | None, reporter: Re
             if ref is None:
                 users = await _agreed_users(cluster, compared, reporter)
             await _check_own_user(cluster, running, model)
-            done = f"Stored {plural(len(users), 'user')} for {plural(len(cluster.nodes), 'node')}"
+            done = f"Stored {plural(len(users), 'user')} for {plural(len(cluster.addresses), 'node')}"
             with reporter.phase("users", "Storing the users", done):
                 if ref is not None:
                     await give_users(running, model.present)
@@ -259,7 +261,7 @@ async def preview_keep_users(deployment: Deployment, ref: str | int | None, repo
     """Do the checks of `keep_users`, and return how the stored users would change."""
     async with changing(_own(deployment), Intent("set --keep-users"), reporter, dry_run=True) as change:
         cluster = change.cluster
-        if not cluster.record.running:
+        if not cluster.running_servers:
             raise await _nothing_runs(cluster)
         async with cluster.clients() as clients:
             running = clients.only(cluster.record.running)

@@ -15,6 +15,7 @@ from valkey_bootstrap.operations.security.open_nodes import find_open_nodes, ope
 from valkey_bootstrap.operations.state.cluster_state import ClusterState, loading_advice, read_state
 from valkey_bootstrap.operations.state.fault_kinds import describe_fault
 from valkey_bootstrap.planning.addressing import NodeAddresses
+from valkey_bootstrap.planning.modes import Discovery
 from valkey_bootstrap.planning.plan import FORMAT_VERSION, Node, Role
 from valkey_bootstrap.planning.slots import SlotRange, common
 from valkey_bootstrap.planning.text import listing
@@ -27,7 +28,15 @@ from valkey_bootstrap.reconcile.rules.agreement import Agreement, Doubt, summari
 from valkey_bootstrap.reconcile.rules.pace import left_by_command
 from valkey_bootstrap.reconcile.rules.placeholder import never_met
 from valkey_bootstrap.reconcile.rules.verdict import Gap
-from valkey_bootstrap.reconcile.rules.views import STOPPED, NodeView, Silent, View, Views, answering_nodes
+from valkey_bootstrap.reconcile.rules.views import (
+    STOPPED,
+    NodeView,
+    Silent,
+    View,
+    Views,
+    answering_members,
+    answering_nodes,
+)
 from valkey_bootstrap.reconcile.topologies.base import Part
 from valkey_bootstrap.reconcile.tuning import DEFAULTS, read_settings
 
@@ -67,6 +76,11 @@ class NodeStatus:
     health: str
     server: str = ""
 
+    @property
+    def sentinel(self) -> bool:
+        """Whether it is a Sentinel."""
+        return self.role == "sentinel"
+
     def as_dict(self) -> dict[str, Any]:
         """Return the JSON form."""
         return {
@@ -103,6 +117,7 @@ class Status(LoginFields):
     ``faults`` describes those that were caused on purpose, and are not healed yet.
 
     ``unprotected`` warns that a cluster with a password lets clients in without one. It is "" otherwise.
+    ``discovery`` has the mode of the servers, and the name by which Sentinels know the primary.
     """
 
     name: str
@@ -116,6 +131,15 @@ class Status(LoginFields):
     successors: Mapping[str, str] = field(default_factory=dict, hash=False)
     faults: tuple[str, ...] = ()
     unprotected: str = ""
+    discovery: Discovery = field(default_factory=Discovery, repr=False)
+
+    @property
+    def primary(self) -> NodeStatus | None:
+        """The server that leads a deployment without cluster mode. None for a cluster, and if no primary answers."""
+        layout = self.agreement.layout
+        if self.discovery.has_slots or layout is None:
+            return None
+        return next(node for node in self.nodes if node.name == layout.shards[0].primary)
 
     @property
     def healthy(self) -> bool:
@@ -145,6 +169,7 @@ class Status(LoginFields):
             "format_version": FORMAT_VERSION,
             "name": self.name,
             "runtime": self.runtime,
+            **self.discovery.as_dict(),
             "health": "ok" if self.healthy else "not ok",
             "serving": not self.unserved,
             "login": login,
@@ -161,7 +186,7 @@ class Status(LoginFields):
 
 async def read_status(deployment: Deployment) -> Status:
     """Ask every node for its state, and change nothing. A node that does not answer raises no error."""
-    async with deployment.clients() as clients:
+    async with deployment.all_clients() as clients:
         views = await clients.poll()
         before: Views = {}
         if deployment.topology.is_changing(views):
@@ -206,6 +231,9 @@ async def interrupted_formation(deployment: Deployment, clients: Clients, views:
     The nodes show it: they have never met, or still have temporary settings. `views` are from the last poll.
     """
     found = await interrupted(deployment, clients)
+    if not deployment.discovery.has_slots:
+        # These nodes neither meet nor get temporary settings.
+        return found.command if found.recorded else ""
     if found.recorded or (deployment.runtime is not None and never_met(views)):
         return found.command
     asked = found.settings.keys() & answering_nodes(views).keys()
@@ -218,7 +246,7 @@ async def interrupted_formation(deployment: Deployment, clients: Clients, views:
 async def require_answers(deployment: Deployment, clients: Clients) -> Views:
     """Return the views of these nodes. Raises `Conflict` if one of them does not answer."""
     views = await clients.poll_patiently()
-    if views.keys() != answering_nodes(views).keys():
+    if views.keys() != answering_members(views).keys():
         raise not_healthy(deployment, deployment.topology.agree(views), len(views))
     return views
 
@@ -288,6 +316,7 @@ def make_status(
         unserved=topology.unserved(views, refusals or {}, before),
         successors=dict(_successors(deployment, answering_nodes(views))),
         faults=tuple(map(describe_fault, state.stored.faults)),
+        discovery=deployment.discovery,
     )
 
 
@@ -321,7 +350,7 @@ def _successors(deployment: Deployment, nodes: Mapping[str, NodeView]) -> Iterat
         if planned.name in nodes:
             continue
         for name, view in nodes.items():
-            if common(view.slots, planned.slots):
+            if common(view.slots, planned.served_slots):
                 yield planned.name, name
 
 

@@ -86,6 +86,8 @@ class _Suspicion:
             # The polls of `wait_healthy` report a cluster that cannot be asked.
             with suppress(Unreachable, RuntimeUnavailable):
                 deployment = await find()
+                if not deployment.discovery.has_slots:
+                    continue
                 async with deployment.clients() as clients:
                     self.findings = await lasting_findings(deployment, clients)
                 for finding in self.findings:
@@ -102,6 +104,8 @@ def _cause(finding: Finding) -> str:
 def _timed_out(last: _Poll, findings: Sequence[Finding], *, timeout: float, serving: bool) -> NotConverged:
     """Return the error for the deadline: what the last poll missed, and the causes that were found for it."""
     state = "clients cannot write to all slots" if serving else "the cluster is not healthy"
+    if serving and last.status is not None and not last.status.discovery.has_slots:
+        state = "clients cannot write"
     message = f"{state} after {timeout:g} s: {last.missing}"
     nodes = dict(last.nodes)
     # A node that has recovered since then does not have its cause any more.
@@ -147,7 +151,7 @@ async def _poll(find: Callable[[], Awaitable[Deployment]], nodes: int | None, *,
             return _Poll(error.message)
         return _Poll(error.message, refusal=error)
     state = await read_state(deployment)
-    async with deployment.clients() as clients:
+    async with deployment.all_clients() as clients:
         views = await clients.poll()
         if not answering_nodes(views):
             views = await with_stopped(deployment, views)
@@ -164,7 +168,7 @@ async def _poll(find: Callable[[], Awaitable[Deployment]], nodes: int | None, *,
 
     found = len(deployment.nodes)
     lacking = []
-    if nodes not in (None, found):
+    if nodes not in (None, found, len(deployment.addresses)):
         lacking.append(f"{found} of {nodes} nodes found")
     if serving:
         lacking.append(status.unserved)

@@ -27,7 +27,7 @@ from valkey_bootstrap.reconcile.rules.commands import Command
 from valkey_bootstrap.reconcile.rules.history import History, Incident
 from valkey_bootstrap.reconcile.rules.migrations import Migration, read_migrations
 from valkey_bootstrap.reconcile.rules.open_slots import openings
-from valkey_bootstrap.reconcile.rules.views import NodeView, View, answering_nodes, parse_info
+from valkey_bootstrap.reconcile.rules.views import NodeView, View, answering_members, answering_nodes, parse_info
 
 PAUSE_SECONDS = 0.2
 LOOKUP_SECONDS = 2.0
@@ -70,9 +70,9 @@ class Sample:
 async def watch(find: Callable[[], Awaitable[Deployment]], report: Callable[[Sample], None]) -> NoReturn:
     """Report a sample several times a second. `find` returns the cluster with the nodes that it has now."""
     cluster = await find()
-    history = History()
+    history = History(served=cluster.discovery.served)
     while True:
-        async with cluster.clients() as clients:
+        async with cluster.all_clients() as clients:
             views = {**await with_stopped(cluster, await clients.poll())}
             watcher = _Watcher(cluster, await read_state(cluster), clients, history, views)
             async with beside(watcher.poll_silent), beside(partial(watcher.poll_answering, report)):
@@ -101,7 +101,7 @@ class _Watcher:
 
     async def poll_silent(self) -> NoReturn:
         while True:
-            silent = self.clients.only(self.views.keys() - answering_nodes(self.views).keys())
+            silent = self.clients.only(self.views.keys() - answering_members(self.views).keys())
             self.views |= await with_stopped(self.cluster, await silent.poll())
             await anyio.sleep(2 * PAUSE_SECONDS)
 
@@ -111,7 +111,7 @@ class _Watcher:
         before = dict(self.views)
         while True:
             began = time.time()
-            answering = self.clients.only(answering_nodes(self.views))
+            answering = self.clients.only(answering_members(self.views))
             self.views |= await answering.poll()
             views = dict(self.views)
             nodes = answering_nodes(views)
@@ -163,7 +163,7 @@ async def _read_work(
 
     def ask(name: str) -> Awaitable[Sequence[Reply]]:
         commands: list[Command] = [("INFO", "memory", "commandstats")]
-        if moves_ranges(nodes[name].flavor, nodes[name].version):
+        if nodes[name].cluster_mode and moves_ranges(nodes[name].flavor, nodes[name].version):
             commands.append(("CLUSTER", "GETSLOTMIGRATIONS"))
         return clients.run(name, *commands)
 
@@ -183,7 +183,7 @@ def _count_moving_slots(
     """Return source and target -> the number of slots that move, one by one or in ranges. `migrations` are by node."""
     names_by_id = {view.id: name for name, view in nodes.items()}
     moving: Counter[tuple[str, str]] = Counter()
-    for opening in openings(nodes):
+    for opening in openings({name: view for name, view in nodes.items() if view.open_slots}):
         if opening.direction == "migrating":
             moving[opening.node, names_by_id.get(opening.other, "?")] += 1
     for name, jobs in migrations.items():

@@ -20,14 +20,16 @@ async def find_open_nodes(cluster: Deployment, views: Views) -> tuple[str, ...]:
     if not login.password:
         return ()
     anonymous = cluster.access.with_login(replace(login, user=None, password=None))
-    addresses = {name: cluster.addresses[name] for name, view in views.items() if _is_tried(cluster, view)}
+    addresses = {name: where for name, where in cluster.addresses.items() if _is_tried(cluster, views.get(name))}
     async with open_clients(anonymous.connect, addresses) as clients:
         # A node that asks for a login causes an error here.
         replies, _ = await run_per_node(clients.names, lambda name: clients.run(name, ("PING",)))
     return tuple(name for name in addresses if name in replies and _is_let_in(replies[name][0]))
 
 
-def _is_tried(cluster: Deployment, view: View) -> bool:
+def _is_tried(cluster: Deployment, view: View | None) -> bool:
+    if view is None:
+        return False
     # A server refuses a password for a default user who needs none. For external servers, that may be a wrong flag.
     return not isinstance(view, Silent) or (view.code == "login" and cluster.runtime is not None)
 
@@ -38,7 +40,7 @@ def _is_let_in(reply: object) -> bool:
 
 
 def open_text(cluster: Deployment, nodes: Collection[str]) -> str:
-    where = "every node" if len(nodes) == len(cluster.nodes) else listing(list(nodes), 3)
+    where = "every node" if len(nodes) == len(cluster.addresses) else listing(list(nodes), 3)
     return f"anyone can connect to {where} without a password, as the user default"
 
 

@@ -23,11 +23,14 @@ from valkey_bootstrap.planning.configuration import (
     CERTIFICATE_FILE,
     CONFIG_FILE,
     KEY_FILE,
+    SENTINEL_FILE,
     ConfigLine,
     render_config,
+    role_lines,
 )
 from valkey_bootstrap.planning.plan import Plan, PlannedNode
 from valkey_bootstrap.planning.secret_values import SecretValues
+from valkey_bootstrap.planning.sentinel_file import Lead, sentinel_lines
 from valkey_bootstrap.planning.spec import DEFAULT_USER, PASSWORD_VARIABLE, ClusterSpec
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Access, Managed
@@ -141,14 +144,39 @@ def has_new_certificate(secrets: Secrets, stored: Secrets) -> bool:
     return any(secrets.files.get(name) != stored.files.get(name) for name in (CA_FILE, CERTIFICATE_FILE, KEY_FILE))
 
 
-def server_files(node: PlannedNode, user: str | None, secrets: Secrets) -> Mapping[str, bytes]:
-    """Return the configuration file of a server, and the files that it refers to: name -> content."""
+def server_files(
+    node: PlannedNode, user: str | None, secrets: Secrets, role: Sequence[ConfigLine] = ()
+) -> Mapping[str, bytes]:
+    """Return the configuration file of a server, and the files that it refers to: name -> content.
+
+    `role` has the line that makes a server without cluster mode a replica.
+    """
     revealed = SecretValues.of(secrets.files).reveal_node(node)
-    files = {CONFIG_FILE: render_config(revealed, tuple(_login_lines(user, secrets.files)))}
+    files = {CONFIG_FILE: render_config(revealed, (*role, *_login_lines(user, secrets.files)))}
     if ACL_FILE in secrets.files:
         files[ACL_FILE] = secrets.files[ACL_FILE]
     files.update(certificate_files(node.name, secrets))
     return files
+
+
+def sentinel_files(node: PlannedNode, plan: Plan, lead: Lead, secrets: Secrets) -> Mapping[str, bytes]:
+    """Return the configuration file of a Sentinel, and the files that it refers to: name -> content."""
+    revealed = SecretValues.of(secrets.files).reveal_node(node)
+    lines = (*sentinel_lines(plan, node, lead), *_sentinel_login_lines(plan.spec, secrets.files))
+    return {SENTINEL_FILE: render_config(revealed, lines), **certificate_files(node.name, secrets)}
+
+
+def _sentinel_login_lines(spec: ClusterSpec, files: Mapping[str, bytes]) -> Iterator[ConfigLine]:
+    if spec.user is None:
+        return
+    name = spec.discovery.primary_name
+    password = _text(files, PASSWORD_FILE)
+    if spec.user != DEFAULT_USER:
+        yield ("sentinel", "auth-user", name, spec.user)
+    yield ("sentinel", "auth-pass", name, password)
+    if spec.sentinel_auth:
+        yield ("user", DEFAULT_USER, *Rules.of_administrator(_accepted_passwords(files)).words)
+        yield ("sentinel", "sentinel-pass", password)
 
 
 def _login_lines(user: str | None, files: Mapping[str, bytes]) -> Iterator[ConfigLine]:
@@ -193,7 +221,7 @@ async def with_saved_users(secrets: Secrets, cluster: Managed) -> Secrets:
     The stored file may be outdated, after `ACL SAVE` or after a command of another user of the container engine.
     """
     record = cluster.record
-    source = min(record.running or record.with_files, default=None)
+    source = min(cluster.running_servers or record.with_files.intersection(cluster.addresses), default=None)
     if source is None:
         return secrets
     content = await cluster.runtime.read(cluster.name, source, ACL_FILE)
@@ -334,9 +362,16 @@ async def load_secrets(plan: Plan, cluster: Managed, running: Clients, *, starti
 async def write_configuration(plan: Plan, cluster: Managed, running: Clients, *, also: Collection[str] = ()) -> None:
     """Bring the configuration files of running servers up to date. Docker's own commands start containers with them."""
     secrets = await load_secrets(plan, cluster, running, starting=())
-    files = {node.name: server_files(node, plan.spec.user, secrets)[CONFIG_FILE] for node in plan.nodes}
+
+    async def write(node: PlannedNode) -> None:
+        role: Sequence[ConfigLine] = ()
+        if not node.in_cluster_mode:
+            role = role_lines(await cluster.runtime.read(plan.name, node.name, CONFIG_FILE))
+        content = server_files(node, plan.spec.user, secrets, role)[CONFIG_FILE]
+        await cluster.runtime.put(plan.name, node.name, {CONFIG_FILE: content})
+
     names = {*running.names, *also}
-    await together(partial(cluster.runtime.put, plan.name, name, {CONFIG_FILE: files[name]}) for name in names)
+    await together(partial(write, node) for node in plan.servers if node.name in names)
 
 
 def newest_of_two_passwords(stored: Secrets) -> str | None:

@@ -75,7 +75,9 @@ async def refuse_deleted_files(record: Record, clients: Clients) -> None:
     its log, which no other server has. In containers, this cannot happen.
     """
     gone = [node.name for node in record.nodes if record.folder and node.name in record.empty - record.running]
-    answers, _ = await run_per_node(gone, lambda name: clients.run(name, ("CONFIG", "GET", "logfile")))
+    answers, _ = await run_per_node(
+        clients.only(gone).names, lambda name: clients.run(name, ("CONFIG", "GET", "logfile"))
+    )
     lost = [name for name, [answer] in answers.items() if f"/{record.name}/{name}/" in str(answer)]
     if lost:
         raise Conflict(
@@ -89,7 +91,7 @@ async def save_again(cluster: Managed, clients: Clients, reporter: Reporter) -> 
     """Let running servers whose data files were deleted write them again, before a server stops."""
     record = cluster.record
     await refuse_deleted_files(record, clients)
-    deleted = await without_data(cluster.runtime, record, record.running)
+    deleted = await without_data(cluster.runtime, record, cluster.running_servers)
     if not deleted:
         return
     try:

@@ -68,10 +68,10 @@ async def _death_error(
     causes = await causes_of_death(runtime, plan.name, [first.name])
     cause, explanation = causes[first.name]
     if cause == "port-taken":
-        return PortTaken(
-            f"another process has taken port {first.port} of {first.name}, or its bus port",
-            ports={first.port: "another process"},
-        )
+        message = f"another process has taken port {first.port} of {first.name}"
+        if first.in_cluster_mode:
+            message += ", or its bus port"
+        return PortTaken(message, ports={first.port: "another process"})
     about_others = ""
     if others:
         about_others = f"; {plural(len(others), 'more server')} stopped, too"

@@ -41,11 +41,14 @@ async def renew(formation: Formation, record: Record, runtime: Runtime, secrets:
         async with open_clients(connect, formation.clients.addresses) as clients:
             for name, files in renewed.items():
                 await runtime.put(plan.name, name, files)
-                if not await _reload_certificate(name, clients):
-                    # The server is stopped here, and uses the new certificate when it is started again.
+                # A Sentinel has no `CONFIG SET`.
+                if name in clients.names:
+                    if await _reload_certificate(name, clients):
+                        continue
                     _refuse_loss(name, plan)
-                    left = formation.deadline.at - anyio.current_time()
-                    await runtime.control(plan.name, name, "stop", timeout=max(0, left))
+                # The node is stopped here, and uses the new certificate when it is started again.
+                left = formation.deadline.at - anyio.current_time()
+                await runtime.control(plan.name, name, "stop", timeout=max(0, left))
     return await record_of(plan.name, runtime) or record
 
 

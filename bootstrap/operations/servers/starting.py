@@ -15,7 +15,7 @@ from valkey_bootstrap.concurrency import run_per_node, together
 from valkey_bootstrap.doctor.rules.deaths import UNREADABLE_DATA
 from valkey_bootstrap.errors import Conflict, NodeFailed, NotConverged, PortTaken
 from valkey_bootstrap.events import PhaseReporter, Reporter
-from valkey_bootstrap.operations.forming.formation import Formation, hide
+from valkey_bootstrap.operations.forming.formation import Deadline, Formation, hide
 from valkey_bootstrap.operations.security.protection import load_secrets, server_files
 from valkey_bootstrap.operations.servers.keeping_keys import outrank, read_claims, refuse_deleted_files, without_data
 from valkey_bootstrap.operations.servers.liveness import causes_of_death, check_alive, log_excerpt
@@ -85,7 +85,12 @@ async def start_nodes(
 
     if not formation.fresh:
         await _resume_paused(runtime, plan.name, is_chosen)
-        await _await_listening(formation, [name for name in record.running if is_chosen(name)])
+        await await_listening(
+            formation.clients,
+            formation.deadline,
+            formation.reporter,
+            [name for name in record.running if is_chosen(name)],
+        )
     if not disposable:
         await refuse_deleted_files(record, formation.clients)
     primaries_first = (*plan.primaries, *plan.replicas)
@@ -165,18 +170,18 @@ async def _with_latest_writes(
     return [node for node in returning if node.name not in outdated]
 
 
-async def _await_listening(formation: Formation, running: Collection[str]) -> None:
+async def await_listening(clients: Clients, deadline: Deadline, reporter: Reporter, running: Collection[str]) -> None:
     """Wait for servers that run, but do not listen yet: a killed command may have started them a moment ago.
 
     This raises no error. The steps that follow need these servers, and say what is wrong with them.
     """
-    with anyio.move_on_after(min(LISTEN_SECONDS, formation.deadline.at - anyio.current_time())):
-        starting = await _refusing_connections(formation.clients, running)
+    with anyio.move_on_after(min(LISTEN_SECONDS, deadline.at - anyio.current_time())):
+        starting = await _refusing_connections(clients, running)
         if starting:
-            formation.reporter.emit("note.made", message=f"waiting for {listing(starting, 3)} to accept connections")
+            reporter.emit("note.made", message=f"waiting for {listing(starting, 3)} to accept connections")
         while starting:
             await anyio.sleep(_PING_SECONDS)
-            starting = await _refusing_connections(formation.clients, starting)
+            starting = await _refusing_connections(clients, starting)
 
 
 async def _refusing_connections(clients: Clients, names: Collection[str]) -> list[str]:
@@ -318,7 +323,7 @@ async def _start_and_await(start: _Start) -> None:
         formation.reporter.emit("node.started", node=node.name, address=str(node.addresses.control), role=node.role)
 
     async def await_answer(node: PlannedNode) -> None:
-        while not await _answers(formation.clients, node.name):
+        while not await answers(formation.clients, node.name):
             await anyio.sleep(_PING_SECONDS)
         waiting.remove(node.name)
         if not waiting:
@@ -342,16 +347,16 @@ async def _start_and_await(start: _Start) -> None:
     with anyio.move_on_after(deadline.at - anyio.current_time()) as scope:
         await together([*(partial(bring_up, node) for node in start.nodes), watch_for_deaths])
     if scope.cancelled_caught:
-        raise await _no_answer(start, waiting)
+        raise await no_answer(start.runtime, plan.name, waiting, deadline)
     # Another server may have taken a port first, and have answered there. Then the planned server has died.
     await check_alive(plan, {node.name for node in start.nodes}, start.runtime, fresh=formation.fresh)
 
 
-async def _no_answer(start: _Start, late: Sequence[str]) -> NotConverged:
+async def no_answer(runtime: Runtime, cluster: str, late: Sequence[str], deadline: Deadline) -> NotConverged:
     """Return the error for servers that did not answer before the deadline. It shows the ends of their logs."""
-    logs = {name: await log_excerpt(start.runtime, start.formation.plan.name, name) for name in late}
+    logs = {name: await log_excerpt(runtime, cluster, name) for name in late}
     return NotConverged(
-        f"{plural(len(late), 'server')} did not answer within {start.formation.deadline.seconds:g} s",
+        f"{plural(len(late), 'server')} did not answer within {deadline.seconds:g} s",
         code="no-answer",
         nodes={name: log or "does not answer" for name, log in logs.items()},
         hint="allow more time with --timeout",
@@ -375,7 +380,8 @@ async def _take_first_steps(formation: Formation, node: PlannedNode) -> None:
             await run_steps(clients, formation.reporter, next_steps(Goal((node,)), views).steps)
 
 
-async def _answers(clients: Clients, name: str) -> bool:
+async def answers(clients: Clients, name: str) -> bool:
+    """Return whether a server that was started has loaded its data, and takes commands."""
     try:
         [reply] = await clients.run(name, ("PING",))
     except Unreachable as error:

@@ -13,7 +13,6 @@ from valkey_bootstrap.operations.state.cluster_state import ClusterState
 from valkey_bootstrap.operations.state.frame import Change
 from valkey_bootstrap.planning.configuration import (
     CONFIG_FILE,
-    DEFAULT_SETTINGS,
     relies_on_snapshots,
     saves_nothing,
 )
@@ -44,7 +43,7 @@ async def present_settings(
         NodeFailed: the command `needs_disk`, and a server had no room even for this small file.
     """
     runtime = cluster.runtime
-    configured = {*DEFAULT_SETTINGS, *cluster.spec.settings, *also}
+    configured = {*cluster.default_settings, *cluster.spec.settings, *also}
 
     async def read(name: str) -> dict[str, str]:
         values = await read_settings(name, clients, configured) or {}
@@ -68,7 +67,10 @@ async def outdated_nodes(
     if not keys:
         return []
     present = await present_settings(cluster, running, also=wanted)
-    differing = {name: set(map(usual_name, deviations(values, wanted))) for name, values in present.items()}
+    differing = {
+        name: set(map(usual_name, deviations(values, {**cluster.default_settings, **wanted})))
+        for name, values in present.items()
+    }
     asked = set(map(usual_name, keys))
     return [name for name in running.names if asked & differing.get(name, asked)]
 
@@ -77,7 +79,7 @@ async def set_by_hand(
     cluster: Managed, state: ClusterState, clients: Clients, *, needs_disk: bool = False
 ) -> dict[str, dict[str, str]]:
     """Return node name -> the values that it would lose. Those that a command of this tool has left do not count."""
-    configured = {**DEFAULT_SETTINGS, **cluster.spec.settings}
+    configured = {**cluster.default_settings, **cluster.spec.settings}
     found = {}
     for name, present in (await present_settings(cluster, clients, needs_disk=needs_disk)).items():
         explained = state.explained_settings(name)

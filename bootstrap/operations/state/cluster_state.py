@@ -99,7 +99,7 @@ async def _checked_against_nodes(stored: StoredState, cluster: Managed, clients:
         if not kind.silences:
             running -= silenced
         recovered = await kind.recovered(fault, running)
-        nodes = tuple(name for name in fault.nodes if name in cluster.addresses and name not in recovered)
+        nodes = tuple(name for name in fault.nodes if name in cluster.names and name not in recovered)
         if nodes:
             faults.append(replace(fault, nodes=nodes))
         if kind.silences:

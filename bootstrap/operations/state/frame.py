@@ -24,7 +24,14 @@ from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.state.cluster_state import ClusterState, describe_state, read_state
 from valkey_bootstrap.operations.state.fault_kinds import KINDS
 from valkey_bootstrap.operations.state.key_proof import KeyProof
-from valkey_bootstrap.operations.state.table import WITHOUT_KEY_PROOF, Admission, Condition, Intent, decide
+from valkey_bootstrap.operations.state.table import (
+    WITHOUT_KEY_PROOF,
+    Admission,
+    Condition,
+    Intent,
+    decide,
+    refuse_in_mode,
+)
 from valkey_bootstrap.reconcile.deployment import Deployment, Managed
 from valkey_bootstrap.runtimes.base import Runtime
 from valkey_bootstrap.runtimes.stored_state import InjectedFault, StoredState
@@ -138,6 +145,7 @@ async def admit(cluster: D, intent: Intent, reporter: Reporter, *, dry_run: bool
 
     The command ends with `Change.prove_keys`.
     """
+    refuse_in_mode(intent.row, cluster.name, cluster.discovery.mode)
     state = await read_state(cluster)
     change = Change(cluster, reporter, state, decide(intent, state.lasting))
     for warning in change.admission.warnings:
@@ -156,8 +164,7 @@ async def _record_checked_state(change: Change[D], cluster: Deployment) -> None:
         return
     outdated = change.stored != cluster.record.state or change.state.old_files
     # Containers may have been pruned with their parts of the record. These are planned again, and must not be lost.
-    whole = len(cluster.nodes) >= cluster.record.spec["nodes"]
-    if outdated and whole:
+    if outdated and len(cluster.nodes) >= cluster.spec.nodes + cluster.spec.sentinel_count:
         checked = replace(change.state, old_files=())
         await change.record(checked.stored)
         change.state = checked

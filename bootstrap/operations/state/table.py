@@ -10,7 +10,8 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from enum import Enum
 
-from valkey_bootstrap.errors import Conflict
+from valkey_bootstrap.errors import Conflict, UsageError
+from valkey_bootstrap.planning.modes import Mode
 
 
 class Condition(Enum):
@@ -96,6 +97,12 @@ TABLE: Mapping[str, tuple[Verdict, ...]] = {
 }
 # fmt: on
 
+ONLY_FOR_CLUSTERS = frozenset({
+    "scale", "remove-node --lose-data", "remove-node", "remove-node HOST:PORT", "add-node", "rebalance", "reshard",
+    "announce", "upgrade", "cut", "partition", "fill-memory", "hold-slot",
+})  # fmt: skip
+"""The rows that are refused in the modes ``standalone`` and ``sentinel``. All other rows hold in every mode."""
+
 WITHOUT_ROW: Mapping[str, str] = {
     "run": "is `create`, and then `delete`",
     "delete": "has to work in every state, also in one that cannot be read",
@@ -166,6 +173,13 @@ class Admission:
 def verdict_of(row: str, condition: Condition) -> Verdict:
     """Return one cell of `TABLE`."""
     return dict(zip(Condition, TABLE[row], strict=True))[condition]
+
+
+def refuse_in_mode(row: str, name: str, mode: Mode) -> None:
+    """Raise `UsageError` if the command of a row does not work in the mode of the deployment with this name."""
+    if mode != "cluster" and row in ONLY_FOR_CLUSTERS:
+        command, *_ = row.split()
+        raise UsageError(f'`{command}` is only for clusters, and "{name}" has --mode {mode}', code="only-for-clusters")
 
 
 def decide(intent: Intent, lasting: Iterable[Lasting]) -> Admission:

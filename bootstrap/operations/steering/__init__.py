@@ -11,8 +11,11 @@ from valkey_bootstrap.reconcile.deployment import Deployment, Managed
 
 
 def steering_of(deployment: Deployment) -> Steering:
-    del deployment
-    return ClusterSteering()
+    if deployment.discovery.has_slots:
+        return ClusterSteering()
+    from valkey_bootstrap.operations.steering.replicated import ReplicatedSteering
+
+    return ReplicatedSteering()
 
 
 async def stop_if_running(cluster: Managed, names: Sequence[str], reporter: Reporter) -> None:

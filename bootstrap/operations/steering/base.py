@@ -29,6 +29,9 @@ class Steering(Protocol):
     A `Formation` brings the plan, the connections to the servers, the reporter and the deadline.
     """
 
+    returns_the_lead: bool
+    """Whether a primary leads again after its restart, since clients may know only its address."""
+
     async def start_with_secrets(self, formation: Formation, record: Record, runtime: Runtime, secrets: Secrets) -> int:
         """Do what `start` does for all nodes, with secrets that may be new."""
 
@@ -71,10 +74,13 @@ class Steering(Protocol):
         `views` are from the last poll, None if servers were started since.
         """
 
+    async def pass_on_login(self, plan: Plan, cluster: Managed, reporter: Reporter) -> None:
+        """Give the stored login to the nodes that cannot take it while they run."""
+
     async def fail_over(self, change: Change[Deployment], ref: str | int, timeout: float) -> Status:
         """Promote a replica, or the best replica of a primary, which may be dead."""
 
-    def refuse_without_successor(self, victims: Victims) -> None:
+    def refuse_without_successor(self, cluster: Managed, victims: Victims) -> None:
         """Raise `Conflict` unless a replica can take over from each primary among the victims of a fault."""
 
     async def await_loss(

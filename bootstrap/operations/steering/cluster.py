@@ -31,6 +31,8 @@ from valkey_bootstrap.runtimes.base import Record, Runtime, Secrets
 class ClusterSteering:
     """See `Steering`."""
 
+    returns_the_lead = False
+
     async def start_with_secrets(self, formation: Formation, record: Record, runtime: Runtime, secrets: Secrets) -> int:
         files = partial(server_files, user=formation.plan.spec.user, secrets=secrets)
         return await start_nodes(formation, record, runtime, files)
@@ -85,14 +87,18 @@ class ClusterSteering:
         del cluster
         return await ClusterRepair(formation).run(views)
 
+    async def pass_on_login(self, plan: Plan, cluster: Managed, reporter: Reporter) -> None:
+        """Do nothing, since every node of a cluster takes `CONFIG SET`."""
+
     async def fail_over(self, change: Change[Deployment], ref: str | int, timeout: float) -> Status:
         from valkey_bootstrap.operations.steering.cluster_failover import fail_over
 
         return await fail_over(change, ref, timeout)
 
-    def refuse_without_successor(self, victims: Victims) -> None:
+    def refuse_without_successor(self, cluster: Managed, victims: Victims) -> None:
         from valkey_bootstrap.operations.steering.cluster_faults import refuse_without_successor
 
+        del cluster
         refuse_without_successor(victims.names, victims.all_views)
 
     async def await_loss(

@@ -38,10 +38,11 @@ class _Mistakes:
         return listing([f"line {self.first_lines[text]}: {text}" for text in in_order], _SHOWN_MISTAKES, separator="; ")
 
 
-async def check_script(commands: Commands, table: CommandTable, *, more_commands: bool) -> None:
+async def check_script(commands: Commands, table: CommandTable, *, more_commands: bool, has_slots: bool) -> None:
     """Raise `NodeFailed` for lines that a server would refuse, whatever data it has.
 
-    With `more_commands`, the servers get further commands meanwhile, so that unknown ones are no mistake.
+    With `more_commands`, the servers get further commands meanwhile, so that unknown ones are no mistake. A server
+    without `has_slots` takes any keys in one command.
     """
     mistakes = _Mistakes()
     examples = commands.outline.examples
@@ -50,7 +51,8 @@ async def check_script(commands: Commands, table: CommandTable, *, more_commands
         remaining = commands.script.lines()
         while lines := await in_thread(next_lines, remaining):
             _check_forms(lines, table, mistakes, more_commands=more_commands)
-            await _check_slots([line for line in lines if _needs_each_line(line, table)], table, mistakes)
+            if has_slots:
+                await _check_slots([line for line in lines if _needs_each_line(line, table)], table, mistakes)
     if mistakes.first_lines:
         message = f"`{commands.name}`, {mistakes.describe()}; nothing was loaded"
         raise NodeFailed(message, code="refused", hint=await _advice(mistakes, table))

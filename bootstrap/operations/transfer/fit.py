@@ -16,7 +16,12 @@ from valkey_bootstrap.planning.settings import plain_value
 from valkey_bootstrap.planning.site import ServerInfo
 from valkey_bootstrap.planning.text import MEGABYTE, listing, megabytes, plural
 
-LIMITS = {"cluster-databases": "1", "proto-max-bulk-len": "512mb", "client-query-buffer-limit": "1gb"}
+LIMITS = {
+    "cluster-databases": "1",
+    "databases": "16",
+    "proto-max-bulk-len": "512mb",
+    "client-query-buffer-limit": "1gb",
+}
 """The settings that decide whether data fits a cluster, with their defaults."""
 
 _COMMAND_OVERHEAD = 256
@@ -29,6 +34,7 @@ class Target(NamedTuple):
     server: ServerInfo
     settings: Mapping[str, str]
     has_modules: bool
+    cluster_mode: bool = True
 
     def limit(self, setting: str) -> int:
         return int(plain_value(self.settings.get(setting, LIMITS[setting])))
@@ -38,14 +44,21 @@ def refuse_unfit(data: Data, target: Target) -> None:
     """Raise `UsageError` if such a primary could not take all keys and commands."""
     for snapshot, contents in data.snapshots.items():
         _refuse_foreign_keys(snapshot, contents, target)
-        last = max(contents.keys, default=0)
-        if last >= target.limit("cluster-databases"):
-            hint = f"give it the setting cluster-databases={last + 1}, which needs Valkey 9"
-            raise snapshot.unusable(f"has keys in database {last}, which the cluster does not have", hint)
+        _refuse_database(snapshot, max(contents.keys, default=0), target)
         _refuse_large(snapshot, quote_name(contents.largest_name), contents.largest + DUMP_OVERHEAD, target)
     for commands in data.scripts:
         outline = commands.outline
         _refuse_large(commands.script, f"line {outline.largest_line}", outline.largest_word, target)
+
+
+def _refuse_database(snapshot: Snapshot, last: int, target: Target) -> None:
+    setting = "cluster-databases" if target.cluster_mode else "databases"
+    if last < target.limit(setting):
+        return
+    hint = f"give it the setting {setting}={last + 1}"
+    if target.cluster_mode:
+        hint += ", which needs Valkey 9"
+    raise snapshot.unusable(f"has keys in database {last}, which the cluster does not have", hint)
 
 
 def _refuse_large(file: MappedFile, where: str, size: int, target: Target) -> None:

@@ -155,7 +155,7 @@ async def _read_target(name: str, view: NodeView, clients: Clients) -> Target:
     has_modules = re.search("^module:name=(?!lua,)", str(modules), re.MULTILINE) is not None
     settings = await read_settings(name, clients, LIMITS) or {}
     server = ServerInfo(view.flavor, view.version, "", snapshot_format=view.snapshot_format)
-    return Target(server, settings, has_modules)
+    return Target(server, settings, has_modules, view.cluster_mode)
 
 
 async def fill(cluster: Deployment, data: Data, reporter: Reporter, options: LoadOptions) -> Loaded:
@@ -166,7 +166,7 @@ async def fill(cluster: Deployment, data: Data, reporter: Reporter, options: Loa
         filling = _Filling(cluster, primaries, await _command_table(primaries, data), reporter, options)
         if options.emptied is None:
             await filling.check(data)
-        if has_large_values(data):
+        if has_large_values(data) and cluster.discovery.has_slots:
             await stack.enter_async_context(without_failovers(cluster, clients, reporter))
         await filling.load(data)
         for name in await _wait_for_replicas(primaries, shards):
@@ -239,7 +239,9 @@ class _Filling:
             return
         used = {name for commands in data.scripts for name in commands.outline.commands}
         for commands in data.scripts:
-            await check_script(commands, self.table, more_commands=b"MODULE" in used)
+            await check_script(
+                commands, self.table, more_commands=b"MODULE" in used, has_slots=self.cluster.discovery.has_slots
+            )
         # Such lines may change the permissions.
         if b"ACL" not in used:
             await check_permissions(

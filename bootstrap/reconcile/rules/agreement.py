@@ -22,7 +22,7 @@ from valkey_bootstrap.reconcile.rules.views import HIDDEN, NO_NAME, NodeView, Pe
 
 DoubtKind = Literal[
     "silent", "mode", "identity", "unknown", "stranger", "flag", "link", "state",
-    "belief", "coverage", "open", "replication", "hidden", "address", "refusal", "forbidden",
+    "belief", "coverage", "open", "replication", "hidden", "address", "refusal", "forbidden", "files", "sentinel",
 ]  # fmt: skip
 
 FORBIDDEN_STATE = "does not allow the user to run `CLUSTER INFO`"

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
-from valkey_bootstrap.planning.slots import SlotRange, common, count
+from valkey_bootstrap.planning.slots import ALL_SLOTS, SlotRange, common, count
 from valkey_bootstrap.planning.usage import Usage
 from valkey_bootstrap.reconcile.rules.commands import Command
-from valkey_bootstrap.reconcile.rules.views import parse_info, parse_nodes
+from valkey_bootstrap.reconcile.rules.views import mode_of, parse_info, parse_nodes
 
 CENSUS_COMMANDS: tuple[Command, ...] = (
     ("INFO", "server", "clients", "memory", "persistence", "stats", "replication", "commandstats", "keyspace"),
@@ -59,15 +59,19 @@ Census = Mapping[str, Stock]
 """Node name -> its stock."""
 
 
-def read_stock(info_text: str, nodes_text: str) -> Stock | None:
-    """Parse the replies to `CENSUS_COMMANDS`. Return None while the server loads its keys.
+def read_stock(info_text: str, nodes_text: str | None) -> Stock | None:
+    """Parse the replies to `CENSUS_COMMANDS`. Return None while the server loads its keys, or hides its slots.
+
+    `nodes_text` is None if the server has refused `CLUSTER NODES`, as one without cluster mode does.
 
     Raises:
         ValueError: a reply is not in the documented form.
     """
     info = parse_info(info_text)
-    if info.get("loading") == "1":
+    is_plain = mode_of(info) == "standalone"
+    if info.get("loading") == "1" or (nodes_text is None and not is_plain):
         return None
+    slots = ALL_SLOTS if nodes_text is None else _slots_of_shard(nodes_text)
 
     def number(name: str) -> int:
         return int(info.get(name, 0))
@@ -97,7 +101,7 @@ def read_stock(info_text: str, nodes_text: str) -> Stock | None:
     }
     return Stock(
         run=info.get("run_id", ""),
-        slots=_slots_of_shard(nodes_text) if synced else (),
+        slots=slots if synced else (),
         usage=usage,
         lasting_keys=max(0, usage.keys - may_expire),
         limit=number("maxmemory"),

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 
 from valkey_bootstrap.planning.slots import expand
 from valkey_bootstrap.planning.text import plural
-from valkey_bootstrap.reconcile.rules.views import NodeView, Views, answering_nodes
+from valkey_bootstrap.reconcile.rules.views import NodeView, Views, answering_members
 
 KEPT = 100
 """How many incidents a history keeps."""
@@ -39,6 +39,7 @@ class History:
     """Collects the incidents that a series of polls shows, the oldest first."""
 
     incidents: list[Incident] = field(default_factory=list)
+    served: str = "all slots are served"
     _members: frozenset[str] | None = None
     _last: dict[str, NodeView] = field(default_factory=dict)
     _silent: dict[str, Incident] = field(default_factory=dict)
@@ -48,7 +49,7 @@ class History:
 
     def add(self, at: float, views: Views, *, serving: bool) -> None:
         """Note what has changed since the last poll, which began at `at`."""
-        nodes = answering_nodes(views)
+        nodes = answering_members(views)
         if self._members is not None:
             self._note_members(at, views, self._members)
             self._note_serving(at, serving=serving)
@@ -64,7 +65,7 @@ class History:
         return self.incidents[-1]
 
     def _note_members(self, at: float, views: Views, members: frozenset[str]) -> None:
-        nodes = answering_nodes(views)
+        nodes = answering_members(views)
         for name in sorted(members - views.keys()):
             self._tell(at, f"{name} left the cluster")
             self._silent.pop(name, None)
@@ -84,7 +85,7 @@ class History:
         if not serving and self._unserved_since is None:
             self._unserved_since = at
         elif serving and self._unserved_since is not None:
-            self._tell(at, f"all slots are served again after {at - self._unserved_since:.1f} s")
+            self._tell(at, f"{self.served} again after {at - self._unserved_since:.1f} s")
             self._unserved_since = None
 
     def _note_slots(self, at: float, name: str, nodes: Mapping[str, NodeView]) -> None:

@@ -97,6 +97,11 @@ class NodeView:
         return self.cluster_mode
 
     @property
+    def has_keys(self) -> bool:
+        """Whether it is a member that can have keys. A Sentinel cannot."""
+        return self.is_member
+
+    @property
     def role(self) -> Role:
         return self.myself.role
 
@@ -182,7 +187,12 @@ Views = Mapping[str, View]
 
 
 def answering_nodes(views: Views) -> dict[str, NodeView]:
-    """Return the nodes that answered, and run in the right mode."""
+    """Return the servers that answered, and run in the right mode. Sentinels are left out."""
+    return {name: view for name, view in views.items() if isinstance(view, NodeView) and view.has_keys}
+
+
+def answering_members(views: Views) -> dict[str, NodeView]:
+    """Return the `answering_nodes`, and the Sentinels that answered."""
     return {name: view for name, view in views.items() if isinstance(view, NodeView) and view.is_member}
 
 
@@ -288,10 +298,10 @@ def parse_functions(reply: object) -> tuple[str, ...]:
     """Return the library names in a reply to FUNCTION LIST: flat name-value lists or maps. An error gives none."""
     if not isinstance(reply, list):
         return ()
-    return tuple(str(_as_map(library).get("library_name", "?")) for library in reply)
+    return tuple(str(as_map(library).get("library_name", "?")) for library in reply)
 
 
-def _as_map(reply: object) -> Mapping[str, object]:
+def as_map(reply: object) -> Mapping[str, object]:
     """Return a map as it is, and a flat list of names and values as a map. Any other reply gives an empty one."""
     if isinstance(reply, dict):
         return reply
@@ -325,9 +335,9 @@ def make_view(info: Mapping[str, str], state: str, nodes: str, slots: object, li
         link=link,
         offset=int(offset or 0),
         synced=info.get("master_link_down_since_seconds") != "-1",
-        attached=tuple(sorted(_attached(info))),
+        attached=tuple(sorted(attached_ports(info))),
         listed=parse_listed(slots),
-        keys=dict(_keyspace(info)),
+        keys=dict(keys_by_database(info)),
         functions=parse_functions(libraries),
         zone=info.get("availability_zone", ""),
         run=info.get("run_id", ""),
@@ -364,6 +374,11 @@ def _heard_of_none(info: Mapping[str, str], nodes: str) -> bool:
     return has_stored_pong
 
 
+def mode_of(info: Mapping[str, str]) -> str:
+    """Return the mode in a reply to INFO: ``cluster``, ``standalone`` or ``sentinel``."""
+    return info.get("server_mode") or info.get("redis_mode", "")
+
+
 def flavor_of(info: Mapping[str, str]) -> Literal["valkey", "redis"]:
     """Return the server software. Valkey reports ``server_name``, and keeps ``redis_version`` for old clients."""
     return "valkey" if info.get("server_name") == "valkey" or "valkey_version" in info else "redis"
@@ -373,7 +388,7 @@ def version_of(info: Mapping[str, str]) -> Version:
     return parse_version(info.get("valkey_version") or info.get("redis_version") or "0")
 
 
-def _attached(info: Mapping[str, str]) -> Iterable[int]:
+def attached_ports(info: Mapping[str, str]) -> Iterable[int]:
     """Return the ports in lines such as ``slave0:ip=127.0.0.1,port=7003,state=wait_bgsave``."""
     for name, value in info.items():
         if name.startswith("slave") and name.removeprefix("slave").isdigit():
@@ -383,7 +398,7 @@ def _attached(info: Mapping[str, str]) -> Iterable[int]:
                 yield int(port)
 
 
-def _keyspace(info: Mapping[str, str]) -> Iterable[tuple[str, int]]:
+def keys_by_database(info: Mapping[str, str]) -> Iterable[tuple[str, int]]:
     for name, value in info.items():
         if name.startswith("db") and name.removeprefix("db").isdigit() and value.startswith("keys="):
             keys, _, _ = value.removeprefix("keys=").partition(",")

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import PurePosixPath
 from typing import Any
 
-from valkey_bootstrap.planning.configuration import NODES_FILE
+from valkey_bootstrap.planning.configuration import NODES_FILE, SENTINEL_FILE
 
 SERVER_UID = 999
 """The user id that servers run as. Official images create their user for the server with this id."""
@@ -36,8 +36,8 @@ def pack(folder: str, files: Mapping[str, bytes]) -> bytes:
         for name, content in files.items():
             entry = tarfile.TarInfo(f"{folder}/{name}")
             entry.size = len(content)
-            # The server writes to the file with the state of its cluster, and to data files, which have a folder.
-            entry.mode = 0o600 if name == NODES_FILE or "/" in name else 0o400
+            # The server writes to the file with what it knows of other nodes, and to data files, which have a folder.
+            entry.mode = 0o600 if name in (NODES_FILE, SENTINEL_FILE) or "/" in name else 0o400
             entry.uid = entry.gid = SERVER_UID
             archive.addfile(entry, io.BytesIO(content))
     return buffer.getvalue()

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import base64
+import json
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from datetime import datetime
 from functools import partial
 from http import HTTPStatus
 from pathlib import PurePosixPath
@@ -14,7 +17,13 @@ from docker.errors import NotFound
 from docker.types import LogConfig, Mount
 
 from valkey_bootstrap.planning.addressing import Address
-from valkey_bootstrap.planning.configuration import ACL_FILE, CONFIG_FILE, DATA_FOLDER, NODES_FILE, VOLUME_FOLDER
+from valkey_bootstrap.planning.configuration import (
+    ACL_FILE,
+    DATA_FOLDER,
+    NODES_FILE,
+    VOLUME_FOLDER,
+    program_arguments,
+)
 from valkey_bootstrap.planning.plan import Container, PlannedNode
 from valkey_bootstrap.planning.site import ServerInfo
 from valkey_bootstrap.runtimes.base import Action
@@ -70,6 +79,16 @@ def start_node(
             files = {file: content for file, content in files.items() if file != ACL_FILE}
         _copy(api, container, files, volume=bool(node.container.volume))
         api.start(container)
+
+
+def provide_node(api: APIClient, name: str, node: PlannedNode, server: ServerInfo | None) -> None:
+    """Create a node's container if it does not exist."""
+    network = find_network(api, name)
+    if network is None or node.container is None:
+        raise deleted_meanwhile(name)
+    with engine_errors(f"create {node.name}", mapped=partial(start_error, node)):
+        if find_container(api, name, node.name) is None:
+            _create(api, network, node, node.container, server)
 
 
 def control_node(api: APIClient, name: str, node: str, action: Action) -> Callable[[], bool]:
@@ -129,6 +148,22 @@ def read_beginning(api: APIClient, name: str, node: str, file: str, size: int) -
                 return b""
             response.raise_for_status()
             return unpack_beginning(response.raw, size)
+
+
+def file_time(api: APIClient, name: str, node: str, file: str) -> float:
+    """Return when a file in a node's folder was last written, 0 if it does not exist."""
+    with engine_errors(f"look at {file} of {node}"):
+        found = find_container(api, name, node)
+        if not found:
+            return 0.0
+        # The SDK would send for the whole file.
+        url = f"{api.base_url}/v{api.api_version}/containers/{found['Id']}/archive"
+        response = api.head(url, params={"path": f"{DATA_FOLDER}/{file}"}, timeout=api.timeout)
+        if response.status_code == HTTPStatus.NOT_FOUND:
+            return 0.0
+        response.raise_for_status()
+    described = json.loads(base64.b64decode(response.headers["X-Docker-Container-Path-Stat"]))
+    return datetime.fromisoformat(described["mtime"]).timestamp()
 
 
 def _read(api: APIClient, container: str, file: str) -> bytes:
@@ -203,7 +238,7 @@ def _create(
         # The image's own entry point is not used: it runs as root first, to change the owner of files and then the
         # user.
         entrypoint=[wanted.program],
-        command=[f"{DATA_FOLDER}/{CONFIG_FILE}"],
+        command=program_arguments(node, DATA_FOLDER),
         ports=[(each.port, "tcp") for each in wanted.published],
         host_config=host_config,
         networking_config={"EndpointsConfig": {network["Name"]: endpoint_config}},

@@ -120,7 +120,7 @@ def _of_members(members: Sequence[Labels], runtime: str) -> Record:
     counted = None
     if isinstance(document.get("spec"), dict):
         counted = document["spec"]["nodes"]
-    if isinstance(counted, int) and any(isinstance(n.get("index"), int) and n["index"] >= counted for n in nodes):
+    if isinstance(counted, int) and any(_index_of(node) >= counted for node in nodes if not node.get("sentinel")):
         return _counted(document, nodes, runtime)
     # Some nodes may be missing, since their containers and volumes were pruned. They are planned again.
     return _of_parts(document, nodes, runtime)
@@ -144,10 +144,10 @@ def _of_parts(document: Mapping[str, Any], nodes: Sequence[dict[str, Any]], runt
     primaries when they start, whatever the record says.
     """
     record = load_record(json.dumps({**document, "nodes": _by_index(nodes)}), runtime=runtime, folder="")
-    primaries = [node.name for node in record.nodes if node.primary is None]
+    primaries = [node.name for node in record.nodes if node.role == "primary"]
     wrong = {node.primary for node in record.nodes} - {None, *primaries}
     counted = record.spec.get("nodes")
-    if isinstance(counted, int) and len(nodes) < counted:
+    if isinstance(counted, int) and sum(not node.sentinel for node in record.nodes) < counted:
         wrong &= {node.name for node in record.nodes}  # a primary that is missing will be planned again
     found: list[PlannedNode] = []
     free = gaps(())

@@ -35,6 +35,8 @@ from valkey_bootstrap.runtimes.engine import locks
 from valkey_bootstrap.runtimes.engine.connection import CONTACT_SECONDS, connect, endpoint, knock
 from valkey_bootstrap.runtimes.engine.containers import (
     control_node,
+    file_time,
+    provide_node,
     put_files,
     read_beginning,
     read_node_file,
@@ -203,6 +205,9 @@ class EngineRuntime:
             files = {**await self._call(remove_stopped, name, node.name), **files}
         await self._call(start_node, name, node, files, first, self._server)
 
+    async def provide(self, name: str, node: PlannedNode) -> None:
+        await self._call(provide_node, name, node, self._server)
+
     async def note_program(self, name: str, node: str) -> None:
         """Do nothing, since a container has its program in a label."""
 
@@ -214,6 +219,9 @@ class EngineRuntime:
 
     async def read_beginning(self, name: str, node: str, file: str, size: int) -> bytes:
         return await self._call(read_beginning, name, node, file, size)
+
+    async def changed_at(self, name: str, node: str, file: str) -> float:
+        return await self._call(file_time, name, node, file)
 
     async def control(self, name: str, node: str, action: Action, *, timeout: float = STOP_SECONDS) -> None:
         def send() -> Callable[[], bool]:

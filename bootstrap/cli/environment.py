@@ -1,0 +1,79 @@
+"""Tells programs where a cluster is: in environment variables, and in one line of addresses."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Protocol
+
+from valkey_bootstrap.planning.addressing import NodeAddresses
+from valkey_bootstrap.planning.modes import Discovery, contacts_of
+from valkey_bootstrap.reconcile.nodes import Credentials
+
+
+class Addressed(Protocol):
+    """A node, planned or running."""
+
+    @property
+    def name(self) -> str: ...
+
+    @property
+    def addresses(self) -> NodeAddresses: ...
+
+    @property
+    def sentinel(self) -> bool: ...
+
+
+def environment(
+    name: str, nodes: Sequence[Addressed], login: Credentials, discovery: Discovery, primary: str = ""
+) -> dict[str, str]:
+    """Return the environment variables with which clients find a cluster. Variables that do not apply are empty.
+
+    They name the file with the password, and never contain the password itself. `primary` is the server that leads
+    now, if there is no cluster mode. By default it is the first one.
+    """
+    first = next((node for node in nodes if node.name == primary), nodes[0])
+    address = first.addresses.host
+    scheme = "rediss" if login.tls else "redis"
+    variables = {
+        "VALKEY_CLUSTER_NAME": name,
+        "VALKEY_CLUSTER_NODES": "",
+        "VALKEY_HOST": address.host,
+        "VALKEY_PORT": str(address.port),
+        "VALKEY_URL": f"{scheme}://{address}",
+        "VALKEY_USERNAME": login.user or "",
+        "VALKEY_PASSWORD_FILE": login.password_file,
+        "VALKEY_CA_FILE": login.ca_file,
+        "VALKEY_REPLICAS": "",
+        "VALKEY_SENTINELS": _joined(node for node in nodes if node.sentinel),
+        "VALKEY_PRIMARY_NAME": discovery.primary_name,
+        "VALKEY_SENTINEL_PASSWORD_FILE": login.password_file if discovery.sentinel_auth else "",
+    }
+    if discovery.has_slots:
+        variables["VALKEY_CLUSTER_NODES"] = _joined(nodes)
+    else:
+        variables["VALKEY_REPLICAS"] = _joined(node for node in nodes if not node.sentinel and node is not first)
+    return variables
+
+
+def _joined(nodes: Iterable[Addressed]) -> str:
+    return ",".join(str(node.addresses.host) for node in nodes)
+
+
+def environment_text(variables: Mapping[str, str]) -> Iterable[str]:
+    """Return ``KEY=value`` lines for ``eval`` and ``$GITHUB_ENV``.
+
+    ``$GITHUB_ENV`` takes quotes literally. So only paths are quoted, and only those that need it.
+    """
+    for name, value in variables.items():
+        if not value:
+            continue
+        if name.endswith("_FILE"):
+            yield f"{name}={shlex.quote(value)}"
+        else:
+            yield f"{name}={value}"
+
+
+def hosts_line(nodes: Sequence[Addressed]) -> str:
+    """Return the addresses that clients begin with, as ``host:port,host:port``."""
+    return _joined(contacts_of(nodes))

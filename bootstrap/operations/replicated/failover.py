@@ -1,0 +1,143 @@
+"""Lets a replica take over: from a primary that works, without a loss of writes, and from one that is lost.
+
+`SENTINEL FAILOVER` is not used. It lets the old primary take writes for seconds, which are lost, and it cannot choose
+the successor.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable, Collection
+from contextlib import asynccontextmanager, suppress
+from functools import partial
+
+import anyio
+
+from valkey_bootstrap.errors import NotConverged, UsageError
+from valkey_bootstrap.operations.observe.status import not_healthy
+from valkey_bootstrap.operations.replicated.group import Group
+from valkey_bootstrap.operations.replicated.notes import recall, remember
+from valkey_bootstrap.operations.replicated.readiness import await_links, await_offset, await_ready
+from valkey_bootstrap.operations.replicated.roles import DROP_CLIENTS, FOLLOW_NO_SERVER, give_roles, start_sentinels
+from valkey_bootstrap.operations.servers.long_waits import finish_anyway
+from valkey_bootstrap.planning.plan import Node
+from valkey_bootstrap.planning.text import listing
+from valkey_bootstrap.reconcile.nodes import Unreachable
+from valkey_bootstrap.reconcile.rules.replicated_agreement import present_primary
+from valkey_bootstrap.reconcile.rules.replicated_views import sentinels_of, servers_of
+from valkey_bootstrap.reconcile.rules.topology import best_copy
+from valkey_bootstrap.reconcile.rules.views import STOPPED, Silent, Views, answering_members
+
+PAUSE_SECONDS = 10.0
+"""How long a primary pauses writes at most during a hand-over, also if this process is killed."""
+
+Tell = Callable[[str], None]
+
+
+async def fail_over(group: Group, node: Node, lost: Collection[str]) -> Views:
+    """Promote a replica, or the best replica of a primary. `lost` are the nodes that faults have silenced."""
+    asked = group.running.difference(lost)
+    views = await group.clients.only(asked).poll_patiently()
+    primary = present_primary(views)
+    successor = _choose_successor(group, node, views, primary)
+    working = answering_members(views)
+    with group.reporter.phase("failover", f"Promoting {successor}", f"Promoted {successor}") as phase:
+        tell = partial(phase.progress, 0)
+        if primary is None:
+            loss = "writes that it had not received are lost"
+            bring_back = f"to bring the other servers back, run {group.cluster.command('start')}"
+            group.reporter.warn(f"no primary answers: {successor} takes over, and {loss}; {bring_back}")
+            await take_over(group, successor, working, tell)
+        else:
+            await hand_over(group, successor, await await_ready(group, working, tell), tell)
+        views = await await_ready(group, working, tell)
+    return {name: views.get(name, Silent("does not answer", "no-answer")) for name in group.cluster.names}
+
+
+def _choose_successor(group: Group, node: Node, views: Views, primary: str | None) -> str:
+    cluster = group.cluster
+    servers = servers_of(views)
+    if node.sentinel:
+        hint = f"name a server: {listing(list(cluster.addresses))}"
+        raise UsageError(f"{node.name} is a Sentinel, which cannot become the primary", code="no-replica", hint=hint)
+    if len(cluster.addresses) == 1:
+        message = f"{node.name} is a primary without a replica, so no node can take over"
+        raise UsageError(message, code="no-replica", hint="create it with --replicas 1")
+    replicas = [name for name, view in servers.items() if view.follows is not None]
+    agreement = cluster.topology.agree(views)
+    # Without a primary, a replica that was never in sync may still be the last one with keys.
+    is_primary = node.name == primary or (primary is None and node.name not in servers)
+    is_disputed = primary is not None and bool(agreement.of("belief"))
+    if is_disputed or not replicas or not (is_primary or node.name in replicas):
+        stopped = dict.fromkeys(set(cluster.names) - views.keys(), STOPPED)
+        raise not_healthy(cluster, cluster.topology.agree({**stopped, **views}), len(cluster.names))
+    return best_copy(replicas, servers) if is_primary else node.name
+
+
+async def hand_over(group: Group, successor: str, views: Views, tell: Tell) -> None:
+    """Let a replica and the primary change roles. The `views` are those of nodes that are ready."""
+    primary = present_primary(views)
+    assert primary is not None, "the nodes are ready"
+    await group.load_secrets()
+    servers = list(servers_of(views))
+    sentinels = list(sentinels_of(views))
+
+    async def change_roles() -> None:
+        # The Sentinels would take the pause for a failure.
+        await group.kill(sentinels)
+        memory = await recall(group.cluster)
+        lead = memory.next_lead(primary)
+        try:
+            async with _paused(group, primary):
+                await _await_last_write(group, primary, servers, tell)
+                lead = memory.next_lead(successor)
+                await remember(lead, group.cluster, group.existing_servers)
+                # It steps down first. If this command is killed, there is no primary rather than two.
+                await group.clients.run_checked({primary: [FOLLOW_NO_SERVER]})
+                await give_roles(group, lead, await group.clients.only(servers).poll_patiently())
+                await group.clients.run_checked({primary: [DROP_CLIENTS]})
+            await await_links(group, successor, servers, tell)
+        finally:
+            group.deadline.begin_again()
+            await start_sentinels(group, sentinels, lead, tell)
+
+    await finish_anyway(change_roles, group.reporter, until=f"{successor} has taken over")
+
+
+@asynccontextmanager
+async def _paused(group: Group, primary: str) -> AsyncIterator[None]:
+    await group.clients.run_checked({primary: [("CLIENT", "PAUSE", f"{PAUSE_SECONDS * 1000:.0f}", "WRITE")]})
+    try:
+        yield
+    finally:
+        # If that fails, the pause ends by itself.
+        with suppress(Unreachable):
+            await group.clients.run(primary, ("CLIENT", "UNPAUSE"))
+
+
+async def _await_last_write(group: Group, primary: str, servers: Collection[str], tell: Tell) -> None:
+    """Wait until the replicas have every write of the paused primary. That must be well before the pause ends."""
+    seconds = PAUSE_SECONDS / 2
+    with anyio.move_on_after(seconds):
+        await await_offset(group, primary, set(servers) - {primary}, tell)
+        return
+    raise NotConverged(
+        f"the replicas did not get the last writes of {primary} within {seconds:g} s, so it stays the primary",
+        hint="run the same command again",
+    )
+
+
+async def take_over(group: Group, successor: str, working: Collection[str], tell: Tell) -> None:
+    """Promote a replica whose primary is lost. `working` are the nodes that answer."""
+    await group.load_secrets()
+    servers = [name for name in group.cluster.addresses if name in working]
+    sentinels = [name for name in group.cluster.sentinels if name in working]
+
+    async def change_roles() -> None:
+        await group.kill(sentinels)
+        lead = (await recall(group.cluster)).next_lead(successor)
+        await remember(lead, group.cluster, servers)
+        await give_roles(group, lead, await group.clients.only(servers).poll_patiently())
+        await await_links(group, successor, servers, tell)
+        await start_sentinels(group, sentinels, lead, tell)
+
+    await finish_anyway(change_roles, group.reporter, until=f"{successor} has taken over")

@@ -1,0 +1,32 @@
+"""Finds frozen nodes, and ends their freeze without letting a deposed primary take a write."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from valkey_bootstrap.planning.configuration import CONFIG_FILE, role_lines
+from valkey_bootstrap.reconcile.deployment import Managed
+
+
+async def end_freezes(cluster: Managed, frozen: Iterable[str], primary: str) -> list[str]:
+    """Let frozen servers go on, and return those that had to be killed instead.
+
+    A deposed primary would run the writes that wait in its connections, and lose them. Its file says that it is one,
+    since this tool and the Sentinels write every new role there.
+    """
+    killed = []
+    for name in frozen:
+        is_replica = bool(role_lines(await cluster.runtime.read(cluster.name, name, CONFIG_FILE)))
+        if name == primary or is_replica:
+            await cluster.runtime.control(cluster.name, name, "resume")
+        else:
+            await cluster.runtime.control(cluster.name, name, "kill")
+            killed.append(name)
+    return killed
+
+
+async def frozen_nodes(cluster: Managed) -> set[str]:
+    if not cluster.record.running:
+        return set()
+    servers = await cluster.runtime.inspect(cluster.name)
+    return {name for name, server in servers.items() if server.state == "paused"}

@@ -1,0 +1,104 @@
+"""Gives running servers their roles, and lets Sentinels watch them. The caller has noted the primary."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from functools import partial
+
+from valkey_bootstrap.concurrency import run_per_node, to_the_end, together
+from valkey_bootstrap.operations.replicated.group import Group
+from valkey_bootstrap.planning.configuration import CONFIG_FILE
+from valkey_bootstrap.planning.plan import PlannedNode
+from valkey_bootstrap.planning.sentinel_file import Lead, primary_address
+from valkey_bootstrap.reconcile.rules.commands import Command
+from valkey_bootstrap.reconcile.rules.replicated_views import ServerView, sentinels_of, servers_of
+from valkey_bootstrap.reconcile.rules.views import Views
+
+FOLLOW_NO_SERVER: Command = ("REPLICAOF", "127.0.0.1", "0")
+"""Makes a server a replica that keeps its keys, and takes no writes."""
+
+DROP_CLIENTS: Command = ("CLIENT", "KILL", "TYPE", "normal")
+"""Makes the clients of a deposed primary connect again. They ask the Sentinels first."""
+
+STEADY: Command = (
+    "SENTINEL", "DEBUG",
+    # With the default of 1000, a Sentinel connects so late to a new primary that a short `down-after-milliseconds`
+    # deposes it. Shorter periods than these two make the reports of replicas count as stale, and abort failovers.
+    "ping-period", "300",
+    "info-period", "1000",
+    # By default, a Sentinel that was stalled for 2 s, as in a sleeping laptop, does nothing for 30 s.
+    "tilt-period", "1000",
+    # By default, it waits 15 s for a connection to a container that was stopped when it dialled.
+    "min-link-reconnect-period", "1000",
+)  # fmt: skip
+"""The periods of a Sentinel at work, in milliseconds. A restart forgets them."""
+
+EAGER: Command = ("SENTINEL", "DEBUG", "ping-period", "20", "min-link-reconnect-period", "1000")
+"""The periods of a Sentinel that has just started. That of pings is also the pause between two attempts to connect."""
+
+
+async def give_roles(group: Group, lead: Lead, views: Views) -> None:
+    """Make the noted server the primary, and all others of these views its replicas."""
+    servers = servers_of(views)
+    primary = servers.get(lead.primary)
+    promotes = primary is not None and primary.follows is not None
+    if promotes:
+        await group.clients.run_checked({lead.primary: [("REPLICAOF", "NO", "ONE")]})
+
+    address = primary_address(group.plan, lead.primary)
+    follow: Command = ("REPLICAOF", address.host, str(address.port))
+    commands: dict[str, list[Command]] = {}
+    for name, server in servers.items():
+        if name == lead.primary:
+            continue
+        if server.follows is None:
+            group.reporter.warn(f"{name} was a second primary: what clients wrote to it is lost")
+            commands[name] = [follow, DROP_CLIENTS]
+        elif server.follows != lead.primary:
+            commands[name] = [follow]
+        elif primary is not None and _waits_to_connect(server, primary):
+            # By itself, it would try again after a second.
+            commands[name] = [FOLLOW_NO_SERVER, follow]
+    await group.clients.run_checked(commands)
+
+    changed = [name for name in commands if servers[name].follows != lead.primary]
+    if promotes:
+        changed.append(lead.primary)
+    await together(partial(_store_role, group, node, lead) for node in group.plan.servers if node.name in changed)
+
+
+def _waits_to_connect(replica: ServerView, primary: ServerView) -> bool:
+    return replica.link != "up" and not replica.copying and replica.port not in primary.attached
+
+
+async def _store_role(group: Group, node: PlannedNode, lead: Lead) -> None:
+    """Write a server's role into its file, with which Docker's own commands start its container."""
+    files = await group.files_of(node, lead)
+    await group.cluster.runtime.put(group.plan.name, node.name, {CONFIG_FILE: files[CONFIG_FILE]})
+
+
+async def start_sentinels(group: Group, names: Collection[str], lead: Lead, tell: Callable[[str], None]) -> None:
+    """Start Sentinels, and wait until they have heard from their peers and from the servers.
+
+    The replicas should be in sync by then: a Sentinel asks a server again only after a second.
+    """
+    if not names:
+        return
+    await group.start(names, lead)
+    await group.clients.run_checked({name: [EAGER] for name in names})
+    try:
+        await group.wait_for(names, partial(_unconnected, names), tell)
+    finally:
+        # Errors do not count here: the caller's next poll shows a Sentinel that does not answer.
+        await to_the_end(partial(run_per_node, names, lambda name: group.clients.run(name, STEADY)))
+
+
+def _unconnected(names: Collection[str], views: Views) -> str:
+    sentinels = sentinels_of(views)
+    for name in names:
+        if name not in sentinels:
+            return f"{name} does not answer"
+        for peer in sentinels[name].others.values():
+            if peer.name in names and (peer.faults or peer.pinged):
+                return f"{name} does not reach {peer.name} at {peer.address}"
+    return ""

@@ -1,0 +1,228 @@
+"""Starts a primary, its replicas and its Sentinels: at their birth, and after any stop or crash."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Collection, Sequence
+from functools import partial
+from pathlib import PurePath
+from typing import NamedTuple
+
+from valkey_bootstrap.concurrency import together
+from valkey_bootstrap.doctor.rules.deaths import UNREADABLE_DATA
+from valkey_bootstrap.errors import NodeFailed
+from valkey_bootstrap.operations.replicated.freezes import end_freezes, frozen_nodes
+from valkey_bootstrap.operations.replicated.group import Group
+from valkey_bootstrap.operations.replicated.notes import Memory, find_candidates, recall, remember
+from valkey_bootstrap.operations.replicated.readiness import await_links
+from valkey_bootstrap.operations.replicated.roles import give_roles, start_sentinels
+from valkey_bootstrap.operations.servers.keeping_keys import refuse_deleted_files
+from valkey_bootstrap.operations.servers.liveness import causes_of_death
+from valkey_bootstrap.operations.servers.long_waits import finish_anyway
+from valkey_bootstrap.operations.servers.programs import check_program
+from valkey_bootstrap.operations.servers.starting import await_listening
+from valkey_bootstrap.planning.configuration import append_only_index, empty_data_files, saves_every_write
+from valkey_bootstrap.planning.sentinel_file import Lead
+from valkey_bootstrap.planning.text import listing, plural
+from valkey_bootstrap.reconcile.rules.lead import Candidates, choose_primary, sentinels_are_calm
+from valkey_bootstrap.reconcile.rules.replicated_agreement import agree_replicated
+from valkey_bootstrap.reconcile.rules.replicated_views import servers_of
+from valkey_bootstrap.reconcile.rules.views import Silent, Views
+
+
+async def start_group(group: Group, names: Collection[str], *, fresh: bool = False, disposable: bool = False) -> int:
+    """Start those of the nodes that do not run, end their freezes, and give all servers that answer their roles.
+
+    Args:
+        fresh: no server has ever run.
+        disposable: the keys will be deleted anyway.
+
+    Returns:
+        The number of nodes that were started, restarted, thawed or given another role.
+    """
+    cluster = group.cluster
+    frozen = await frozen_nodes(cluster)
+    idle = [node for node in group.plan.nodes if node.name in names and node.name not in group.running]
+    await group.load_secrets([node.name for node in idle])
+    if not fresh:
+        await _check_before_start(group, names, frozen, disposable=disposable)
+    await together(partial(cluster.runtime.provide, cluster.name, node) for node in idle)
+
+    # 1. Decide who leads, and note it before any server starts: an empty one makes new files at once.
+    decision = _Decision(Lead(group.plan.primaries[0].name, 1), is_new=True)
+    if not fresh:
+        decision = await _decide(group, names, frozen, quiet=disposable)
+    lead = decision.lead
+    if decision.is_new and not fresh:
+        provided = [node.name for node in idle if not node.sentinel]
+        await remember(lead, cluster, {*group.existing_servers, *provided})
+
+    # 2. Frozen nodes go on. A Sentinel starts anew, since it would be in TILT.
+    thawed = frozen.intersection(names, group.running)
+    await group.kill(thawed.intersection(cluster.sentinels))
+    group.running.difference_update(await end_freezes(cluster, thawed.intersection(cluster.addresses), lead.primary))
+
+    # 3. The servers start, and follow the primary.
+    servers = [name for name in cluster.addresses if name in names and name not in group.running]
+    await _start_servers(group, servers, lead, disposable=disposable)
+    asked = group.running.intersection(cluster.addresses) - (frozen - thawed)
+    views = await _poll_loaded(group, asked)
+    await give_roles(group, lead, views)
+    misplaced = [doubt.node for doubt in agree_replicated(views).of("belief", "coverage")]
+
+    # 4. The Sentinels start last.
+    wanted = {*names, *decision.ended}
+    sentinels = [name for name in cluster.sentinels if name in wanted and name not in group.running]
+    await _start_watching(group, sentinels, lead, views)
+    return len({*servers, *sentinels, *thawed, *misplaced})
+
+
+async def _check_before_start(
+    group: Group, names: Collection[str], frozen: Collection[str], *, disposable: bool
+) -> None:
+    cluster = group.cluster
+    starting = group.running.intersection(names).difference(frozen)
+    await await_listening(group.clients, group.deadline, group.reporter, starting)
+    if not disposable:
+        await refuse_deleted_files(cluster.record, group.clients)
+    idle = [name for name in cluster.addresses if name in names and name not in group.running]
+    if idle:
+        awake = group.clients.only(group.running.difference(frozen))
+        await check_program(group.plan, idle, cluster.record, cluster.runtime, awake, group.reporter)
+
+
+async def _poll_loaded(group: Group, names: Collection[str]) -> Views:
+    """Poll some nodes. If servers still load their data, wait for that: only then do they tell their roles."""
+    views = await group.clients.only(names).poll_patiently()
+    loading = [name for name, view in views.items() if isinstance(view, Silent) and view.loading]
+    if not loading:
+        return views
+
+    def still_loading(now: Views) -> str:
+        late = [name for name, view in now.items() if isinstance(view, Silent) and view.loading]
+        return f"{listing(late, 3)} still loads its data" if late else ""
+
+    with group.reporter.phase("load", "Waiting until all data is loaded", "All data is loaded") as phase:
+        return {**views, **await group.wait_for(loading, still_loading, partial(phase.progress, 0))}
+
+
+class _Decision(NamedTuple):
+    """Who leads, whether that has to be noted, and the Sentinels that were ended for it."""
+
+    lead: Lead
+    is_new: bool
+    ended: Collection[str] = ()
+
+
+async def _decide(group: Group, names: Collection[str], frozen: Collection[str], *, quiet: bool) -> _Decision:
+    """Choose the primary. If the Sentinels might choose another one meanwhile, end them first."""
+    cluster = group.cluster
+
+    async def look() -> tuple[Memory, Candidates, Views]:
+        views = await _poll_loaded(group, group.running.difference(frozen))
+        memory = await recall(cluster)
+        return memory, await find_candidates(cluster, memory.lead.primary, views, group.running), views
+
+    memory, candidates, views = await look()
+    primary = choose_primary(candidates)
+    awake_sentinels = [name for name in group.running_sentinels if name not in frozen]
+    if primary == memory.lead.primary:
+        stays_away = primary not in names and primary not in candidates.answering
+        if stays_away or sentinels_are_calm(primary, views, awake_sentinels):
+            return _Decision(memory.lead, is_new=False)
+
+    # Sentinels that are frozen and not named stay so. They learn of the higher epoch when they go on.
+    await group.kill(awake_sentinels)
+    if awake_sentinels:
+        memory, candidates, _ = await look()
+        primary = choose_primary(candidates)
+    if not quiet:
+        _warn_of_lost_files(group, candidates, primary)
+    return _Decision(memory.next_lead(primary), is_new=True, ended=awake_sentinels)
+
+
+def _warn_of_lost_files(group: Group, candidates: Candidates, primary: str) -> None:
+    noted = candidates.noted
+    if noted in group.running or noted in candidates.written:
+        return
+    if primary != noted:
+        group.reporter.warn(f"{primary} takes over from {noted}, which has no data files")
+    elif candidates.saves_every_write and not group.cluster.record.blank:
+        group.reporter.warn(f"the data files of {noted} were deleted, and no other server has its keys: they are gone")
+
+
+async def _start_servers(group: Group, names: Sequence[str], lead: Lead, *, disposable: bool) -> None:
+    if not names:
+        return
+    servers = plural(len(names), "container" if group.plan.network else "server")
+    with group.reporter.phase("start", f"Starting {servers}", f"Started {servers}", total=len(names)) as phase:
+        counter = itertools.count(1)
+        emptied: set[str] = set()
+        while True:
+            try:
+                await group.start(names, lead, lambda: phase.progress(min(next(counter), len(names))))
+            except NodeFailed as error:
+                damaged = await _with_damaged_files(group, error) - emptied
+                if not damaged:
+                    raise
+                if lead.primary in damaged and not disposable:
+                    error.hint = _advice_for_damaged_primary(group, lead.primary)
+                    raise
+            else:
+                return
+            await _start_over(group, damaged, quiet=disposable)
+            emptied |= damaged
+
+
+async def _with_damaged_files(group: Group, error: NodeFailed) -> set[str]:
+    if not error.code.startswith("server-"):
+        return set()
+    causes = await causes_of_death(group.cluster.runtime, group.plan.name, error.nodes)
+    return {name for name, cause in causes.items() if cause.name == UNREADABLE_DATA}
+
+
+def _advice_for_damaged_primary(group: Group, name: str) -> str:
+    record = group.cluster.record
+    advice = f"give up all keys: `valkey-bootstrap reset {record.name}`"
+    for replica in group.plan.servers:
+        if replica.name != name and replica.name in group.running:
+            advice = f"let a replica take over: `valkey-bootstrap failover {replica.name}`, then start again"
+    if record.folder and saves_every_write(group.plan.spec.settings):
+        index = PurePath(record.folder, name, append_only_index(group.plan.spec.settings))
+        return f"repair its files: `valkey-check-aof --fix {index}`; or {advice}"
+    return advice
+
+
+async def _start_over(group: Group, names: Collection[str], *, quiet: bool) -> None:
+    """Give servers that cannot read their data files empty ones. The damaged append-only files stay beside them."""
+    group.running.difference_update(names)
+    for name in sorted(names):
+        if not quiet:
+            group.reporter.warn(f"{name} is filled from the primary: its own data files are damaged")
+        await group.cluster.runtime.put(group.plan.name, name, empty_data_files(group.plan.spec.settings))
+
+
+async def _start_watching(group: Group, names: Sequence[str], lead: Lead, views: Views) -> None:
+    if not names:
+        return
+    sentinels = plural(len(names), "Sentinel")
+    with group.reporter.phase("sentinels", f"Starting {sentinels}", f"Started {sentinels}") as phase:
+        tell = partial(phase.progress, 0)
+        servers = servers_of(views)
+        if lead.primary in servers:
+            # A Sentinel would promote a replica that has no copy yet.
+            await await_links(group, lead.primary, servers, tell)
+        await start_sentinels(group, names, lead, tell)
+
+
+async def renew_sentinels(group: Group, tell: Callable[[str], None]) -> None:
+    """Restart the Sentinels that work, with files that are written anew."""
+    names = set(group.running_sentinels) - await frozen_nodes(group.cluster)
+    await group.load_secrets()
+
+    async def restart() -> None:
+        await group.kill(names)
+        memory = await recall(group.cluster)
+        await start_sentinels(group, names, memory.next_lead(memory.lead.primary), tell)
+
+    await finish_anyway(restart, group.reporter, until="the Sentinels run again")

@@ -1,0 +1,47 @@
+"""Stops Sentinels, the primary and its replicas, in that order, so that no failover begins and no write is lost."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from functools import partial
+
+from valkey_bootstrap.concurrency import together
+from valkey_bootstrap.events import Reporter
+from valkey_bootstrap.operations.replicated.freezes import end_freezes, frozen_nodes
+from valkey_bootstrap.operations.replicated.notes import find_candidates, recall, remember
+from valkey_bootstrap.operations.servers.stopping import stop_servers
+from valkey_bootstrap.reconcile.deployment import Managed
+from valkey_bootstrap.reconcile.rules.lead import choose_primary
+
+
+async def stop_group(cluster: Managed, running: Sequence[str], reporter: Reporter) -> tuple[str, ...]:
+    """Stop running nodes of a deployment whose record was just read, and return their names."""
+    frozen = await frozen_nodes(cluster)
+    # A Sentinel has nothing to save, and a frozen one must not act on what it knew before.
+    sentinels = [name for name in running if name in cluster.sentinels]
+    await together(partial(cluster.runtime.control, cluster.name, name, "kill") for name in sentinels)
+
+    servers = [name for name in running if name in cluster.addresses]
+    if servers:
+        primary = await _note_primary(cluster, frozen, watched=not set(sentinels) >= _running_sentinels(cluster))
+        # A primary waits until its replicas have all writes, and for ten seconds if one of them is frozen.
+        killed = await end_freezes(cluster, frozen.intersection(servers), primary)
+        await stop_servers(cluster, [name for name in servers if name == primary], reporter)
+        await stop_servers(cluster, [name for name in servers if name != primary and name not in killed], reporter)
+    return tuple(running)
+
+
+def _running_sentinels(cluster: Managed) -> frozenset[str]:
+    return cluster.record.running.intersection(cluster.sentinels)
+
+
+async def _note_primary(cluster: Managed, frozen: Collection[str], *, watched: bool) -> str:
+    """Return the server that leads, and note it if a user has promoted it. If it is `watched`, Sentinels note it."""
+    running = cluster.running_servers
+    async with cluster.clients() as clients:
+        views = await clients.only(running.difference(frozen)).poll_patiently()
+    memory = await recall(cluster)
+    primary = choose_primary(await find_candidates(cluster, memory.lead.primary, views, running))
+    if primary != memory.lead.primary and not watched:
+        await remember(memory.next_lead(primary), cluster, running)
+    return primary

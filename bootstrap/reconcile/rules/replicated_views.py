@@ -1,0 +1,201 @@
+"""Parses what a server without cluster mode and a Sentinel report.
+
+These nodes have no ids, and name each other by addresses. So the `id` of a view is the node's name, and an address is
+turned into the name of the node that has it. The parsers raise `ValueError` for replies in another form.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+
+from valkey_bootstrap.planning.addressing import Address
+from valkey_bootstrap.planning.plan import Role
+from valkey_bootstrap.planning.slots import ALL_SLOTS, SlotRange
+from valkey_bootstrap.reconcile.rules.views import (
+    NodeView,
+    Views,
+    as_map,
+    attached_ports,
+    flavor_of,
+    keys_by_database,
+    parse_functions,
+    version_of,
+)
+
+Identify = Callable[[Address], str]
+"""Returns the name of the node at an address. For an unknown address, it returns that address as text."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ServerView(NodeView):
+    """What a server without cluster mode reported. As a primary, it serves the keys of all slots."""
+
+    port: int
+    follows: str | None = None  # the name of its primary
+    copying: bool = False  # whether it receives a full copy
+    writes_files: bool = False  # whether it writes its append-only files anew, or is about to
+    was_replica: bool = False  # whether it continues the history of another primary
+    priority: int = 100  # `replica-priority`: Sentinels never promote a replica with 0
+
+    @property
+    def is_member(self) -> bool:
+        return True
+
+    @property
+    def role(self) -> Role:
+        return "primary" if self.follows is None else "replica"
+
+    @property
+    def primary(self) -> str | None:
+        return self.follows
+
+    @property
+    def slots(self) -> tuple[SlotRange, ...]:
+        return ALL_SLOTS if self.follows is None else ()
+
+    @property
+    def open_slots(self) -> tuple[str, ...]:
+        return ()
+
+
+@dataclass(frozen=True, slots=True)
+class Watched:
+    """What a Sentinel reports about a server or another Sentinel."""
+
+    name: str
+    address: Address  # as the Sentinel hands it out, and connects to it
+    faults: tuple[str, ...]  # its flags apart from its role: ``s_down``, ``disconnected``, ``failover_in_progress`` ...
+    run: str  # the `run_id` in its last reply to INFO, "" if there was none yet
+    follows: str | None  # for a replica, the name of the primary in that reply
+    linked: bool  # for a replica, whether its link was up in that reply
+    pinged: bool  # whether the Sentinel still waits for a pong
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SentinelView(NodeView):
+    """What a Sentinel reported about the primary of one name."""
+
+    tilt: bool  # whether it distrusts its clock after a stall, and does nothing for a while
+    leader: Watched | None = None  # None if it does not know that name
+    quorum: int = 0
+    replicas: Mapping[str, Watched] = field(default_factory=dict)
+    others: Mapping[str, Watched] = field(default_factory=dict)  # the other Sentinels
+
+    @property
+    def is_member(self) -> bool:
+        return True
+
+    @property
+    def has_keys(self) -> bool:
+        return False
+
+    @property
+    def role(self) -> Role:
+        return "sentinel"
+
+    @property
+    def primary(self) -> str | None:
+        return None
+
+    @property
+    def slots(self) -> tuple[SlotRange, ...]:
+        return ()
+
+    @property
+    def named(self) -> str | None:
+        """The server that it names as the primary."""
+        return self.leader.name if self.leader else None
+
+
+def servers_of(views: Views) -> dict[str, ServerView]:
+    return {name: view for name, view in views.items() if isinstance(view, ServerView)}
+
+
+def sentinels_of(views: Views) -> dict[str, SentinelView]:
+    return {name: view for name, view in views.items() if isinstance(view, SentinelView)}
+
+
+def make_server_view(name: str, info: Mapping[str, str], libraries: object, identify: Identify) -> ServerView:
+    """Make a view from the fields of INFO, and the reply to FUNCTION LIST."""
+    view = ServerView(
+        id=name,
+        flavor=flavor_of(info),
+        version=version_of(info),
+        cluster_mode=False,
+        state="ok",
+        offset=int(info.get("master_repl_offset", 0)),
+        attached=tuple(sorted(attached_ports(info))),
+        keys=dict(keys_by_database(info)),
+        functions=parse_functions(libraries),
+        zone=info.get("availability_zone", ""),
+        run=info.get("run_id", ""),
+        port=int(info.get("tcp_port", 0)),
+        writes_files="1" in (info.get("aof_rewrite_in_progress"), info.get("aof_rewrite_scheduled")),
+        was_replica=info.get("second_repl_offset", "-1") != "-1",
+    )
+    if info.get("role") != "slave":
+        return view
+    return replace(
+        view,
+        follows=identify(Address(info.get("master_host", ""), int(info.get("master_port", 0)))),
+        link=info.get("master_link_status", "down"),
+        offset=int(info.get("slave_repl_offset", 0)),
+        synced=info.get("master_link_down_since_seconds") != "-1",
+        copying=info.get("master_sync_in_progress") == "1",
+        priority=int(info.get("slave_priority", 100)),
+    )
+
+
+def make_sentinel_view(
+    name: str, info: Mapping[str, str], watched: Sequence[object], identify: Identify
+) -> SentinelView:
+    """Make a view from the fields of INFO, and the replies to `SENTINEL MASTER`, `REPLICAS` and `SENTINELS`."""
+    view = SentinelView(
+        id=name,
+        flavor=flavor_of(info),
+        version=version_of(info),
+        cluster_mode=False,
+        run=info.get("run_id", ""),
+        tilt=info.get("sentinel_tilt") == "1",
+    )
+    leader, replicas, others = watched
+    if not (isinstance(leader, list) and isinstance(replicas, list) and isinstance(others, list)):
+        return view
+    fields = as_map(leader)
+    return replace(
+        view,
+        epoch=_number(fields, "config-epoch"),
+        quorum=_number(fields, "quorum"),
+        leader=_watched(fields, identify),
+        replicas=_by_name(replicas, identify),
+        others=_by_name(others, identify),
+    )
+
+
+_NO_FAULTS = ("master", "primary", "slave", "replica", "sentinel", "master_down", "primary_down")
+"""Roles, and the last vote of a peer on the primary. That one may stay long after the failover."""
+
+
+def _by_name(entries: Sequence[object], identify: Identify) -> dict[str, Watched]:
+    found = (_watched(as_map(entry), identify) for entry in entries)
+    return {each.name: each for each in found}
+
+
+def _watched(fields: Mapping[str, object], identify: Identify) -> Watched:
+    address = Address(str(fields.get("ip", "")), _number(fields, "port"))
+    # Until the first reply of a replica, this port is 0, and its link counts as up.
+    followed = Address(str(fields.get("master-host", "")), _number(fields, "master-port"))
+    return Watched(
+        name=identify(address),
+        address=address,
+        faults=tuple(flag for flag in str(fields.get("flags", "")).split(",") if flag not in _NO_FAULTS),
+        run=str(fields.get("runid", "")),
+        follows=identify(followed) if followed.port else None,
+        linked=fields.get("master-link-status") == "ok",
+        pinged=_number(fields, "last-ping-sent") > 0,
+    )
+
+
+def _number(fields: Mapping[str, object], name: str) -> int:
+    return int(str(fields.get(name, 0)))
