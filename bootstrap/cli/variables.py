@@ -32,7 +32,7 @@ def mistyped(names: Iterable[str]) -> Iterator[str]:
     """
     for name in names:
         word = name.removeprefix(PREFIX)
-        if not name.startswith(PREFIX) or word in VARIABLES:
+        if not name.startswith(PREFIX) or word in VARIABLES or word.startswith("SERVICE_"):
             continue
         for alike in get_close_matches(word, _MEANT, n=1, cutoff=_LEAST_SIMILARITY):
             yield f"the variable {name} has no effect: did you mean {PREFIX}{_MEANT[alike]}?"

@@ -102,9 +102,8 @@ def _decide(spec: ClusterSpec, site: Site, remarks: _Remarks) -> Kept:
         site = replace(site, taken_ports={}, reserved_ports={})
 
     own = f'"{spec.name}" itself'
-    if not isinstance(spec.base_port, int):
-        site = _reserving(site, given_ports(spec), own)
-    servers = choose_plain_block(spec.base_port, spec.nodes, DEFAULT_BASE_PORT, site, "--base-port")
+    beside_sentinels = _reserving(site, given_ports(replace(spec, base_port=None)), own)
+    servers = choose_plain_block(spec.base_port, spec.nodes, DEFAULT_BASE_PORT, beside_sentinels, "--base-port")
     blocks = [servers]
     if spec.sentinel_count:
         site = _reserving(site, range(servers.base, servers.base + spec.nodes), own)
@@ -119,7 +118,7 @@ def _decide(spec: ClusterSpec, site: Site, remarks: _Remarks) -> Kept:
 
 
 def _reserving(site: Site, ports: Iterable[int], holder: str) -> Site:
-    return replace(site, reserved_ports={**site.reserved_ports, **dict.fromkeys(ports, holder)})
+    return replace(site, reserved_ports={**dict.fromkeys(ports, holder), **site.reserved_ports})
 
 
 def _refuse_unusable_announcement(spec: ClusterSpec, chosen: Announcement) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Callable, Collection, Sequence
+from contextlib import ExitStack
 from functools import partial
 from pathlib import PurePath
 from typing import NamedTuple
@@ -25,7 +26,6 @@ from valkey_bootstrap.planning.configuration import append_only_index, empty_dat
 from valkey_bootstrap.planning.sentinel_file import Lead
 from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.rules.lead import Candidates, choose_primary, sentinels_are_calm
-from valkey_bootstrap.reconcile.rules.replicated_agreement import agree_replicated
 from valkey_bootstrap.reconcile.rules.replicated_views import servers_of
 from valkey_bootstrap.reconcile.rules.views import Silent, Views
 
@@ -49,13 +49,16 @@ async def start_group(group: Group, names: Collection[str], *, fresh: bool = Fal
     await together(partial(cluster.runtime.provide, cluster.name, node) for node in idle)
 
     # 1. Decide who leads, and note it before any server starts: an empty one makes new files at once.
-    decision = _Decision(Lead(group.plan.primaries[0].name, 1), is_new=True)
+    decision = _Decision(Lead(group.plan.primaries[0].name, 1))
     if not fresh:
-        decision = await _decide(group, names, frozen, quiet=disposable)
+        decision = await _decide(group, names, frozen)
     lead = decision.lead
-    if decision.is_new and not fresh:
-        provided = [node.name for node in idle if not node.sentinel]
-        await remember(lead, cluster, {*group.existing_servers, *provided})
+    if decision.chosen_from is not None:
+        with group.reporter.phase("lead", "Choosing the primary", f"{lead.primary} is the primary"):
+            if not disposable:
+                _warn_of_lost_files(group, decision.chosen_from, lead.primary)
+            provided = [node.name for node in idle if not node.sentinel]
+            await remember(lead, cluster, {*group.existing_servers, *provided})
 
     # 2. Frozen nodes go on. A Sentinel starts anew, since it would be in TILT.
     thawed = frozen.intersection(names, group.running)
@@ -67,8 +70,11 @@ async def start_group(group: Group, names: Collection[str], *, fresh: bool = Fal
     await _start_servers(group, servers, lead, disposable=disposable)
     asked = group.running.intersection(cluster.addresses) - (frozen - thawed)
     views = await _poll_loaded(group, asked)
-    await give_roles(group, lead, views)
-    misplaced = [doubt.node for doubt in agree_replicated(views).of("belief", "coverage")]
+    misplaced = [name for name, view in servers_of(views).items() if (view.follows or name) != lead.primary]
+    with ExitStack() as stack:
+        if misplaced:
+            stack.enter_context(group.reporter.phase("roles", "Changing roles", f"Changed {listing(misplaced, 3)}"))
+        await give_roles(group, lead, views)
 
     # 4. The Sentinels start last.
     wanted = {*names, *decision.ended}
@@ -107,14 +113,14 @@ async def _poll_loaded(group: Group, names: Collection[str]) -> Views:
 
 
 class _Decision(NamedTuple):
-    """Who leads, whether that has to be noted, and the Sentinels that were ended for it."""
+    """Who leads, and the Sentinels that were ended to decide that. `chosen_from` is None if no new note is needed."""
 
     lead: Lead
-    is_new: bool
+    chosen_from: Candidates | None = None
     ended: Collection[str] = ()
 
 
-async def _decide(group: Group, names: Collection[str], frozen: Collection[str], *, quiet: bool) -> _Decision:
+async def _decide(group: Group, names: Collection[str], frozen: Collection[str]) -> _Decision:
     """Choose the primary. If the Sentinels might choose another one meanwhile, end them first."""
     cluster = group.cluster
 
@@ -129,16 +135,14 @@ async def _decide(group: Group, names: Collection[str], frozen: Collection[str],
     if primary == memory.lead.primary:
         stays_away = primary not in names and primary not in candidates.answering
         if stays_away or sentinels_are_calm(primary, views, awake_sentinels):
-            return _Decision(memory.lead, is_new=False)
+            return _Decision(memory.lead)
 
     # Sentinels that are frozen and not named stay so. They learn of the higher epoch when they go on.
     await group.kill(awake_sentinels)
     if awake_sentinels:
         memory, candidates, _ = await look()
         primary = choose_primary(candidates)
-    if not quiet:
-        _warn_of_lost_files(group, candidates, primary)
-    return _Decision(memory.next_lead(primary), is_new=True, ended=awake_sentinels)
+    return _Decision(memory.next_lead(primary), candidates, awake_sentinels)
 
 
 def _warn_of_lost_files(group: Group, candidates: Candidates, primary: str) -> None:
