@@ -131,6 +131,7 @@ async def test_the_json_form(shop):
     }  # fmt: skip
     made, unchanged = (await shop.reshard(0, count=7, sources=[1])).as_dict(), (await shop.rebalance()).as_dict()
     assert made.keys() == unchanged.keys() == {
+        "mode", "primary_name", "sentinel_auth",
         "format_version", "name", "runtime", "health", "serving", "login", "tls", "unfinished", "doubts", "warnings",
         "faults", "nodes", "changed", "seconds", "changes", "moves",
     }  # fmt: skip

@@ -24,6 +24,8 @@ FIELDS: valkey_bootstrap.SpecFields = {"nodes": 6, "replicas": 1, "base_port": "
 
 def constants(cluster: valkey_bootstrap.Cluster | blocking.Cluster) -> None:
     assert_type(cluster.name, str)
+    assert_type(cluster.mode == "sentinel", bool)
+    assert_type(cluster.primary_name, str | None)
     assert_type(cluster.plan, valkey_bootstrap.Plan | None)
     if cluster.created:
         assert_type(cluster.created.status, valkey_bootstrap.Status)

@@ -39,3 +39,8 @@ def test_fixtures(
 
 def test_the_cluster_of_run(valkey_run_cluster: blocking.Cluster) -> None:
     valkey_run_cluster.reset(from_=["seed.txt"])
+
+
+def test_the_other_modes(valkey_standalone: blocking.Cluster, valkey_sentinel: blocking.Cluster) -> None:
+    valkey_standalone.client().set("key", "value")
+    assert_type(valkey_sentinel.primary_name, str | None)

@@ -14,7 +14,8 @@ from tree_sitter import Language, Parser
 import valkey_bootstrap
 from tests.support.paths import PROJECT
 from valkey_bootstrap import ClusterSpec, Plan, Site, UsageError
-from valkey_bootstrap.cli.render import created_text, environment_text
+from valkey_bootstrap.cli.environment import environment_text
+from valkey_bootstrap.cli.first_commands import command_lines
 from valkey_bootstrap.exports.client_access import FIRST_NODES, ClientAccess, make_client_access
 from valkey_bootstrap.exports.clients import CLIENTS, Client, snippet, snippet_lines
 from valkey_bootstrap.exports.compose import compose_file
@@ -267,7 +268,7 @@ async def test_clients_of_the_api_start_with_any_node_and_map_addresses() -> Non
     assert [remap(node.addresses.meet.host, node.port) for node in plan.nodes] == here
     assert remap("elsewhere", 7000) == ("elsewhere", 7000)
     status = make_status(deployment, ClusterState(), healthy_views(plan))
-    text = "\n".join(created_text(status, plan, program="valkey-bootstrap", where=""))
+    text = "\n".join(command_lines(status, plan, program="valkey-bootstrap", where=""))
     assert 'RedisCluster(host="127.0.0.1", port=7000, address_remap=lambda node: ("127.0.0.1", node[1]))' in text
 
 

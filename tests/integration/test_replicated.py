@@ -1,0 +1,206 @@
+"""Plain servers, replicas and Sentinels on real servers: the commands, the clients, and who leads after a loss."""
+
+import json
+import re
+import shutil
+import signal
+import sys
+
+import pytest
+import redis
+
+import valkey_bootstrap
+from tests.support.asking import ask
+from tests.support.doc_reader import PROJECT, run_suite
+from tests.support.waiting import until
+from valkey_bootstrap import blocking
+
+QUICK = {"down-after-milliseconds": "2000"}
+
+
+def roles(cluster):
+    return "".join((node.role or "-")[0] for node in cluster.status().nodes)
+
+
+def write(cluster, key):
+    """Write a key with the client that users get, and wait until the replicas that run have it."""
+    with cluster.client() as client:
+        client.set(key, "1")
+        client.wait(client.info("replication")["connected_slaves"], 20_000)
+
+
+def keys_everywhere(cluster):
+    """Return the keys of the servers, which all have to have the same."""
+    [keys] = {frozenset(answer.reply) for answer in cluster.call("KEYS", "*")}
+    return keys
+
+
+def test_sentinels_replace_a_frozen_primary_and_heal_gives_the_lead_back(rig):
+    cluster = blocking.create(**rig.spec(mode="sentinel", replicas=2, sentinel_settings=QUICK))
+    assert roles(cluster) == "prrsss"
+    write(cluster, "before")
+    with cluster.frozen(key="before") as fault:
+        assert fault.successors[rig.node(0)] in (rig.node(1), rig.node(2))
+        write(cluster, "during")
+    assert roles(cluster) == "prrsss"
+    assert keys_everywhere(cluster) == {"before", "during"}
+
+
+@pytest.mark.docker
+def test_after_a_failover_a_stop_and_removed_containers_the_successor_leads(containers, engine):
+    cluster = blocking.create(**containers.spec(mode="standalone", replicas=1))
+    cluster.kill(0)
+    write(cluster, "late")
+    cluster.stop()
+    for node in cluster.nodes:
+        engine.containers.get(node.name).remove()
+    cluster.start()
+    assert roles(cluster) == "rp"
+    assert keys_everywhere(cluster) == {"late"}
+
+
+@pytest.mark.parametrize("replica_runs", [True, False])
+def test_a_primary_without_its_files_does_not_empty_its_replica(processes, replica_runs):
+    cluster = blocking.create(**processes.spec(mode="standalone", replicas=1))
+    write(cluster, "kept")
+    cluster.stop(*([0] if replica_runs else []))
+    shutil.rmtree(processes.folder / processes.node(0))
+    assert f"{processes.node(1)} takes over from {processes.node(0)}" in processes.stderr("start")
+    assert keys_everywhere(cluster) == {"kept"}
+
+
+def test_damaged_files_of_a_replica_are_replaced_and_those_of_the_primary_are_not(processes):
+    cluster = blocking.create(**processes.spec(mode="standalone", replicas=1))
+    write(cluster, "kept")
+
+    def damage(index):
+        cluster.stop(index)
+        for file in (processes.folder / processes.node(index) / "appendonlydir").glob("*.incr.aof"):
+            file.write_bytes(b"garbage\r\n")
+
+    damage(1)
+    assert "is filled from the primary" in processes.stderr("start")
+    damage(0)
+    assert f"failover {processes.node(1)}" in processes.error(5, "server-append-only", "start")
+    cluster.failover(1)
+    cluster.start()
+    assert keys_everywhere(cluster) == {"kept"}
+
+
+def test_start_demotes_a_second_primary(processes):
+    cluster = blocking.create(**processes.spec(mode="standalone", replicas=1))
+    cluster.call("REPLICAOF", "NO", "ONE", which=1)
+    assert "is a second primary" in cluster.status().nodes[1].health
+    assert "was a second primary" in processes.stderr("start")
+    assert roles(cluster) == "pr"
+
+
+def test_restart_keeps_keys_that_are_only_in_memory_and_the_primary(processes):
+    cluster = blocking.create(
+        **processes.spec(mode="standalone", replicas=1, settings={"appendonly": "no", "save": ""})
+    )
+    write(cluster, "kept")
+    assert cluster.restart().healthy
+    assert roles(cluster) == "pr"
+    assert keys_everywhere(cluster) == {"kept"}
+
+
+def test_a_fault_without_a_successor_is_refused(processes):
+    cluster = blocking.create(**processes.spec(mode="sentinel", replicas=1))
+    cluster.kill(f"{processes.name}-sentinel0")
+    cluster.freeze(f"{processes.name}-sentinel1")
+    assert "votes of 2 Sentinels" in processes.error(4, "no-successor", "kill", processes.node(0))
+    assert cluster.heal().healthy
+
+
+@pytest.mark.sampled("valkey-9.1", "redis-7.0")
+def test_logins_and_tls_reach_the_sentinels(command, server):
+    secure = ("--generate-password", "--user", "app", "--tls", "--sentinel-auth", "--primary-name", "shop")
+    command.ok("create", "q", "--mode", "sentinel", "--replicas", 1, "--base-port", "auto", "--server", server, *secure)
+    command.ok("set", "q", "--generate-password")
+    command.ok("set", "q", "--retire-old")
+    command.ok("failover", "q1")
+
+    cluster = blocking.attach("q", runtime="process", state_root=str(command.root))
+    write(cluster, "key")
+    arguments = cluster.connection_kwargs()
+    assert redis.Sentinel(**arguments).discover_master("shop")[1] == cluster.nodes[1].addresses.host.port
+    del arguments["sentinel_kwargs"]["password"]
+    with pytest.raises(redis.sentinel.MasterNotFoundError):
+        redis.Sentinel(**arguments).discover_master("shop")
+
+
+@pytest.mark.parametrize(
+    "fields", [{"mode": "standalone"}, {"mode": "standalone", "replicas": 1}, {"mode": "sentinel"}]
+)
+async def test_the_asynchronous_client_finds_the_primary(processes, fields):
+    async with valkey_bootstrap.cluster(**processes.spec(**fields)) as cluster:
+        if len(cluster.nodes) > 1:
+            await cluster.failover(1)
+        async with cluster.client() as client:
+            assert await client.mset({"a": 1, "b": 2})
+    processes.assert_nothing_left()
+
+
+def test_data_has_any_keys_in_one_command_and_several_databases(processes, tmp_path):
+    (seed := tmp_path / "seed.txt").write_text("MSET a 1 b 2\nSELECT 5\nSET c 3\n")
+    cluster = blocking.create(**processes.spec(mode="standalone", replicas=1), from_=seed)
+    replica = cluster.nodes[1].addresses.host.port
+    assert cluster.save(tmp_path / "saved").keys == 3
+    write(cluster, "later")
+    cluster.failover(1)
+    cluster.reset(from_=tmp_path / "saved")
+    assert roles(cluster) == "pr"
+    assert keys_everywhere(cluster) == {"a", "b"}
+    assert "db5" in ask(replica, "INFO", "keyspace")
+
+
+def test_run_names_the_primary_and_the_sentinels(command):
+    show = "import json, os; print(json.dumps({k: v for k, v in os.environ.items() if k.startswith('VALKEY_')}))"
+    variables = json.loads(command.ok("run", "--mode", "sentinel", "--", sys.executable, "-c", show))
+    assert variables["VALKEY_PRIMARY_NAME"] == "mymaster"
+    assert [len(variables[name].split(",")) for name in ("VALKEY_REPLICAS", "VALKEY_SENTINELS")] == [2, 3]
+    assert "VALKEY_CLUSTER_NODES" not in variables
+    command.assert_nothing_left()
+
+
+def test_serve_is_healthy_while_clients_can_write(command, tmp_path):
+    mark = tmp_path / "healthy"
+    with (tmp_path / "out").open("w") as out:
+        serving = command.start(
+            "serve", "q", "--mode", "sentinel", "--base-port", "auto", "--healthy-file", mark, stdout=out
+        )
+        until(mark.exists)
+        command.ok("kill", "q-sentinel0", "q-sentinel1", "q-sentinel2")
+        until(lambda: not mark.exists())
+        command.ok("heal", "q")
+        until(mark.exists)
+        serving.send_signal(signal.SIGTERM)
+        serving.communicate()
+    assert (serving.returncode, command.processes()) == (0, [])
+
+
+def test_commands_for_clusters_are_refused_in_one_line(processes):
+    processes.ok("create", "--mode", "standalone")
+    first = processes.node(0)
+    for words in (
+        ("scale", "--nodes", 2), ("add-node",), ("remove-node", first), ("rebalance",), ("announce", 7000),
+        ("reshard", "--to", first, "--count", 1), ("upgrade", "--server", "valkey-server"), ("cut", first),
+        ("partition", first), ("fill-memory", first), ("hold-slot", "--key", "a"),
+    ):  # fmt: skip
+        [line] = processes.error(2, "only-for-clusters", *words).splitlines()
+        assert f"`{words[0]}` is only for clusters" in line
+
+
+def test_call_sends_sentinel_commands_only_to_sentinels(processes):
+    cluster = blocking.create(**processes.spec(mode="sentinel", replicas=0, sentinels=1))
+    assert [answer.role for answer in cluster.call("SENTINEL", "MYID")] == ["sentinel"]
+    assert [answer.role for answer in cluster.call("PING")] == ["primary"]
+    assert "+monitor" in cluster.logs(f"{processes.name}-sentinel0")
+
+
+def test_one_test_uses_all_three_modes(reader):
+    [_celery, example] = re.findall(r"```python\n(.*?)```", (PROJECT / "docs/modes.md").read_text(), re.DOTALL)
+    (reader.folder / "test_modes.py").write_text(example + example.replace("test_everywhere", "test_again"))
+    done = run_suite(reader, reader.folder, "-o", "asyncio_default_fixture_loop_scope=function")
+    assert "2 passed" in done.stdout, done.stdout + done.stderr

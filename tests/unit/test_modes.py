@@ -1,0 +1,181 @@
+"""Specifications, plans and records of plain servers, replicas and Sentinels."""
+
+import json
+import pickle
+from dataclasses import replace
+
+import pytest
+
+from valkey_bootstrap import ClusterSpec, PortTaken, Site, SpecError, UsageError, plan
+from valkey_bootstrap.operations.state.table import ONLY_FOR_CLUSTERS, TABLE, refuse_in_mode
+from valkey_bootstrap.planning.build import build_plan
+from valkey_bootstrap.planning.configuration import render_config, role_lines
+from valkey_bootstrap.planning.sentinel_file import Lead, read_current_epoch, read_lead, sentinel_lines
+from valkey_bootstrap.planning.site import Engine
+from valkey_bootstrap.planning.spec import SENTINEL_FIELDS, parse_spec
+from valkey_bootstrap.runtimes.engine import labels
+from valkey_bootstrap.runtimes.records import differences, dump_record, load_record, reserved_ports, spec_of
+
+QUEUE = ClusterSpec(name="queue", mode="sentinel", runtime="process")
+
+
+def recorded(made):
+    return load_record(dump_record(made, created_at="", owner={}), runtime=made.runtime, folder="")
+
+
+def ports(made):
+    return [node.port for node in made.nodes]
+
+
+@pytest.mark.parametrize(
+    ("fields", "servers", "sentinels"),
+    [
+        ({"mode": "standalone"}, 1, 0),
+        ({"mode": "standalone", "replicas": 2}, 3, 0),
+        ({"mode": "standalone", "nodes": 6}, 6, 0),
+        ({"mode": "sentinel"}, 3, 3),
+        ({"mode": "sentinel", "replicas": 0, "sentinels": 1}, 1, 1),
+        ({"mode": "sentinel", "nodes": 2, "replicas": 1, "sentinels": 5}, 2, 5),
+    ],
+)
+def test_the_numbers_follow_from_the_mode(fields, servers, sentinels):
+    for made in (plan(**fields), plan(ClusterSpec(**fields)), plan(parse_spec({k: str(v) for k, v in fields.items()}))):
+        assert (len(made.primaries), len(made.servers), len(made.sentinels)) == (1, servers, sentinels)
+
+
+def test_a_number_of_nodes_that_was_not_given_follows_later_changes():
+    spec = pickle.loads(pickle.dumps(ClusterSpec(mode="standalone")))
+    assert replace(spec, replicas=2).nodes == 3
+    assert replace(spec, mode="cluster") == ClusterSpec(nodes=6)
+
+
+@pytest.mark.parametrize(
+    ("fields", "wrong"),
+    [
+        ({"mode": "plain"}, "mode"),
+        ({"mode": "standalone", "nodes": 4, "replicas": 1}, "nodes"),
+        ({"mode": "standalone", "min_primaries": 3}, "min_primaries"),
+        ({"mode": "standalone", "sentinels": 3}, "sentinels"),
+        ({"primary_name": "shop"}, "primary_name"),
+        ({"mode": "sentinel", "sentinels": 0}, "sentinels"),
+        ({"mode": "sentinel", "quorum": 4}, "quorum"),
+        ({"mode": "sentinel", "primary_name": "my master"}, "primary_name"),
+        ({"mode": "sentinel", "base_port": 7000, "sentinel_port": 7002}, "sentinel_port"),
+        ({"mode": "sentinel", "sentinel_port": 65535}, "sentinel_port"),
+        ({"mode": "sentinel", "sentinel_settings": {"auth-pass": "x"}}, "sentinel_settings"),
+        ({"mode": "sentinel", "sentinel_settings": {"loglevel": "a\nb"}}, "sentinel_settings"),
+        ({"mode": "sentinel", "sentinel_auth": True}, "sentinel_auth"),
+    ],
+)
+def test_each_mistake_names_its_field(fields, wrong):
+    with pytest.raises(SpecError) as raised:
+        plan(**fields)
+    assert [problem.field for problem in raised.value.problems] == [wrong]
+
+
+def test_names_and_ports():
+    made = plan(QUEUE)
+    assert [node.name for node in made.nodes[2:4]] == ["queue2", "queue-sentinel0"]
+    assert ports(made) == [6379, 6380, 6381, 26379, 26380, 26381]
+    assert not any(key.startswith("cluster-") for node in made.nodes for key, _ in node.settings)
+    assert sorted(reserved_ports([recorded(made)])) == ports(made)
+
+
+def test_a_plain_server_needs_no_room_for_a_bus():
+    assert ports(plan(mode="standalone", base_port=65535)) == [65535]
+
+
+def test_chosen_ports_avoid_the_bus_of_a_cluster_and_given_ones_name_it():
+    cluster = recorded(plan(name="shop", base_port=16379, runtime="process"))
+    site = replace(Site.assumed(QUEUE), reserved_ports=reserved_ports([cluster]))
+    assert ports(plan(QUEUE, site=site))[3] == 26385
+    with pytest.raises(PortTaken, match='held by the cluster "shop"') as raised:
+        plan(QUEUE, site=site, sentinel_port=26379)
+    assert "--sentinel-port" in raised.value.hint
+
+
+@pytest.mark.parametrize("fields", [{"base_port": "auto"}, {"sentinel_port": 6380}, {"base_port": 26378}])
+def test_servers_and_sentinels_never_share_a_port(fields):
+    assert len(set(ports(plan(QUEUE, **fields)))) == 6
+
+
+@pytest.mark.parametrize("announce", ["fixed-address", "gateway"])
+def test_containers_publish_no_bus_port(announce):
+    for node in plan(mode="sentinel", announce=announce).nodes:
+        assert {address.port for address in node.container.published} == {node.port}
+
+
+def test_sentinels_are_refused_where_their_addresses_would_not_work():
+    site = replace(Site.assumed(), engine=Engine("rootless", "28.0.0"))
+    assert plan(site=site, mode="standalone", replicas=1).announcement.strategy == "client-address"
+    with pytest.raises(UsageError, match="cannot reach") as raised:
+        plan(site=site, mode="sentinel")
+    assert "--runtime process" in raised.value.hint
+
+
+def test_a_sentinel_knows_everything_from_its_file():
+    settings = {"down-after-milliseconds": "700", "loglevel": "debug"}
+    made = plan(mode="sentinel", announce_host="here.local", primary_name="shop", sentinel_settings=settings)
+    node = made.sentinels[0]
+    content = render_config(node, sentinel_lines(made, node, Lead("valkey1", 7)))
+    lines = content.decode().replace('"', "").splitlines()
+    assert {
+        "loglevel debug",
+        "sentinel resolve-hostnames yes",
+        "sentinel monitor shop here.local 6380 2",
+        "sentinel down-after-milliseconds shop 700",
+        "sentinel known-replica shop here.local 6379",
+        "sentinel known-replica shop here.local 6381",
+    } <= set(lines)
+    assert sum("known-sentinel" in line for line in lines) == 2
+    assert read_lead(content, {6380: "valkey1"}) == Lead("valkey1", 7)
+    assert read_lead(content, {6379: "valkey0"}) is None
+    assert read_current_epoch(content) == 7
+
+
+@pytest.mark.parametrize("line", [b'replicaof "10.0.0.1" "6379"', b"replicaof 10.0.0.1 6379"])
+def test_the_role_is_read_as_this_tool_and_a_server_write_it(line):
+    assert role_lines(b"port 1\n" + line + b"\n") == [("replicaof", "10.0.0.1", "6379")]
+    assert role_lines(b"# " + line + b"\n") == []
+
+
+def test_only_records_without_cluster_mode_have_the_new_format():
+    of_cluster = json.loads(dump_record(plan(), created_at="", owner={}))
+    assert of_cluster["format_version"] == 1
+    assert of_cluster["spec"].keys().isdisjoint({"mode", *SENTINEL_FIELDS})
+    assert json.loads(dump_record(plan(mode="standalone"), created_at="", owner={}))["format_version"] == 3
+
+
+@pytest.mark.parametrize("runtime", ["process", "docker"])
+def test_a_record_gives_the_same_plan_again(runtime):
+    made = plan(QUEUE, runtime=runtime, sentinel_port=7100, base_port=7000)
+    record = recorded(made)
+    assert build_plan(spec_of(record), Site.assumed(made.spec), kept=record.kept).nodes == made.nodes
+
+
+def test_pruned_containers_are_planned_again_as_they_were():
+    made = plan(QUEUE, runtime="docker")
+    network = labels.network_labels(made, created_at="", owner={})
+    left = [labels.node_labels(network, made.nodes[index]) for index in (1, 4)]
+    record = labels.read_record(None, left, runtime="docker")
+    assert build_plan(spec_of(record), Site.assumed(made.spec), kept=record.kept).nodes == made.nodes
+
+
+def test_an_existing_deployment_is_compared_with_what_is_in_effect():
+    record = recorded(plan(QUEUE))
+    same = replace(QUEUE, sentinels=3, quorum=2, sentinel_port=26379, primary_name="mymaster")
+    assert differences(same, record) == {}
+    assert differences(replace(QUEUE, quorum=1), record) == {"quorum": (2, 1)}
+    assert "mode" in differences(ClusterSpec(name="queue"), record, {"mode"})
+
+
+@pytest.mark.parametrize("row", TABLE)
+def test_each_row_of_the_table_works_in_every_mode_or_is_refused(row):
+    refuse_in_mode(row, "shop", "cluster")
+    for mode in ("standalone", "sentinel"):
+        if row in ONLY_FOR_CLUSTERS:
+            with pytest.raises(UsageError, match=f"`{row.split()[0]}` is only for clusters"):
+                refuse_in_mode(row, "shop", mode)
+        else:
+            refuse_in_mode(row, "shop", mode)
+    assert TABLE.keys() >= ONLY_FOR_CLUSTERS
