@@ -21,7 +21,7 @@ SETTINGS = (
     "cluster-blacklist-ttl", "cluster-replica-no-failover", "cluster-require-full-coverage",
     "cluster-node-timeout", "cluster-ping-interval", "repl-diskless-load", "repl-diskless-sync-delay",
     "client-output-buffer-limit", "repl-diskless-sync", "repl-ping-replica-period", "repl-timeout",
-    "replica-ignore-maxmemory", "replica-read-only",
+    "replica-announce-ip", "replica-announce-port", "replica-ignore-maxmemory", "replica-read-only",
     "dir", "logfile", "maxmemory", "min-replicas-to-write",
 )  # fmt: skip
 

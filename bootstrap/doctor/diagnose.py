@@ -40,7 +40,7 @@ def diagnose(evidence: Evidence) -> tuple[Finding, ...]:
 
     Errors come before warnings. What a repair settles is not reported.
     """
-    advised = [with_advice(finding, evidence) for finding in _merge(_find(evidence))]
+    advised = [with_advice(finding, evidence) for finding in merge(_find(evidence))]
     return tuple(sorted(advised, key=lambda finding: (finding.level == "warning", finding.turn)))
 
 
@@ -98,7 +98,7 @@ def _find(evidence: Evidence) -> list[Finding]:
     return [*found, *_unexplained(evidence, agreement, found)]
 
 
-def _merge(found: Iterable[Finding]) -> Iterator[Finding]:
+def merge(found: Iterable[Finding]) -> Iterator[Finding]:
     """Merge findings with the same node, cause and text into one finding, which has the evidence of all of them."""
     alike: dict[tuple[str, str, str], list[Finding]] = {}
     for finding in found:

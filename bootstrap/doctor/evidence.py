@@ -5,7 +5,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal, NamedTuple, TypeVar
 
 from valkey_bootstrap.doctor.needs import Complete, Direct, Need, Restart, Turn
 from valkey_bootstrap.guard import guarded
@@ -271,6 +271,9 @@ class Evidence:
         if not self.cluster:
             return finding
         return replace(finding, repair="", needs=(self.restart(finding.node, effect),))
+
+
+AnyEvidence = TypeVar("AnyEvidence", bound=Evidence)
 
 
 def _node_flags(nodes: Sequence[str]) -> list[str]:

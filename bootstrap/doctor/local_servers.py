@@ -10,7 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from valkey_bootstrap.concurrency import in_thread
-from valkey_bootstrap.doctor.evidence import Evidence, NodeDetails
+from valkey_bootstrap.doctor.evidence import AnyEvidence, NodeDetails
 from valkey_bootstrap.reconcile.rules.views import LATE, Silent
 from valkey_bootstrap.runtimes.base import LOG_LINES
 from valkey_bootstrap.runtimes.servers import Server
@@ -18,13 +18,13 @@ from valkey_bootstrap.runtimes.servers import Server
 _LOG_BYTES = 200_000
 
 
-async def with_local_facts(evidence: Evidence) -> Evidence:
+async def with_local_facts(evidence: AnyEvidence) -> AnyEvidence:
     if evidence.cluster:
         return evidence
     return await in_thread(_with_local_facts, evidence)
 
 
-def _with_local_facts(evidence: Evidence) -> Evidence:
+def _with_local_facts(evidence: AnyEvidence) -> AnyEvidence:
     ports = {name: where.control.port for name, where in evidence.nodes.items() if where.control.loopback}
     local = {name: port for name, port in ports.items() if name not in evidence.servers}
     logs = {name: _own_log(details) for name, details in evidence.details.items() if name in local}

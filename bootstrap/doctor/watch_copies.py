@@ -8,7 +8,7 @@ from dataclasses import replace
 import anyio
 
 from valkey_bootstrap.doctor.ask import read_node_details
-from valkey_bootstrap.doctor.evidence import CopyLook, CopyWatch, Evidence
+from valkey_bootstrap.doctor.evidence import AnyEvidence, CopyLook, CopyWatch, Evidence
 from valkey_bootstrap.doctor.rules.full_copies import is_certain
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.planning.text import plural
@@ -21,7 +21,7 @@ LOOK_SECONDS = 1.2
 MOST_LOOKS = 4
 
 
-async def watch_copies(clients: Clients, evidence: Evidence, reporter: Reporter) -> Evidence:
+async def watch_copies(clients: Clients, evidence: AnyEvidence, reporter: Reporter) -> AnyEvidence:
     """Add a first and a last look at each replica without a link, and at its primary."""
     primaries = _copying(evidence)
     first = await _look(clients, primaries)
@@ -44,7 +44,7 @@ def _copying(evidence: Evidence) -> dict[str, str]:
     """Return replica -> primary for the replicas that may log in to a primary that answers, but are not in sync."""
     nodes = answering_nodes(evidence.views)
     names = {view.id: name for name, view in nodes.items()}
-    followed = {name: view.myself.primary for name, view in nodes.items() if view.link == "down"}
+    followed = {name: view.primary for name, view in nodes.items() if view.link == "down"}
     # A replica that loads its copy does not say whose it is.
     loading = {name for name, view in evidence.views.items() if isinstance(view, Silent) and view.loading}
     if loading:

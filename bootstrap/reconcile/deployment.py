@@ -121,6 +121,11 @@ class Deployment(LoginFields):
         return replace(login, user=None, password=None, password_file="")
 
     @property
+    def logins(self) -> Mapping[str, Credentials]:
+        """Node name -> the credentials with which this package connects to it."""
+        return {node.name: self.sentinel_credentials if node.sentinel else self.credentials for node in self.nodes}
+
+    @property
     def announced(self) -> Mapping[str, Address]:
         """Node name -> the address at which clients should connect to the node, where that is known."""
         return {node.name: node.addresses.announced for node in self.nodes if node.addresses.announced}
@@ -152,10 +157,11 @@ class Deployment(LoginFields):
     @asynccontextmanager
     async def all_clients(self) -> AsyncIterator[Clients]:
         """Provide connections to all nodes, the Sentinels included."""
-        connectors = dict.fromkeys(self.addresses.values(), self.access.connect)
-        if self.sentinels:
-            connectors |= dict.fromkeys(self.sentinels.values(), self.access.connector(self.sentinel_credentials))
         addresses = {**self.addresses, **self.sentinels}
+        logins = self.logins
+        # Each connector makes a TLS context, which takes milliseconds.
+        by_login = {login: self.access.connector(login) for login in set(logins.values())}
+        connectors = {where: by_login[logins[name]] for name, where in addresses.items()}
         async with open_clients(lambda where: connectors[where](where), addresses, self.topology.poll) as clients:
             yield clients
 

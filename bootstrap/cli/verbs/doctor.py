@@ -86,6 +86,7 @@ def _diagnosis_text(found: Diagnosis, client: Client | None, stdout: style.Style
         yield ""
     elif client and found.healthy:
         yield "Clients on this machine need no address map: they can reach the announced addresses"
+    yield from found.notes
     for place in found.evidence.untried:
         yield f"not tried {place}"
     yield _summary_line(found)

@@ -65,11 +65,14 @@ _ASKED_TO_END = re.compile("shutdown", re.IGNORECASE)
 _CRASH_REPORT = re.compile(r"^-{6} STACK TRACE -{6}$.*?(?=^\S+ .* is starting oO0|\Z)", re.MULTILINE | re.DOTALL)
 """More than a hundred lines for the server's developers, which follow the reason of a crash."""
 
+_OF_EVERY_SENTINEL = re.compile(r"^.*<lua> Unable to determine .*$", re.MULTILINE)
+"""What every Sentinel of Valkey 9.1 logs when it starts. It quotes the error "unknown command", and does no harm."""
+
 
 def cause_in_log(log: str) -> Cause:
     """Return why the last run of a server ended. The name is ``died`` if no cause is known."""
     _, _, last_run = log.rpartition(_STARTING)
-    log = _CRASH_REPORT.sub("", last_run)
+    log = _OF_EVERY_SENTINEL.sub("", _CRASH_REPORT.sub("", last_run))
     module_error = _MODULE.search(log)
     if module_error:
         path = module_error["path"]

@@ -32,10 +32,10 @@ from valkey_bootstrap.runtimes.servers import Server
 
 NEEDED_COMMANDS = "+info +ping +config|get +cluster +function|list +setrange"
 
-_LAST_LOG_LINES = 2
+LAST_LOG_LINES = 2
 """How many lines from the end of its log show why a server stopped."""
 
-_LOST_FILES: Mapping[LostFiles, str] = {
+LOST_FILES: Mapping[LostFiles, str] = {
     "data": "its data files are gone",
     "all": "its files are gone",
     "damaged": "one of its data files is empty or gone",
@@ -56,7 +56,7 @@ def ended(evidence: Evidence) -> Iterator[Finding]:
             words = "the server does not exist any more"
             yield Finding(name, "server-missing", words, needs=_bring_back(evidence, name))
         elif server.state == "paused":
-            yield _paused(evidence, name, server)
+            yield paused(evidence, name, server)
         elif server.state == "stopped":
             yield _stopped(evidence, name, server)
         elif name in evidence.off_network:
@@ -64,7 +64,7 @@ def ended(evidence: Evidence) -> Iterator[Finding]:
             yield evidence.restart_if_managed(finding, "connects it again")
 
 
-def _paused(evidence: Evidence, name: str, server: Server) -> Finding:
+def paused(evidence: Evidence, name: str, server: Server) -> Finding:
     need: Need
     if evidence.cluster:
         need = Resume("resume it", name)
@@ -87,13 +87,13 @@ def _stopped(evidence: Evidence, name: str, server: Server) -> Finding:
     if cause == "died":
         words = "the server is stopped"
         if name in evidence.lost_files:
-            words += f", and {_LOST_FILES[evidence.lost_files[name]]}"
+            words += f", and {LOST_FILES[evidence.lost_files[name]]}"
         elif not unclaimed_slots(answering_nodes(evidence.views)):
             words += ", and the other nodes serve all slots"
         detail = (server.detail,) if server.detail else ()
         return Finding(name, "server-stopped", words, evidence=detail, needs=needs)
-    last = tuple(line.strip() for line in last_words(server.log, _LAST_LOG_LINES))
-    repair = _death_repair(evidence, cause, name, server)
+    last = tuple(line.strip() for line in last_words(server.log, LAST_LOG_LINES))
+    repair = death_repair(evidence, cause, name, server)
     return Finding(name, f"server-{cause}", f"the server stopped: {words}", repair, evidence=last, needs=needs)
 
 
@@ -171,7 +171,7 @@ def _rescue(evidence: Evidence, name: str) -> str:
     return f"save its keys {urgently}: `{cli}-h {where.host} -p {where.port} --rdb {name}.rdb`"
 
 
-def _death_repair(evidence: Evidence, cause: str, name: str, server: Server) -> str:
+def death_repair(evidence: Evidence, cause: str, name: str, server: Server) -> str:
     """Return what to do before a stopped server is started again. The cause is one that `cause_in_log` returns."""
     if cause == "memory" and server.memory:
         size = f"{2 * server.memory // MEGABYTE}m"
@@ -201,7 +201,7 @@ def silence(evidence: Evidence) -> Iterator[Finding]:
         elif isinstance(view, NodeView) and view.state == HIDDEN and not evidence.cluster:
             yield _forbidden(evidence, name, FORBIDDEN_STATE)
         elif isinstance(view, Silent) and name not in down:
-            finding = _silent(evidence, name, view)
+            finding = explain_silence(evidence, name, view)
             if finding is None:
                 continue
             if not evidence.cluster and finding.cause in ("silent", "no-answer") and view.code != "garbage":
@@ -209,7 +209,7 @@ def silence(evidence: Evidence) -> Iterator[Finding]:
             yield finding
 
 
-def _silent(evidence: Evidence, name: str, view: Silent) -> Finding | None:  # noqa: PLR0911 - one for each code
+def explain_silence(evidence: Evidence, name: str, view: Silent) -> Finding | None:  # noqa: PLR0911 - one per code
     """Explain why a node did not answer. None if a failed dial explains it better."""
     match view.code:
         case "unreachable" | "no-connection":

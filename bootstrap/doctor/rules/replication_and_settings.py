@@ -43,7 +43,7 @@ def replication(evidence: Evidence, agreement: Agreement, stuck: Collection[str]
         if name in stuck:
             continue
         primary = names.get(nodes[name].myself.primary or "", "")
-        refused = _refused_login(evidence, name, primary, _why_no_link(evidence, name))
+        refused = refused_login(evidence, name, primary, why_no_link(evidence, name))
         if refused:
             yield refused
         elif not _explained_elsewhere(evidence, name, primary):
@@ -66,7 +66,7 @@ def early_timeouts(evidence: Evidence) -> Iterator[Finding]:
     nodes = answering_nodes(evidence.views)
     names = {view.id: name for name, view in nodes.items()}
     for name, view in nodes.items():
-        primary = names.get(view.myself.primary or "", "")
+        primary = names.get(view.primary or "", "")
         timeout = int(evidence.setting(name, key) or 0)
         period = int(evidence.setting(primary, "repl-ping-replica-period") or 0)
         if 0 < timeout < period:
@@ -75,7 +75,7 @@ def early_timeouts(evidence: Evidence) -> Iterator[Finding]:
             yield Finding(name, "replication-timeout", words, setting=key, level="warning", needs=(need,))
 
 
-def _refused_login(evidence: Evidence, replica: str, primary: str, lines: tuple[str, ...]) -> Finding | None:
+def refused_login(evidence: Evidence, replica: str, primary: str, lines: tuple[str, ...]) -> Finding | None:
     """Find out whether a primary refuses its replica, from the replica's log and from what both answered.
 
     `primary` is "" if it does not answer. The first case that applies decides.
@@ -150,7 +150,7 @@ def _explained_elsewhere(evidence: Evidence, replica: str, primary: str) -> bool
     return any(dial.source in (replica, "") and dial.outcome != "open" for dial in dials)
 
 
-def _why_no_link(evidence: Evidence, node: str) -> tuple[str, ...]:
+def why_no_link(evidence: Evidence, node: str) -> tuple[str, ...]:
     """The line of a replica's log that best explains why it has no link to its primary."""
     lines = _logged(evidence, node, "MASTER", "PRIMARY", "SYNC", "NOPERM")[-LINES_PER_ATTEMPT:]
     refused = tuple(line for line in lines if "NOPERM" in line or "AUTH" in line)

@@ -8,6 +8,7 @@ from typing import Any
 
 from valkey_bootstrap.doctor.advice import THEN
 from valkey_bootstrap.doctor.diagnose import diagnose
+from valkey_bootstrap.doctor.diagnose_replicated import diagnose_replicated
 from valkey_bootstrap.doctor.evidence import Evidence, Finding, LostFiles
 from valkey_bootstrap.doctor.gather import gather, gather_reports
 from valkey_bootstrap.doctor.local_servers import with_local_facts
@@ -18,13 +19,15 @@ from valkey_bootstrap.doctor.watch_copies import watch_copies
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.advice.plan import plan_repairs
 from valkey_bootstrap.operations.advice.rehearsal import Rehearsal
+from valkey_bootstrap.operations.advice.replicated_facts import gather_replicated
+from valkey_bootstrap.operations.advice.replicated_plan import plan_replicated_repairs
 from valkey_bootstrap.operations.advice.steps import RepairStep
 from valkey_bootstrap.operations.observe.runtime_facts import known_of, with_runtime_facts
 from valkey_bootstrap.operations.observe.status import Status, make_status, observed_state, with_stopped
 from valkey_bootstrap.operations.security.open_nodes import closing_advice, find_open_nodes, open_text, open_warning
 from valkey_bootstrap.operations.servers.keeping_keys import without_data
 from valkey_bootstrap.operations.servers.lost_files import new_nodes_files, without_base
-from valkey_bootstrap.operations.state.cluster_state import ClusterState
+from valkey_bootstrap.operations.state.cluster_state import ClusterState, read_state
 from valkey_bootstrap.operations.state.fault_kinds import effect_of
 from valkey_bootstrap.operations.state.table import Condition
 from valkey_bootstrap.planning.addressing import EVERYWHERE, LOOPBACK, Address
@@ -50,6 +53,7 @@ class Diagnosis:
         remap: announced address -> the address that works from this machine, for clients that can map addresses. It is
             empty if clients on this machine can use the announced addresses.
         steps: the plan that repairs all findings: each step once, in the order in which they work.
+        notes: what clients have to know, although it is no fault: which nodes ask for a password.
     """
 
     status: Status
@@ -57,6 +61,7 @@ class Diagnosis:
     evidence: Evidence
     remap: Mapping[Address, Address]
     steps: tuple[RepairStep, ...] = ()
+    notes: tuple[str, ...] = ()
 
     @property
     def healthy(self) -> bool:
@@ -69,13 +74,14 @@ class Diagnosis:
         return tuple(finding for finding in self.findings if finding.level == "error")
 
     def as_dict(self) -> dict[str, Any]:
-        """Return the JSON form: that of `Status`, with ``findings``, ``steps``, ``dials``, ``untried``, ``remap``."""
+        """Return the JSON form: that of `Status`, with ``findings``, ``steps``, ``notes``, ``dials`` and more."""
         return {
             **self.status.as_dict(),
             "format_version": FORMAT_VERSION,
             "health": "ok" if self.healthy else "not ok",
             "findings": [finding.as_dict() for finding in self.findings],
             "steps": [step.as_dict() for step in self.steps],
+            "notes": list(self.notes),
             "dials": [
                 {
                     "node": dial.node,
@@ -93,6 +99,12 @@ class Diagnosis:
 
 async def examine(deployment: Deployment, reporter: Reporter, *, quick: bool = False) -> Diagnosis:
     """Find out what is wrong with a cluster. With `quick`, the nodes are only asked, and no address is dialled."""
+    if deployment.discovery.has_slots:
+        return await _examine_cluster(deployment, reporter, quick=quick)
+    return await _examine_replicated(deployment, reporter, quick=quick)
+
+
+async def _examine_cluster(deployment: Deployment, reporter: Reporter, *, quick: bool) -> Diagnosis:
     async with deployment.clients() as clients:
         unfinished = await interrupted(deployment, clients)
         known = replace(known_of(deployment), expected=unfinished.settings, finishing=unfinished.command)
@@ -113,14 +125,50 @@ async def examine(deployment: Deployment, reporter: Reporter, *, quick: bool = F
     # All other findings may follow from faults that were caused on purpose.
     findings = _on_purpose(deployment, state.stored.faults) or _with_unfinished_work(diagnose(evidence), state)
     if open_nodes:
-        text = open_text(deployment, open_nodes)
-        closing = Direct(closing_advice(deployment), Turn.GROW)
-        findings += (Finding("", "open-to-all", text, setting="ACL", level="warning", needs=(closing,)),)
+        findings += (_open_to_all(deployment, open_nodes, closing_advice(deployment)),)
     steps = plan_repairs(findings, evidence, Rehearsal(deployment, state.lasting))
     views = await with_stopped(deployment, evidence.views)
     status = make_status(deployment, state, views, evidence.refusals, evidence.before)
     status = replace(status, unprotected=open_warning(deployment, open_nodes))
     return Diagnosis(status, _with_steps(findings, steps), evidence, remap(deployment.nodes, evidence), steps)
+
+
+async def _examine_replicated(deployment: Deployment, reporter: Reporter, *, quick: bool) -> Diagnosis:
+    async with deployment.all_clients() as clients:
+        evidence = await gather_replicated(deployment, clients, reporter, quick=quick)
+        state = await read_state(deployment)
+    # All other findings may follow from faults that were caused on purpose.
+    findings = _on_purpose(deployment, state.stored.faults)
+    findings = findings or _with_unfinished_work(diagnose_replicated(evidence), state)
+    if isinstance(deployment, Managed) and deployment.record.blank:
+        state = replace(state, finishing=state.finishing or deployment.finishing)
+        findings = _of_interrupted_creation(findings)
+    logged_in = {name: view for name, view in evidence.views.items() if evidence.logins[name].password}
+    open_nodes = await find_open_nodes(deployment, logged_in)
+    if open_nodes:
+        by_hand = f"switch that user off: {evidence.change('ACL SETUSER default off', nodes=open_nodes)}"
+        advice = closing_advice(deployment) if deployment.runtime else by_hand
+        findings += (_open_to_all(deployment, open_nodes, advice),)
+    steps = plan_replicated_repairs(findings, evidence)
+    status = make_status(deployment, state, await with_stopped(deployment, evidence.views), evidence.refusals)
+    if deployment.runtime is not None:
+        status = replace(status, unprotected=open_warning(deployment, open_nodes))
+    notes = tuple(filter(None, [evidence.password_note]))
+    return Diagnosis(status, _with_steps(findings, steps), evidence, {}, steps, notes)
+
+
+def _of_interrupted_creation(findings: Sequence[Finding]) -> tuple[Finding, ...]:
+    """Replace the findings about nodes that do not run, where no node has files."""
+    others = [finding for finding in findings if finding.cause not in ("server-stopped", "server-missing")]
+    if len(others) == len(findings):
+        return tuple(findings)
+    words = "no server has files: the creation was interrupted, or they were deleted"
+    return (Finding("", "unfinished", words, needs=(Complete("start them empty"),)), *others)
+
+
+def _open_to_all(deployment: Deployment, nodes: Sequence[str], advice: str) -> Finding:
+    needs = (Direct(advice, Turn.GROW),)
+    return Finding("", "open-to-all", open_text(deployment, nodes), setting="ACL", level="warning", needs=needs)
 
 
 async def _with_lost_files(deployment: Deployment, evidence: Evidence) -> Evidence:

@@ -7,8 +7,7 @@ that is not known, the plan ends there, and says why.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Iterable, Sequence
-from typing import TypeVar
+from collections.abc import Iterable, Sequence
 
 from valkey_bootstrap.doctor.advice import advise, configuring, timeout_flags
 from valkey_bootstrap.doctor.evidence import Evidence, Finding
@@ -30,7 +29,7 @@ from valkey_bootstrap.operations.advice.dead_nodes import Replacement
 from valkey_bootstrap.operations.advice.forecast import after_forgetting
 from valkey_bootstrap.operations.advice.goal import DeadNode, completed_layout, find_dead
 from valkey_bootstrap.operations.advice.rehearsal import Rehearsal
-from valkey_bootstrap.operations.advice.steps import Asked, RepairStep, Steps
+from valkey_bootstrap.operations.advice.steps import Asked, RepairStep, Steps, grouped
 from valkey_bootstrap.operations.maintain.configure import intent_to_set
 from valkey_bootstrap.operations.state.table import Intent
 from valkey_bootstrap.planning.layout import Layout
@@ -40,8 +39,6 @@ from valkey_bootstrap.reconcile.deployment import Managed
 from valkey_bootstrap.reconcile.rules.agreement import claimed_twice
 from valkey_bootstrap.reconcile.rules.topology import kept_layout
 from valkey_bootstrap.reconcile.rules.views import Silent, answering_nodes
-
-N = TypeVar("N")
 
 _START_NODE = Intent("start --node")
 _NO_FAILOVER = "cluster-replica-no-failover"
@@ -106,7 +103,7 @@ class _Planner:
         asked = [each for each in self.steps.asked(Direct) if each.need.turn is turn]
         if self._unsaved():
             asked = [each for each in asked if self.steps.findings[each.finding].cause == "folder-deleted"]
-        for alike in _grouped(asked, lambda need: need.words):
+        for alike in grouped(asked, lambda need: need.words):
             self.steps.add(alike[0].need.words, alike)
 
     def _unsaved(self) -> list[str]:
@@ -132,7 +129,7 @@ class _Planner:
 
     def _restart(self) -> None:
         """Servers restart one after the other, so that each can get the keys that it has not saved from another."""
-        for asked in _grouped(self.steps.asked(Restart), lambda need: need.node):
+        for asked in grouped(self.steps.asked(Restart), lambda need: need.node):
             nodes = [asked[0].need.node]
             command = self._evidence.for_nodes("stop", nodes)
             if self._rehearsal.may_begin(_START_NODE):
@@ -162,7 +159,7 @@ class _Planner:
 
     def _set(self, asked: Sequence[Asked[Configure]]) -> None:
         if not self._evidence.cluster:
-            for alike in _grouped(asked, lambda need: (need.key, need.value)):
+            for alike in grouped(asked, lambda need: (need.key, need.value)):
                 nodes = dict.fromkeys(node for each in alike for node in each.need.nodes)
                 self.steps.add_command(configuring(_settings(alike), nodes, self._evidence), alike)
         elif asked:
@@ -205,7 +202,7 @@ class _Planner:
 
     def _refill(self) -> None:
         """Only a replica that was reset asks for a full copy. Any other goes on from its offset."""
-        for asked in _grouped(self.steps.asked(Refill), lambda need: need.node):
+        for asked in grouped(self.steps.asked(Refill), lambda need: need.node):
             need = asked[0].need
             if need.successor:
                 if not self._rehearsal.may_hand_over(self._views):
@@ -301,15 +298,8 @@ class _Planner:
         if scaling:
             # It gives every primary its replicas.
             asked = [Asked(scaling[0].need, each.finding) if each.need.verb == "add-node" else each for each in asked]
-        for alike in _grouped(asked, lambda need: (need.verb, need.arguments)):
+        for alike in grouped(asked, lambda need: (need.verb, need.arguments)):
             self.steps.add_command(self._evidence.for_cluster(alike[0].need.verb, *alike[0].need.arguments), alike)
-
-
-def _grouped(asked: Iterable[Asked[N]], key: Callable[[N], Hashable]) -> list[list[Asked[N]]]:
-    groups: dict[Hashable, list[Asked[N]]] = {}
-    for each in asked:
-        groups.setdefault(key(each.need), []).append(each)
-    return list(groups.values())
 
 
 def _settings(asked: Iterable[Asked[Configure]]) -> dict[str, str]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Generic, Protocol, TypeVar
 
@@ -87,6 +87,13 @@ class Steps:
             last = step - shown or last
             shown |= step
         return positions == last
+
+
+def grouped(asked: Iterable[Asked[N]], key: Callable[[N], Hashable]) -> list[list[Asked[N]]]:
+    groups: dict[Hashable, list[Asked[N]]] = {}
+    for each in asked:
+        groups.setdefault(key(each.need), []).append(each)
+    return list(groups.values())
 
 
 def _with_nodes(words: str, nodes: Iterable[str]) -> str:

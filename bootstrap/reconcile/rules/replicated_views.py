@@ -70,6 +70,8 @@ class Watched:
     follows: str | None  # for a replica, the name of the primary in that reply
     linked: bool  # for a replica, whether its link was up in that reply
     pinged: bool  # whether the Sentinel still waits for a pong
+    refused: bool = False  # whether its last reply to PING was an error, such as NOAUTH
+    report_age: float = 0.0  # seconds since its last reply to INFO
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -176,6 +178,9 @@ def make_sentinel_view(
 _NO_FAULTS = ("master", "primary", "slave", "replica", "sentinel", "master_down", "primary_down")
 """Roles, and the last vote of a peer on the primary. That one may stay long after the failover."""
 
+_SAME_REPLY_MILLISECONDS = 100
+"""By how much two ages of the same reply may differ: a Sentinel reads its clock anew for each field."""
+
 
 def _by_name(entries: Sequence[object], identify: Identify) -> dict[str, Watched]:
     found = (_watched(as_map(entry), identify) for entry in entries)
@@ -194,6 +199,8 @@ def _watched(fields: Mapping[str, object], identify: Identify) -> Watched:
         follows=identify(followed) if followed.port else None,
         linked=fields.get("master-link-status") == "ok",
         pinged=_number(fields, "last-ping-sent") > 0,
+        refused=_number(fields, "last-ok-ping-reply") - _number(fields, "last-ping-reply") > _SAME_REPLY_MILLISECONDS,
+        report_age=_number(fields, "info-refresh") / 1000,
     )
 
 

@@ -1,0 +1,118 @@
+"""The evidence about a primary with its replicas and Sentinels, and the commands that findings about them print."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+
+from valkey_bootstrap.doctor.evidence import Evidence
+from valkey_bootstrap.doctor.needs import Complete, Direct, Need, Restart, Wait
+from valkey_bootstrap.planning.addressing import Address
+from valkey_bootstrap.reconcile.nodes import Credentials
+from valkey_bootstrap.reconcile.rules.replicated_agreement import present_primary
+from valkey_bootstrap.reconcile.rules.replicated_views import (
+    SentinelView,
+    ServerView,
+    Watched,
+    sentinels_of,
+    servers_of,
+)
+
+
+@dataclass(frozen=True, slots=True)
+class ReplicatedEvidence(Evidence):
+    """Everything that is known about a deployment without cluster mode. `details` and `users` are of servers only."""
+
+    sentinels: tuple[str, ...] = ()  # all of them, whether they answer or not
+    primary_name: str = ""  # by which they know the primary
+    logins: Mapping[str, Credentials] = field(default_factory=dict, repr=False)  # with which each node was asked
+    locked: Mapping[str, bool] = field(default_factory=dict)  # whether it asks for a password, where that is known
+    noted: str = ""  # the primary according to the files of a deployment of this tool, if they were read
+    append_only_files: Mapping[str, str] = field(default_factory=dict)  # local process -> the list of these files
+
+    @property
+    def answering_servers(self) -> dict[str, ServerView]:
+        return servers_of(self.views)
+
+    @property
+    def answering_sentinels(self) -> dict[str, SentinelView]:
+        return sentinels_of(self.views)
+
+    @property
+    def primary(self) -> str | None:
+        """The server that leads. It may be one that only the Sentinels reach."""
+        newest = max(self.answering_sentinels.values(), key=lambda view: view.epoch, default=None)
+        named = newest.named if newest else None
+        if named and named not in self.answering_servers and self.works_for_sentinels(named):
+            return named
+        return present_primary(self.views)
+
+    def reports_on(self, node: str) -> dict[str, Watched]:
+        """Return what each Sentinel that knows a node reports about it."""
+        known = {name: watched_by(view) for name, view in self.answering_sentinels.items()}
+        return {name: watched[node] for name, watched in known.items() if node in watched}
+
+    def works_for_sentinels(self, node: str) -> bool:
+        """Return whether a Sentinel has a working connection to a node, and nothing shows that this is old news."""
+        if node in self.servers and self.servers[node].state != "running":
+            return False
+        return any(not (each.faults or each.pinged or each.refused) for each in self.reports_on(node).values())
+
+    def handed_out(self, node: str) -> Address:
+        """Return the address by which Sentinels and replicas know a node."""
+        reported = (each.address for each in self.reports_on(node).values())
+        return next(reported, self.nodes[node].handed_out)
+
+    def shard_of(self, primary: str) -> tuple[str, ...]:
+        return tuple(dict.fromkeys((primary, *self.answering_servers)))
+
+    def call(self, command: str, *arguments: str, nodes: Sequence[str] = (), last: str = "") -> str:
+        """See `Evidence.call`. Since `call` refuses external Sentinels and their servers, these get `valkey-cli`."""
+        if self.cluster:
+            return Evidence.call(self, command, *arguments, nodes=nodes, last=last)
+        words = f"{shlex.join([*command.split(), *arguments])} {last}".rstrip()
+        return ", ".join(f"`{self._cli(node)} {words}`" for node in nodes or self.answering_servers)
+
+    def _cli(self, node: str) -> str:
+        login = self.logins.get(node, Credentials())
+        where = self.nodes[node].control
+        return f"{login.cli_variable}valkey-cli {login.cli_flags()}-h {shlex.quote(where.host)} -p {where.port}"
+
+    def for_cluster(self, verb: str, *words: str) -> str:
+        assert self.cluster, "only the doctor works on external Sentinels"
+        return Evidence.for_cluster(self, verb, *words)
+
+    def start_or(self, words: str, by_hand: str) -> Need:
+        """Return the need for `start`, which does what the `words` say. For external nodes, it is work `by_hand`."""
+        return Complete(words) if self.cluster else Direct(by_hand)
+
+    def rewrite_or(self, sentinel: str, by_hand: str | Wait) -> Need:
+        """Return the need to start a Sentinel with a new file. For an external one, it is work `by_hand`."""
+        if self.cluster:
+            return Restart("restart it, which writes its configuration anew", sentinel)
+        return by_hand if isinstance(by_hand, Wait) else Direct(by_hand)
+
+    @property
+    def password_note(self) -> str:
+        """Which of the servers and the Sentinels ask clients for a password. "" if none does, or if they differ."""
+        servers, sentinels = self.need_password(sentinels=False), self.need_password(sentinels=True)
+        if servers is None or sentinels is None or not (servers or sentinels):
+            return ""
+        which = "both the servers and the Sentinels"
+        if not sentinels:
+            which = "the servers, and none for the Sentinels"
+        if not servers:
+            which = "the Sentinels, and none for the servers"
+        return f'Clients need a password for {which}. A mistake with that of the Sentinels reads "No master found"'
+
+    def need_password(self, *, sentinels: bool) -> bool | None:
+        """Return whether the Sentinels, or else the servers, ask for a password. None if that is unknown or mixed."""
+        answers = {locked for name, locked in self.locked.items() if (name in self.sentinels) == sentinels}
+        return answers.pop() if len(answers) == 1 else None
+
+
+def watched_by(sentinel: SentinelView) -> dict[str, Watched]:
+    """Return all servers and peers that a Sentinel knows, by their names."""
+    leader = {sentinel.leader.name: sentinel.leader} if sentinel.leader else {}
+    return {**sentinel.replicas, **sentinel.others, **leader}

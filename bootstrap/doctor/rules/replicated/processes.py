@@ -1,0 +1,190 @@
+"""Finds servers and Sentinels that do not run, do not answer, or have lost their files."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Collection, Iterator
+from dataclasses import replace
+
+from valkey_bootstrap.doctor.evidence import Finding
+from valkey_bootstrap.doctor.needs import Complete, Direct, Need, Turn
+from valkey_bootstrap.doctor.replicated_evidence import ReplicatedEvidence
+from valkey_bootstrap.doctor.rules.deaths import UNREADABLE_DATA, cause_in_log, last_words
+from valkey_bootstrap.doctor.rules.not_answering import (
+    LAST_LOG_LINES,
+    LOST_FILES,
+    death_repair,
+    explain_silence,
+    paused,
+)
+from valkey_bootstrap.reconcile.rules.topology import best_copy
+from valkey_bootstrap.reconcile.rules.views import NodeView, Silent
+from valkey_bootstrap.runtimes.servers import Server
+
+NOT_CONNECTED = ("unreachable", "no-connection")
+"""The codes of nodes at whose address nothing accepts a connection."""
+
+
+def not_answering(evidence: ReplicatedEvidence, explained: Collection[str]) -> Iterator[Finding]:
+    """Explain each node that does not run or answer, apart from the `explained` ones and those that refuse a login."""
+    for name, view in evidence.views.items():
+        server = evidence.servers.get(name)
+        if server is not None and server.state != "running":
+            yield from _not_running(evidence, name, server)
+        elif name in evidence.off_network:
+            finding = Finding(name, "container-disconnected", "its container has left the deployment's network")
+            yield evidence.restart_if_managed(finding, "connects it again")
+        elif isinstance(view, Silent) and view.code != "login" and name not in explained:
+            yield _silent(evidence, name, view)
+
+
+def _kind(evidence: ReplicatedEvidence, name: str) -> str:
+    return "Sentinel" if name in evidence.sentinels else "server"
+
+
+def _not_running(evidence: ReplicatedEvidence, name: str, server: Server) -> Iterator[Finding]:
+    """`deleted_files` reports local processes that count as missing, and answer."""
+    if server.state == "paused":
+        words = f"the {_kind(evidence, name)} is paused: it accepts connections, but does not answer"
+        yield replace(paused(evidence, name, server), text=words)
+    elif server.state == "stopped":
+        yield _stopped(evidence, name, server)
+    elif isinstance(evidence.views[name], Silent):
+        words = f"the {_kind(evidence, name)} does not exist any more"
+        yield Finding(name, "server-missing", words, needs=_bring_back(evidence, name))
+    elif server.container:
+        repair = f"replace NAME with its present name, which `docker ps` shows: `docker rename NAME {name}`"
+        yield Finding(name, "container-renamed", "the server answers, but its container was renamed", repair)
+
+
+def _stopped(evidence: ReplicatedEvidence, name: str, server: Server) -> Finding:
+    # The engine says whether a container ran out of memory. Its log does not.
+    cause, why = cause_in_log(f"{server.log}\n{server.detail}")
+    view = evidence.views[name]
+    if isinstance(view, NodeView) or view.code not in NOT_CONNECTED:
+        cause = "port-taken"
+        why = "another program answers at its port"
+    kind = _kind(evidence, name)
+    needs = _bring_back(evidence, name)
+    if cause == "died":
+        words = f"the {kind} is stopped"
+        if name in evidence.lost_files:
+            words += f", and {LOST_FILES[evidence.lost_files[name]]}"
+        detail = (server.detail,) if server.detail else ()
+        return Finding(name, "server-stopped", words, evidence=detail, needs=needs)
+    repair = death_repair(evidence, cause, name, server)
+    if cause == "port-taken":
+        repair = "free its port, whose user `ss -ltnp` shows"
+    if cause == UNREADABLE_DATA and _has_to_lead(evidence, name):
+        needs = _without_damaged_primary(evidence, name)
+    last = tuple(line.strip() for line in last_words(server.log, LAST_LOG_LINES))
+    return Finding(name, f"server-{cause}", f"the {kind} stopped: {why}", repair, evidence=last, needs=needs)
+
+
+def _has_to_lead(evidence: ReplicatedEvidence, name: str) -> bool:
+    """Return whether `start` would make a stopped server the primary, unless its files are gone."""
+    return name == evidence.noted and evidence.primary is None
+
+
+def _bring_back(evidence: ReplicatedEvidence, name: str) -> tuple[Need, ...]:
+    lost = evidence.lost_files.get(name)
+    if lost is None:
+        return (evidence.start_again(name),)
+    if not _servers_with_keys(evidence):
+        return (Complete("no other server has the keys; give them up, and start it empty"),)
+    if lost == "damaged" and _has_to_lead(evidence, name):
+        return _without_damaged_primary(evidence, name)
+    return (Complete("start it again, which fills it from a server that has the keys"),)
+
+
+def _servers_with_keys(evidence: ReplicatedEvidence) -> list[str]:
+    return [name for name in evidence.nodes if name not in evidence.sentinels and name not in evidence.lost_files]
+
+
+def _without_damaged_primary(evidence: ReplicatedEvidence, name: str) -> tuple[Need, ...]:
+    """`start` never replaces the files of a primary, since they may have writes that no replica has got."""
+    running = list(evidence.answering_servers)
+    stopped = [each for each in _servers_with_keys(evidence) if each not in running]
+    if running:
+        successor = best_copy(running, evidence.answering_servers)
+        commands = evidence.command("failover", successor)
+    elif stopped:
+        successor = stopped[0]
+        commands = f"{evidence.for_nodes('start', [successor])}, then {evidence.command('failover', successor)}"
+    elif name in evidence.append_only_files:
+        fix = shlex.join(["valkey-check-aof", "--fix", evidence.append_only_files[name]])
+        repair = f"give up the writes behind the damage: `{fix}`; if that fails, `reset` gives up all keys"
+        return Direct(repair), Complete("start it again")
+    else:
+        return (Direct(f"give up all keys: {evidence.for_cluster('reset')}", Turn.START),)
+    take_over = Direct(f"let {successor} take over, and give up the writes that it lacks: {commands}", Turn.STOP)
+    return take_over, Complete("start it again as a replica")
+
+
+def _silent(evidence: ReplicatedEvidence, name: str, view: Silent) -> Finding:
+    if view.stopped:
+        words = f"the {_kind(evidence, name)} is stopped"
+        return Finding(name, "server-stopped", words, needs=(evidence.start_again(name),))
+    if view.code not in NOT_CONNECTED:
+        finding = explain_silence(evidence, name, view)
+        assert finding is not None, "only a failed connection may have no finding"
+        return finding
+    seen = tuple(
+        f"{sentinel} reports it as {','.join(watched.faults)}"
+        for sentinel, watched in evidence.reports_on(name).items()
+        if watched.faults
+    )
+    repair = "start it again, or check its address"
+    if not evidence.cluster and _may_be_forgotten(evidence, name):
+        repair += f"; if it is gone for good, {forget_advice(evidence)}"
+    finding = Finding(name, "silent", view.reason, repair, evidence=seen)
+    return evidence.restart_if_managed(finding, "restores its settings")
+
+
+def _may_be_forgotten(evidence: ReplicatedEvidence, name: str) -> bool:
+    """A Sentinel that is reset while the primary is down finds no replica again, and so prevents the failover."""
+    named = {view.named for view in evidence.answering_sentinels.values()}
+    return bool(evidence.reports_on(name)) and named == {evidence.primary}
+
+
+def forget_advice(evidence: ReplicatedEvidence) -> str:
+    reset = evidence.call("SENTINEL RESET", evidence.primary_name, nodes=list(evidence.answering_sentinels))
+    return f"let the Sentinels find the nodes anew: {reset}"
+
+
+def deleted_files(evidence: ReplicatedEvidence) -> Iterator[Finding]:
+    """Find nodes that run, although their folder or their data files were deleted."""
+    folderless = [
+        name
+        for name, server in evidence.servers.items()
+        if server.state == "missing" and not server.container and isinstance(evidence.views[name], NodeView)
+    ]
+    for name in folderless:
+        words = "runs, but its folder was deleted: it can save nothing"
+        needs = _new_folder(evidence, name, folderless)
+        yield Finding(name, "folder-deleted", words, setting="dir", level="warning", needs=needs)
+    for name in evidence.answering_servers:
+        if name in evidence.lost_files and name not in folderless:
+            words = "runs, but its data files were deleted: it would start without keys"
+            finding = Finding(name, "files-deleted", words, setting="dir", level="warning")
+            yield replace(finding, repair=f"let it write them anew: {evidence.call('BGREWRITEAOF', nodes=[name])}")
+
+
+def _new_folder(evidence: ReplicatedEvidence, name: str, folderless: Collection[str]) -> tuple[Need, ...]:
+    """Return how a node gets a folder again without a loss of keys. `stop` and `start` refuse while it runs."""
+    servers = evidence.answering_servers
+    primary = evidence.primary
+    copies = [each for each, view in servers.items() if each == primary or view.link == "up"]
+    # A primary waits until its replicas have all writes before it ends.
+    end = Direct(f"end it: {evidence.call('SHUTDOWN NOSAVE', nodes=list(folderless))}", Turn.STOP)
+    again = Complete("start it again")
+    if name in evidence.sentinels or not set(copies).issubset(folderless):
+        return end, again
+    if primary is None:
+        return (Direct("it may have the last copy of the keys; repair the rest, and run the doctor again"),)
+    rescued = f"{evidence.cluster}-rescued"
+    # Otherwise it would write the snapshot into its folder first.
+    without_file = evidence.call("CONFIG SET repl-diskless-sync yes", nodes=[primary])
+    save = f"stop your writers, and save the keys: {without_file}, then {evidence.for_cluster('save', rescued)}"
+    load = f"load the keys again: {evidence.for_cluster('load', rescued)}"
+    return Direct(save, Turn.RESCUE), end, again, Direct(load, Turn.GROW)

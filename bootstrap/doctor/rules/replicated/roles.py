@@ -1,0 +1,136 @@
+"""Finds what is wrong with the servers that answer: their roles, their links, and the writes that they refuse."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from dataclasses import replace
+
+from valkey_bootstrap.doctor.evidence import Finding, Level, NodeDetails
+from valkey_bootstrap.doctor.needs import Configure, Wait
+from valkey_bootstrap.doctor.replicated_evidence import ReplicatedEvidence
+from valkey_bootstrap.doctor.rules.full_copies import last_lines
+from valkey_bootstrap.doctor.rules.refusals import explain
+from valkey_bootstrap.doctor.rules.replication_and_settings import refused_login, why_no_link
+from valkey_bootstrap.planning.text import listing, plural
+from valkey_bootstrap.reconcile.rules.replicated_agreement import copying_replicas
+from valkey_bootstrap.reconcile.rules.topology import best_copy
+
+
+def unready_level(evidence: ReplicatedEvidence) -> Level:
+    """Return the level of a finding that only spoils a failover.
+
+    `status` calls a deployment of this tool healthy then. For external Sentinels, the doctor is the only check.
+    """
+    return "warning" if evidence.cluster else "error"
+
+
+def wrong_roles(evidence: ReplicatedEvidence) -> Iterator[Finding]:
+    """Find a missing primary, a second one, and replicas that follow another server."""
+    servers = evidence.answering_servers
+    primary = evidence.primary
+    if primary is None:
+        yield from _no_primary(evidence)
+        return
+    for name, view in servers.items():
+        if primary in (name, view.follows):
+            continue
+        where = evidence.handed_out(primary)
+        follow = evidence.change("REPLICAOF", where.host, str(where.port), nodes=[name])
+        if view.follows is None:
+            words = f"is a second primary beside {primary}: what clients write to it will be lost"
+            advice = f"give up its own writes, and make it a replica of {primary}"
+            seen = (f"it has {plural(view.key_count, 'key')}", *_named_by(evidence, primary))
+            need = evidence.start_or(advice, f"{advice}: {follow}")
+            yield Finding(name, "two-primaries", words, setting="replicaof", evidence=seen, needs=(need,))
+        else:
+            need = evidence.start_or("give it its primary", f"give it its primary: {follow}")
+            words = f"follows {view.follows} instead of {primary}"
+            yield Finding(name, "wrong-primary", words, setting="replicaof", needs=(need,))
+
+
+def _named_by(evidence: ReplicatedEvidence, primary: str) -> Iterator[str]:
+    naming = [name for name, view in evidence.answering_sentinels.items() if view.named == primary]
+    if naming:
+        yield f"{primary} is the primary for {listing(naming, 3)}"
+
+
+def _no_primary(evidence: ReplicatedEvidence) -> Iterator[Finding]:
+    """If the replicas wait for a server that does not answer, the finding about that one explains it."""
+    servers = evidence.answering_servers
+    awaited = {view.follows for view in servers.values()}
+    if not servers or awaited & (evidence.views.keys() - servers.keys()):
+        return
+    named = [view.named for view in evidence.answering_sentinels.values() if view.named in servers]
+    chosen = next(filter(None, named), None) or best_copy(list(servers), servers)
+    promote = f"promote {chosen}: {evidence.change('REPLICAOF NO ONE', nodes=[chosen])}"
+    need = evidence.start_or("let the right one lead", promote)
+    seen = tuple(f"{name} follows {view.follows}" for name, view in servers.items())
+    yield Finding("", "no-primary", "all servers are replicas", setting="replicaof", evidence=seen, needs=(need,))
+
+
+def unlinked_replicas(evidence: ReplicatedEvidence, blamed: Collection[str]) -> Iterator[Finding]:
+    """Find replicas without a link to a primary that works."""
+    primary = evidence.primary
+    if primary is None or primary in blamed:
+        return
+    copying = copying_replicas(evidence.views)
+    for name, view in evidence.answering_servers.items():
+        if name == primary or name in blamed or view.link == "up":
+            continue
+        if name in copying or view.copying:
+            yield _still_copying(evidence, name, primary)
+            continue
+        refused = refused_login(evidence, name, primary, why_no_link(evidence, name))
+        if refused is not None:
+            yield replace(refused, needs=(*refused.needs, Wait("wait until it is in sync")))
+            continue
+        words = f"its replication link to {primary} is down"
+        repair = f"see the logs of {name} and {primary}"
+        finding = Finding(name, "replication-down", words, repair, evidence=last_lines(evidence, name, primary))
+        yield evidence.restart_if_managed(finding, "restores its settings")
+
+
+def _still_copying(evidence: ReplicatedEvidence, name: str, primary: str) -> Finding:
+    words = f"has no complete copy of {primary} yet"
+    if evidence.sentinels:
+        words += ", but the Sentinels would promote it"
+    return Finding(name, "no-copy", words, level=unready_level(evidence), needs=(Wait("wait until it is in sync"),))
+
+
+def later_logins(evidence: ReplicatedEvidence, blamed: Collection[str]) -> Iterator[Finding]:
+    """Find servers whose `masterauth` is wrong, and not in use: the primary's, and that of a replica with a link."""
+    primary = evidence.primary
+    if primary is None or primary in blamed:
+        return
+    for name, wrong in evidence.wrong_logins.items():
+        if name in blamed or wrong == "no-user":
+            continue
+        finding = refused_login(evidence, name, primary, ())
+        if finding is not None:
+            when = "as a replica, after a failover" if name == primary else "again, once its link breaks"
+            yield replace(finding, text=f"could not log in {when}", level="warning")
+
+
+def refused_writes(evidence: ReplicatedEvidence) -> Iterator[Finding]:
+    for name, reply in evidence.refusals.items():
+        if reply.startswith("NOREPLICAS"):
+            yield _too_few_in_sync(evidence, name, reply)
+            continue
+        finding = explain(evidence, name, reply)
+        if finding.cause == "memory-full" and finding.repair:
+            finding = replace(finding, repair="delete keys, or give its machine more memory")
+        yield finding
+
+
+def _too_few_in_sync(evidence: ReplicatedEvidence, name: str, reply: str) -> Finding:
+    key = "min-replicas-to-write"
+    words = "refuses writes: too few of its replicas are in sync"
+    finding = Finding(name, "too-few-in-sync", words, setting=key, evidence=(reply,))
+    replicas = len(evidence.nodes) - len(evidence.sentinels) - 1
+    in_sync = evidence.details.get(name, NodeDetails()).number("min_slaves_good_slaves")
+    if in_sync < replicas and int(evidence.setting(name, key) or 0) <= replicas:
+        return replace(finding, needs=(Wait("wait until its replicas are in sync"),))
+    # After a failover, one server is missing.
+    value = str(max(replicas - 1, 0))
+    need = Configure("allow writes with the replicas that it has", key, value, evidence.alike(name, key))
+    return replace(finding, needs=(need,))

@@ -1,0 +1,93 @@
+"""Collects the evidence about a deployment without cluster mode: from its nodes, its runtime and its files."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import fields, replace
+from pathlib import PurePath
+
+from valkey_bootstrap.concurrency import run_per_node
+from valkey_bootstrap.doctor.evidence import LostFiles
+from valkey_bootstrap.doctor.gather_replicated import ask_nodes, dial_handed_out
+from valkey_bootstrap.doctor.local_servers import with_local_facts
+from valkey_bootstrap.doctor.replicated_evidence import ReplicatedEvidence
+from valkey_bootstrap.doctor.rules.deaths import UNREADABLE_DATA, cause_in_log
+from valkey_bootstrap.doctor.watch_copies import watch_copies
+from valkey_bootstrap.events import Reporter
+from valkey_bootstrap.operations.observe.runtime_facts import known_of, with_runtime_facts
+from valkey_bootstrap.operations.observe.status import with_stopped
+from valkey_bootstrap.operations.replicated.notes import recall
+from valkey_bootstrap.operations.servers.keeping_keys import without_data
+from valkey_bootstrap.operations.servers.lost_files import without_base
+from valkey_bootstrap.planning.configuration import append_only_index, saves_every_write
+from valkey_bootstrap.planning.text import plural
+from valkey_bootstrap.reconcile.clients import Clients, open_clients
+from valkey_bootstrap.reconcile.deployment import Deployment, Managed
+from valkey_bootstrap.reconcile.nodes import ServerError
+from valkey_bootstrap.reconcile.rules.views import Silent, Views
+
+
+async def gather_replicated(
+    deployment: Deployment, clients: Clients, reporter: Reporter, *, quick: bool
+) -> ReplicatedEvidence:
+    """Return the evidence. With `quick`, the nodes are only asked. Nothing is changed."""
+    nodes = plural(len(deployment.nodes), "node")
+    with reporter.phase("ask", f"Asking {nodes}", f"Asked {nodes}"):
+        evidence = await ask_nodes(clients, _known_of(deployment))
+        evidence = replace(evidence, locked=await _find_locked(deployment, evidence.views))
+    if quick:
+        evidence = replace(evidence, views=await with_stopped(deployment, evidence.views))
+    else:
+        with reporter.phase("dial", "Testing connections", "Tested connections"):
+            of_runtime, _ = await with_runtime_facts(deployment, evidence)
+            evidence = await with_local_facts(replace(evidence, servers=of_runtime.servers))
+            evidence = await dial_handed_out(evidence)
+        if isinstance(deployment, Managed) and not deployment.record.blank:
+            evidence = await _with_files(deployment, evidence)
+    return await watch_copies(clients, evidence, reporter)
+
+
+def _known_of(deployment: Deployment) -> ReplicatedEvidence:
+    common = known_of(deployment)
+    return ReplicatedEvidence(
+        **{each.name: getattr(common, each.name) for each in fields(common)},
+        sentinels=tuple(deployment.sentinels),
+        primary_name=deployment.discovery.primary_name,
+        logins=deployment.logins,
+    )
+
+
+async def _find_locked(deployment: Deployment, views: Views) -> dict[str, bool]:
+    """Return for each node that can be reached whether it refuses a client without a login."""
+    reached = {name for name, view in views.items() if not isinstance(view, Silent) or view.code == "login"}
+    addresses = {node.name: node.addresses.control for node in deployment.nodes if node.name in reached}
+    anonymous = deployment.access.with_login(replace(deployment.credentials, user=None, password=None))
+    async with open_clients(anonymous.connect, addresses) as clients:
+        replies, errors = await run_per_node(addresses, lambda name: clients.run(name, ("PING",)))
+    forbidden = {name: isinstance(reply, ServerError) and "NOPERM" in reply.text for name, [reply] in replies.items()}
+    return forbidden | {name: True for name, error in errors.items() if error.code == "login-failed"}
+
+
+async def _with_files(cluster: Managed, evidence: ReplicatedEvidence) -> ReplicatedEvidence:
+    """Add which servers have lost their files, and which one `start` takes for the primary."""
+    runtime, record = cluster.runtime, cluster.record
+    gone = record.empty.intersection(cluster.addresses)
+    with_files = [name for name in cluster.addresses if name not in gone]
+    stopped = [name for name in with_files if name not in record.running]
+    # A replica replaces its files after each full copy.
+    busy = {name for name, view in evidence.answering_servers.items() if view.writes_files or view.link == "down"}
+    settled = [name for name in with_files if name in stopped or name in evidence.answering_servers.keys() - busy]
+    unreadable = [name for name in stopped if cause_in_log(evidence.log(name)).name == UNREADABLE_DATA]
+    lost: dict[str, LostFiles] = {}
+    lost |= dict.fromkeys([*unreadable, *await without_base(runtime, record, stopped)], "damaged")
+    lost |= dict.fromkeys(await without_data(runtime, record, settled), "data")
+    lost |= dict.fromkeys(gone - record.running, "all")
+    noted = (await recall(cluster)).lead.primary if stopped else ""
+    return replace(evidence, lost_files=lost, noted=noted, append_only_files=_append_only_files(cluster))
+
+
+def _append_only_files(cluster: Managed) -> Mapping[str, str]:
+    settings = cluster.spec.settings
+    if not (cluster.record.folder and saves_every_write(settings)):
+        return {}
+    return {name: str(PurePath(cluster.record.folder, name, append_only_index(settings))) for name in cluster.addresses}
