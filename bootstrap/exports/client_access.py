@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, Protocol
+from typing import Any, Protocol, runtime_checkable
 
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.planning.addressing import Address, Audience, NodeAddresses
+from valkey_bootstrap.planning.modes import Discovery, contacts_of
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.login_fields import LoginFields, takes_login_fields
@@ -40,19 +41,45 @@ class Reachable(Protocol):
     def credentials(self) -> Credentials: ...
 
 
+class _Member(Addressed, Protocol):
+    """A node of a deployment that knows its mode."""
+
+    @property
+    def name(self) -> str: ...
+
+    @property
+    def sentinel(self) -> bool: ...
+
+
+@runtime_checkable
+class _Observed(Protocol):
+    """What a `Status` has beyond `Reachable`. Other objects that are `Reachable` stand for clusters."""
+
+    @property
+    def nodes(self) -> Sequence[_Member]: ...
+
+    @property
+    def discovery(self) -> Discovery: ...
+
+    @property
+    def primary(self) -> _Member | None: ...
+
+
 @takes_login_fields
 @dataclass(frozen=True, slots=True)
 class ClientAccess(LoginFields):
     """What an example program for a client needs to know.
 
     Args:
-        addresses: the addresses of some nodes, at least one.
+        addresses: the addresses of some nodes, at least one. With Sentinels, these are theirs. In the mode
+            ``standalone``, the first one is the primary's.
         remap: announced address -> the address to connect to instead. Empty if clients reach the announced addresses.
         credentials: the user, TLS, and the files with the password and the certificates. No program contains the
             password itself. Without `password_file`, it is read from the variable VALKEY_PASSWORD.
         planned: whether the cluster does not exist yet. Then programs read the path of the file with its certificates
             from the variable VALKEY_CA_FILE.
         elsewhere: whether the program runs in a place without the files of this machine, such as a container.
+        discovery: the mode of the servers, and how clients ask the Sentinels.
     """
 
     addresses: tuple[Address, ...]
@@ -60,6 +87,7 @@ class ClientAccess(LoginFields):
     credentials: Credentials = field(default_factory=Credentials)
     planned: bool = False
     elsewhere: bool = False
+    discovery: Discovery = field(default_factory=Discovery, repr=False)
 
     @property
     def own_authority(self) -> bool:
@@ -80,13 +108,17 @@ class ClientAccess(LoginFields):
 
 
 def make_client_access(
-    source: Plan | Reachable | Deployment, audience: Audience = "host", remap: Remap | None = None
+    source: Plan | Reachable | Deployment, audience: Audience = "host", remap: Remap | None = None, *, primary: str = ""
 ) -> ClientAccess:
     """Return what a client needs to use a cluster, planned or running.
 
     `remap` leads from announced addresses to those that were tried and work. None derives it from the nodes' addresses.
+
+    `primary` names the server that leads in the mode ``standalone``. By default, that is the primary of a `Status`, or
+    else the first server.
     """
-    found = [node.addresses.of(audience) for node in source.nodes]
+    discovery, contacts = _contacts_of(source, primary)
+    found = [node.addresses.of(audience) for node in contacts]
     if None in found:
         raise UsageError(
             f'clients in containers cannot reach "{source.name}"',
@@ -94,9 +126,12 @@ def make_client_access(
             hint="run the client on this machine (--audience host), or create the cluster with --audience both",
         )
     addresses = [address for address in found if address is not None]
-    if remap is None:
+    if discovery.mode == "standalone":
+        # A plain server sends its clients nowhere else.
+        remap = {}
+    elif remap is None:
         remap = address_map(source.nodes) if audience == "host" else {}
-    elif remap:
+    elif remap and discovery.has_slots:
         addresses = list(remap.values())
     return ClientAccess(
         tuple(addresses[:FIRST_NODES]),
@@ -104,7 +139,27 @@ def make_client_access(
         _credentials_of(source),
         planned=isinstance(source, Plan),
         elsewhere=audience == "network",
+        discovery=discovery,
     )
+
+
+def _contacts_of(source: Plan | Reachable | Deployment, primary: str) -> tuple[Discovery, Sequence[Addressed]]:
+    """Return how clients find the server that has a key, and the nodes with which they begin."""
+    if isinstance(source, Plan):
+        return source.spec.discovery, _first_nodes(source.spec.discovery, source.nodes, primary)
+    if isinstance(source, Deployment):
+        return source.discovery, _first_nodes(source.discovery, source.nodes, primary)
+    if not isinstance(source, _Observed):
+        return Discovery(), source.nodes
+    if not primary and source.primary is not None:
+        primary = source.primary.name
+    return source.discovery, _first_nodes(source.discovery, source.nodes, primary)
+
+
+def _first_nodes(discovery: Discovery, nodes: Sequence[_Member], primary: str) -> Sequence[_Member]:
+    if discovery.mode == "standalone":
+        return [next((node for node in nodes if node.name == primary), nodes[0])]
+    return contacts_of(nodes)
 
 
 def _credentials_of(source: Plan | Reachable | Deployment) -> Credentials:

@@ -19,6 +19,9 @@ CLIENTS: tuple[Client, ...] = get_args(Client)
 def snippet(client: Client, source: ClientAccess | Plan | Reachable, audience: Audience = "host") -> str:
     """Return an example program that uses a cluster through a client library.
 
+    In the mode ``sentinel``, the program asks the Sentinels for the primary. In the mode ``standalone``, it connects to
+    the primary of a `Status`, or else to the first server.
+
     Args:
         client: the library.
         source: the cluster, planned or running; or a `ClientAccess`, which has all that the program needs.
@@ -26,7 +29,8 @@ def snippet(client: Client, source: ClientAccess | Plan | Reachable, audience: A
             no effect on a `ClientAccess`, whose addresses are for one audience.
 
     Raises:
-        UsageError: the library is not known, or programs of this audience cannot reach the nodes.
+        UsageError: the library is not known or cannot ask Sentinels, or programs of this audience cannot reach the
+            nodes.
     """
     access = source if isinstance(source, ClientAccess) else make_client_access(source, audience)
     return "\n".join([*snippet_lines(client, access), ""])
@@ -42,9 +46,8 @@ def snippet_lines(client: Client, access: ClientAccess) -> list[str]:
 
 
 _WRITERS: Mapping[Client, Callable[[ClientAccess], list[str]]] = {
-    "redis-py": partial(python.cluster_client, "redis", "RedisCluster"),
-    # Unlike redis-py, valkey-py compares the certificate's names with the address only if it is told to.
-    "valkey-py": partial(python.cluster_client, "valkey", "ValkeyCluster", tls=["ssl_check_hostname=True,"]),
+    "redis-py": partial(python.redis_py, python.REDIS_PY),
+    "valkey-py": partial(python.redis_py, python.VALKEY_PY),
     "node-redis": javascript.node_redis,
     "ioredis": partial(javascript.ioredis, "ioredis"),
     "iovalkey": partial(javascript.ioredis, "iovalkey"),

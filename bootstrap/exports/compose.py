@@ -1,46 +1,57 @@
-"""Writes compose files: a cluster in one container, or one container for each node."""
+"""Writes compose files: a deployment in one container, or one container for each node of a cluster."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 
-from valkey_bootstrap.exports.text import indented, yaml_scalar
+from valkey_bootstrap.errors import UsageError
+from valkey_bootstrap.exports.text import PASSWORD_VARIABLE, indented, quoted, yaml_scalar
 from valkey_bootstrap.planning.addressing import LOOPBACK, Audience
 from valkey_bootstrap.planning.build import build_plan
-from valkey_bootstrap.planning.plan import PlannedNode
+from valkey_bootstrap.planning.modes import DEFAULT_SENTINEL_PORT
+from valkey_bootstrap.planning.plan import Plan, PlannedNode
+from valkey_bootstrap.planning.ports import DEFAULT_BASE_PORT
 from valkey_bootstrap.planning.site import Site
-from valkey_bootstrap.planning.spec import DEFAULT_IMAGE, TOOL_IMAGE, ClusterSpec
+from valkey_bootstrap.planning.spec import DEFAULT_IMAGE, DEFAULT_USER, TOOL_IMAGE, ClusterSpec
 
 OF_IMAGES = {"bind", "dir", "logfile", "daemonize", "cluster-config-file"}
 """Settings that compose files leave out, because the defaults of official images are right."""
 
 
 def compose_file(spec: ClusterSpec, audience: Audience = "host", *, per_node: bool = False) -> str:
-    """Return a compose file for a new cluster. Of the specification, only name, counts and base port matter.
+    """Return a compose file for a new cluster.
 
-    The audience ``network`` stands for the other services of the file.
+    Of the specification, only name, mode, counts, ports and the fields for Sentinels matter. The audience ``network``
+    stands for the other services of the file.
     """
+    if per_node and not spec.discovery.has_slots:
+        raise UsageError(f"--per-node is only for clusters, not for --mode {spec.mode}", code="only-for-clusters")
     write = _container_per_node if per_node else _one_container
     return "\n".join([*write(spec, audience), ""])
 
 
 def _one_container(spec: ClusterSpec, audience: Audience) -> Iterator[str]:
-    ports = [node.addresses.host.port for node in build_plan(spec, Site.assumed(spec)).nodes]
+    if spec.sentinel_auth:
+        # Compose takes the password from its environment.
+        spec = replace(spec, user=DEFAULT_USER)
+    plan = build_plan(spec, Site.assumed(spec))
     yield "# docker compose up --detach --wait"
     if audience == "host":
-        yield f"# Programs on this machine connect to {LOOPBACK}:{ports[0]}. Another service does the same if it has"
+        yield f"# Programs on this machine {_connecting(plan, LOOPBACK)}. Another service does the same if it has"
         yield f"#   network_mode: service:{spec.name}"
     else:
-        yield f"# Other services connect to {spec.name}:{ports[0]}."
+        yield f"# Other services {_connecting(plan, spec.name)}."
     yield "services:"
     yield f"  {yaml_scalar(spec.name)}:"
     yield f"    image: {TOOL_IMAGE}"
-    variables = _variables(spec, audience, ports[0])
+    yield from indented(_sentinel_settings(spec))
+    variables = _variables(spec, plan, audience)
     if variables:
         yield "    environment:"
         yield from (f"      VALKEY_BOOTSTRAP_{name}: {value}" for name, value in variables.items())
     if audience == "host":
-        yield from indented(_published(ports[0], ports[-1]))
+        yield from indented(_published(plan.servers, plan.sentinels))
     yield "    volumes:"
     # The name alone would not do: Compose takes a single letter for a drive of Windows.
     yield f"      - {spec.name}-data:/data"
@@ -48,18 +59,57 @@ def _one_container(spec: ClusterSpec, audience: Audience) -> Iterator[str]:
     yield f"  {yaml_scalar(f'{spec.name}-data')}:"
 
 
-def _variables(spec: ClusterSpec, audience: Audience, first_port: int) -> dict[str, int | str]:
-    """Return the variables for a cluster in one container, without their prefix."""
+def _connecting(plan: Plan, host: str) -> str:
+    """Return the words that say where clients begin."""
+    if plan.sentinels:
+        return f"ask {host}:{plan.sentinels[0].port} for {plan.spec.discovery.primary_name}"
+    return f"connect to {host}:{plan.servers[0].port}"
+
+
+def _variables(spec: ClusterSpec, plan: Plan, audience: Audience) -> dict[str, int | str]:
+    """Return the variables for a deployment in one container, without their prefix."""
     variables: dict[str, int | str] = {}
-    if spec.nodes != ClusterSpec().nodes:
+    if not spec.discovery.has_slots:
+        variables["MODE"] = spec.mode
+        variables["REPLICAS"] = spec.replicas_each
+    elif spec.nodes != ClusterSpec().nodes:
         variables["NODES"] = spec.nodes
     if spec.replicas is not None:
         variables["REPLICAS"] = spec.replicas
-    if spec.base_port:
+    first_port = plan.servers[0].port
+    if spec.base_port or first_port != DEFAULT_BASE_PORT:
         variables["BASE_PORT"] = first_port
+    if plan.sentinels:
+        variables |= _sentinel_variables(spec, plan.sentinels[0].port)
     if audience == "network":
         variables["ANNOUNCE_HOST"] = yaml_scalar(spec.name)
     return variables
+
+
+def _sentinel_variables(spec: ClusterSpec, first_port: int) -> dict[str, int | str]:
+    variables: dict[str, int | str] = {}
+    if spec.sentinels is not None:
+        variables["SENTINELS"] = spec.sentinels
+    if spec.quorum is not None:
+        variables["QUORUM"] = spec.quorum
+    if first_port != DEFAULT_SENTINEL_PORT:
+        variables["SENTINEL_PORT"] = first_port
+    if spec.primary_name is not None:
+        variables["PRIMARY_NAME"] = yaml_scalar(spec.primary_name)
+    if spec.sentinel_auth:
+        variables["SENTINEL_AUTH"] = 1
+        variables["PASSWORD"] = f"${{{PASSWORD_VARIABLE}:?set it to the password for servers and Sentinels}}"
+    return variables
+
+
+def _sentinel_settings(spec: ClusterSpec) -> Iterator[str]:
+    """Yield the settings as flags of `serve`. In a variable, a comma would end a value."""
+    if spec.sentinel_settings:
+        yield "command:"
+    for key, value in spec.sentinel_settings.items():
+        # Compose reads a single dollar sign as the beginning of a variable.
+        flag = f"--sentinel-set={key}={value}".replace("$", "$$")
+        yield f"  - {quoted(flag)}"
 
 
 def _container_per_node(spec: ClusterSpec, audience: Audience) -> Iterator[str]:
@@ -90,8 +140,7 @@ def _node_service(node: PlannedNode, audience: Audience) -> Iterator[str]:
     yield "      valkey-server"
     yield from (f"      --{key} {value}" for key, value in _settings(node, audience).items())
     if audience == "host":
-        port = node.addresses.host.port
-        yield from indented(_published(port, port))
+        yield from indented(_published([node]))
     yield "    volumes:"
     yield f"      - {node.name}:/data"
 
@@ -129,6 +178,10 @@ def _settings(node: PlannedNode, audience: Audience) -> dict[str, str]:
     return settings | {"repl-diskless-sync-delay": "0"}
 
 
-def _published(first: int, last: int) -> list[str]:
-    ports = f"{first}-{last}" if last > first else str(first)
-    return ["ports:", f'  - "{LOOPBACK}:{ports}:{ports}"']
+def _published(*blocks: Sequence[PlannedNode]) -> Iterator[str]:
+    """Yield the lines that publish the ports of some nodes. The ports of each block follow each other."""
+    yield "ports:"
+    for nodes in filter(None, blocks):
+        first, last = nodes[0].port, nodes[-1].port
+        ports = f"{first}-{last}" if last > first else str(first)
+        yield f'  - "{LOOPBACK}:{ports}:{ports}"'

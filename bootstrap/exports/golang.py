@@ -7,14 +7,20 @@ from valkey_bootstrap.exports.text import CA_VARIABLE, PASSWORD_VARIABLE, about_
 
 _PANIC_ON_ERROR = ("if err != nil {", "\tpanic(err)", "}")
 
+_CONSTRUCTORS = {
+    "cluster": "redis.NewClusterClient(&redis.ClusterOptions",
+    "standalone": "redis.NewClient(&redis.Options",
+    "sentinel": "redis.NewFailoverClient(&redis.FailoverOptions",
+}
+
 
 def go_redis(access: ClientAccess) -> list[str]:
     body = [
         *_password(access),
         *_encryption(access),
         *_address_map(access),
-        "client := redis.NewClusterClient(&redis.ClusterOptions{",
-        *indented(_cluster_options(access), "\t"),
+        f"client := {_CONSTRUCTORS[access.discovery.mode]}{{",
+        *indented(_options(access), "\t"),
         "})",
         "defer client.Close()",
         "ctx := context.Background()",
@@ -45,10 +51,24 @@ def go_redis(access: ClientAccess) -> list[str]:
     ]
 
 
-def _cluster_options(access: ClientAccess) -> list[str]:
+def _contacts(access: ClientAccess) -> dict[str, str]:
+    """Return the fields of the options that say how the client finds the server that has a key."""
+    discovery = access.discovery
+    addresses = [quoted(str(each)) for each in access.addresses]
+    if discovery.mode == "standalone":
+        return {"Addr": addresses[0]}
+    listed = f"[]string{{{', '.join(addresses)}}}"
+    if discovery.mode == "cluster":
+        return {"Addrs": listed}
+    fields = {"MasterName": quoted(discovery.primary_name), "SentinelAddrs": listed}
+    if discovery.sentinel_auth:
+        fields["SentinelPassword"] = "password"
+    return fields
+
+
+def _options(access: ClientAccess) -> list[str]:
     login = access.credentials
-    nodes = ", ".join(quoted(str(each)) for each in access.addresses)
-    fields = {"Addrs": f"[]string{{{nodes}}}"}
+    fields = _contacts(access)
     if login.username:
         fields["Username"] = quoted(login.username)
     if login.user:

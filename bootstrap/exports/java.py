@@ -11,32 +11,56 @@ from valkey_bootstrap.planning.addressing import Address
 _FILE_IMPORTS = ("java.nio.file.Files", "java.nio.file.Path")
 
 
+_JEDIS_CLIENTS = {"cluster": "RedisClusterClient", "standalone": "RedisClient", "sentinel": "RedisSentinelClient"}
+"""The classes of Jedis 7. `JedisCluster`, `JedisPooled` and `JedisSentineled` are deprecated."""
+
+
 def jedis(access: ClientAccess) -> list[str]:
-    """Return a program for Jedis 7. It uses `RedisClusterClient`, since `JedisCluster` is deprecated."""
+    """Return a program for Jedis 7."""
     login = access.credentials
     options = []
+    if login.username:
+        options.append(f".user({quoted(login.username)})")
     if login.user:
-        if login.username:
-            options.append(f".user({quoted(login.username)})")
         options.append(f".password({_password(access)})")
-    if login.tls:
-        options.append(".sslOptions(encryption)")
-    if access.remap:
-        options.append(".hostAndPortMapper(where -> addresses.getOrDefault(where, where))")
-    nodes = ", ".join(f"new HostAndPort({quoted(each.host)}, {each.port})" for each in access.addresses)
     body = [
         *_jedis_encryption(access),
         *_address_map(access, "new HostAndPort"),
-        "var config = DefaultJedisClientConfig.builder()",
-        *indented(options, "    "),
-        "    .build();",
-        f"var nodes = Set.of({nodes});",
-        "try (var client = RedisClusterClient.builder().nodes(nodes).clientConfig(config).build()) {",
+        *_jedis_config("config", options, access),
+        *_jedis_client(access),
         '    client.set("key", "value");',
         '    System.out.println(client.get("key"));',
         "}",
     ]
     return _program(access, "Jedis, 7.2 or newer", _jedis_imports(access), body)
+
+
+def _jedis_config(variable: str, login_options: Sequence[str], access: ClientAccess) -> list[str]:
+    options = list(login_options)
+    if access.credentials.tls:
+        options.append(".sslOptions(encryption)")
+    if access.remap:
+        options.append(".hostAndPortMapper(where -> addresses.getOrDefault(where, where))")
+    return [f"var {variable} = DefaultJedisClientConfig.builder()", *indented([*options, ".build();"])]
+
+
+def _jedis_client(access: ClientAccess) -> list[str]:
+    """Return the lines up to the beginning of the block that has the client."""
+    discovery = access.discovery
+    nodes = [f"new HostAndPort({quoted(each.host)}, {each.port})" for each in access.addresses]
+    opening = f"try (var client = {_JEDIS_CLIENTS[discovery.mode]}.builder()"
+    closing = ".clientConfig(config).build()) {"
+    if discovery.mode == "cluster":
+        return [f"var nodes = Set.of({', '.join(nodes)});", f"{opening}.nodes(nodes){closing}"]
+    if discovery.mode == "standalone":
+        return [f"var primary = {nodes[0]};", f"{opening}.hostAndPort(primary){closing}"]
+    login_options = [f".password({_password(access)})"] if discovery.sentinel_auth else []
+    return [
+        *_jedis_config("sentinelConfig", login_options, access),
+        f"var sentinels = Set.of({', '.join(nodes)});",
+        f"{opening}.masterName({quoted(discovery.primary_name)}).sentinels(sentinels)",
+        f"        .sentinelClientConfig(sentinelConfig){closing}",
+    ]
 
 
 def _jedis_imports(access: ClientAccess) -> Iterator[str]:
@@ -50,10 +74,11 @@ def _jedis_imports(access: ClientAccess) -> Iterator[str]:
         yield "java.security.cert.CertificateFactory"
     if access.remap:
         yield "java.util.Map"
-    yield "java.util.Set"
+    if access.discovery.mode != "standalone":
+        yield "java.util.Set"
     yield "redis.clients.jedis.DefaultJedisClientConfig"
     yield "redis.clients.jedis.HostAndPort"
-    yield "redis.clients.jedis.RedisClusterClient"
+    yield f"redis.clients.jedis.{_JEDIS_CLIENTS[access.discovery.mode]}"
     if access.credentials.tls:
         yield "redis.clients.jedis.SslOptions"
 
@@ -87,19 +112,24 @@ def lettuce(access: ClientAccess) -> list[str]:
 def _lettuce_body(access: ClientAccess) -> Iterator[str]:
     if access.credentials.user:
         yield f"var password = {_password(access)};"
-    yield "var nodes = List.of("
-    yield from _argument_lines([_lettuce_uri(access, each) for each in access.addresses])
+    if access.discovery.has_slots:
+        client, options, target = "RedisClusterClient", "ClusterClientOptions", "nodes"
+        yield "var nodes = List.of("
+        yield from _argument_lines([_lettuce_uri(access, each) for each in access.addresses])
+    else:
+        client, options, target = "RedisClient", "ClientOptions", "primary"
+        yield from _lettuce_primary(access)
     if access.remap:
         yield from _address_map(access, "HostAndPort.of")
         yield "var resolver = MappingSocketAddressResolver.create("
         yield "    DnsResolvers.UNRESOLVED, where -> addresses.getOrDefault(where, where));"
         yield "var resources = ClientResources.builder().socketAddressResolver(resolver).build();"
-        yield "var client = RedisClusterClient.create(resources, nodes);"
+        yield f"var client = {client}.create(resources, {target});"
     else:
-        yield "var client = RedisClusterClient.create(nodes);"
+        yield f"var client = {client}.create({target});"
     if access.own_authority:
         yield f"var encryption = SslOptions.builder().trustManager(new File({_ca_file(access)})).build();"
-        yield "client.setOptions(ClusterClientOptions.builder().sslOptions(encryption).build());"
+        yield f"client.setOptions({options}.builder().sslOptions(encryption).build());"
     yield "try (var connection = client.connect()) {"
     yield '    connection.sync().set("key", "value");'
     yield '    System.out.println(connection.sync().get("key"));'
@@ -109,12 +139,33 @@ def _lettuce_body(access: ClientAccess) -> Iterator[str]:
         yield "resources.shutdown();"
 
 
+def _lettuce_primary(access: ClientAccess) -> Iterator[str]:
+    """Yield the statement that says where the primary is, or which Sentinels know that."""
+    discovery = access.discovery
+    if discovery.mode == "standalone":
+        yield f"var primary = {_lettuce_uri(access, access.addresses[0])};"
+        return
+    password = ", password" if discovery.sentinel_auth else ""
+    yield f"var primary = RedisURI.builder().withSentinelMasterId({quoted(discovery.primary_name)})"
+    for each in access.addresses:
+        yield f"    .withSentinel({quoted(each.host)}, {each.port}{password})"
+    # `withSsl` also applies to the Sentinels that were added before it.
+    yield f"    {_lettuce_security(access)}.build();"
+
+
 def _lettuce_imports(access: ClientAccess) -> Iterator[str]:
+    is_cluster = access.discovery.has_slots
+    if not is_cluster:
+        if access.own_authority:
+            yield "io.lettuce.core.ClientOptions"
+        yield "io.lettuce.core.RedisClient"
     yield "io.lettuce.core.RedisURI"
     if access.own_authority:
         yield "io.lettuce.core.SslOptions"
-        yield "io.lettuce.core.cluster.ClusterClientOptions"
-    yield "io.lettuce.core.cluster.RedisClusterClient"
+    if is_cluster:
+        if access.own_authority:
+            yield "io.lettuce.core.cluster.ClusterClientOptions"
+        yield "io.lettuce.core.cluster.RedisClusterClient"
     if access.remap:
         yield "io.lettuce.core.internal.HostAndPort"
         yield "io.lettuce.core.resource.ClientResources"
@@ -124,21 +175,28 @@ def _lettuce_imports(access: ClientAccess) -> Iterator[str]:
         yield "java.io.File"
     if _reads_password_file(access):
         yield from _FILE_IMPORTS
-    yield "java.util.List"
+    if is_cluster:
+        yield "java.util.List"
     if access.remap:
         yield "java.util.Map"
 
 
 def _lettuce_uri(access: ClientAccess, where: Address) -> str:
+    address = f".withHost({quoted(where.host)}).withPort({where.port})"
+    return f"RedisURI.builder(){address}{_lettuce_security(access)}.build()"
+
+
+def _lettuce_security(access: ClientAccess) -> str:
+    """Return the calls that give the builder of a URI the TLS and the login of the servers."""
     login = access.credentials
-    parts = f".withHost({quoted(where.host)}).withPort({where.port})"
+    parts = ""
     if login.tls:
         parts += ".withSsl(true)"
     if login.username:
         parts += f".withAuthentication({quoted(login.username)}, password)"
     elif login.user:
         parts += ".withPassword(password.toCharArray())"
-    return f"RedisURI.builder(){parts}.build()"
+    return parts
 
 
 def _program(access: ClientAccess, version: str, imports: Iterable[str], body: Iterable[str]) -> list[str]:

@@ -2,62 +2,132 @@
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from valkey_bootstrap.exports.client_access import ClientAccess
 from valkey_bootstrap.exports.text import CA_VARIABLE, PASSWORD_VARIABLE, about_files, indented, quoted
 from valkey_bootstrap.planning.addressing import Address
 
 
+class _Client(NamedTuple):
+    """What a program imports from its library, and the statements that create `client` with it."""
+
+    imported: str
+    lines: list[str]
+
+
 def node_redis(access: ClientAccess) -> list[str]:
     """Return a program for node-redis, whose package is called redis."""
-    nodes = [f"{{ socket: {_host_and_port(each)} }}," for each in access.addresses]
-    # The options of a root node apply only while the client asks for the slots. `defaults` apply to all connections.
-    defaults = _login(access)
-    if access.own_authority:
-        defaults.append(f"socket: {{ tls: true, ca: readFileSync({_ca_file(access)}) }},")
-    elif access.credentials.tls:
-        defaults.append("socket: { tls: true },")
-    options = [
-        "rootNodes: [",
-        *indented(nodes, "  "),
-        "],",
-        *_object("defaults", defaults),
-        *_object("nodeAddressMap", _address_map(access)),
-    ]
+    writers = {"cluster": _node_redis_cluster, "standalone": _node_redis_plain, "sentinel": _node_redis_sentinel}
+    client = writers[access.discovery.mode](access)
     return [
         *_beginning(access),
-        'const { createCluster } = require("redis");',
+        f'const {{ {client.imported} }} = require("redis");',
         "",
-        "const client = createCluster({",
-        *indented(options, "  "),
-        "});",
+        *client.lines,
         "// Without a listener, a lost connection ends the program.",
         'client.on("error", (error) => console.error(error.message));',
         *_main(first=["await client.connect();"], last="client.isOpen && client.destroy()"),
     ]
 
 
+def _node_redis_cluster(access: ClientAccess) -> _Client:
+    nodes = [f"{{ socket: {_host_and_port(each)} }}," for each in access.addresses]
+    options = [
+        *_array("rootNodes", nodes),
+        # The options of a root node apply only while the client asks for the slots. These apply to all connections.
+        *_object("defaults", [*_login(access), *_node_redis_socket(access)]),
+        *_object("nodeAddressMap", _address_map(access)),
+    ]
+    return _Client("createCluster", _creation("createCluster", options))
+
+
+def _node_redis_plain(access: ClientAccess) -> _Client:
+    socket = _node_redis_socket(access, *_address_members(access.addresses[0]))
+    return _Client("createClient", _creation("createClient", [*socket, *_login(access)]))
+
+
+def _node_redis_sentinel(access: ClientAccess) -> _Client:
+    for_sentinels = _node_redis_socket(access)
+    if access.discovery.sentinel_auth:
+        for_sentinels.append(f"password: {_password(access)},")
+    options = [
+        f"name: {quoted(access.discovery.primary_name)},",
+        *_array("sentinelRootNodes", [f"{_host_and_port(each)}," for each in access.addresses]),
+        *_object("sentinelClientOptions", for_sentinels),
+        *_object("nodeClientOptions", [*_login(access), *_node_redis_socket(access)]),
+        *_object("nodeAddressMap", _address_map(access)),
+    ]
+    return _Client("createSentinel", _creation("createSentinel", options))
+
+
+def _node_redis_socket(access: ClientAccess, *address: str) -> list[str]:
+    """Return the option with the members of an address and those for TLS, or nothing if that would be empty."""
+    members = list(address)
+    if access.credentials.tls:
+        members.append("tls: true")
+    if access.own_authority:
+        members.append(f"ca: readFileSync({_ca_file(access)})")
+    if not members:
+        return []
+    return [f"socket: {{ {', '.join(members)} }},"]
+
+
 def ioredis(module: str, access: ClientAccess) -> list[str]:
     """Return a program for ioredis or iovalkey. Both libraries have the same interface."""
+    writers = {"cluster": _ioredis_cluster, "standalone": _ioredis_plain, "sentinel": _ioredis_sentinel}
+    client = writers[access.discovery.mode](access)
     return [
         *_beginning(access),
-        f"const {{ Cluster }} = require({quoted(module)});",
+        f"const {{ {client.imported} }} = require({quoted(module)});",
         "",
-        f"const nodes = [{', '.join(map(_host_and_port, access.addresses))}];",
-        *_ioredis_client(access),
+        *client.lines,
         *_main(first=[], last="client.disconnect()"),
     ]
 
 
-def _ioredis_client(access: ClientAccess) -> list[str]:
-    connection = _login(access)
-    if access.own_authority:
-        connection.append(f"tls: {{ ca: readFileSync({_ca_file(access)}) }},")
-    elif access.credentials.tls:
-        connection.append("tls: {},")
+def _ioredis_cluster(access: ClientAccess) -> _Client:
+    lines = [f"const nodes = [{', '.join(map(_host_and_port, access.addresses))}];"]
+    connection = [*_login(access), *_ioredis_tls(access)]
     options = [*_object("redisOptions", connection), *_object("natMap", _address_map(access))]
-    if not options:
-        return ["const client = new Cluster(nodes);"]
-    return ["const client = new Cluster(nodes, {", *indented(options, "  "), "});"]
+    if options:
+        lines += ["const client = new Cluster(nodes, {", *indented(options, "  "), "});"]
+    else:
+        lines.append("const client = new Cluster(nodes);")
+    return _Client("Cluster", lines)
+
+
+def _ioredis_plain(access: ClientAccess) -> _Client:
+    options = [f"{member}," for member in _address_members(access.addresses[0])]
+    return _Client("Redis", _creation("new Redis", [*options, *_login(access), *_ioredis_tls(access)]))
+
+
+def _ioredis_sentinel(access: ClientAccess) -> _Client:
+    options = [
+        f"name: {quoted(access.discovery.primary_name)},",
+        *_array("sentinels", [f"{_host_and_port(each)}," for each in access.addresses]),
+        # Without a timeout, one frozen Sentinel would keep the client from asking the others.
+        "sentinelCommandTimeout: 1000,",
+        *_login(access),
+    ]
+    if access.discovery.sentinel_auth:
+        options.append(f"sentinelPassword: {_password(access)},")
+    if access.credentials.tls:
+        options += [*_ioredis_tls(access), *_ioredis_tls(access, "sentinelTLS"), "enableTLSForSentinelMode: true,"]
+    options += _object("natMap", _address_map(access))
+    return _Client("Redis", _creation("new Redis", options))
+
+
+def _ioredis_tls(access: ClientAccess, option: str = "tls") -> list[str]:
+    if access.own_authority:
+        return [f"{option}: {{ ca: readFileSync({_ca_file(access)}) }},"]
+    if access.credentials.tls:
+        return [f"{option}: {{}},"]
+    return []
+
+
+def _creation(function: str, options: list[str]) -> list[str]:
+    return [f"const client = {function}({{", *indented(options, "  "), "});"]
 
 
 def _beginning(access: ClientAccess) -> list[str]:
@@ -93,8 +163,16 @@ def _object(name: str, members: list[str]) -> list[str]:
     return [f"{name}: {{", *indented(members, "  "), "},"]
 
 
+def _array(name: str, elements: list[str]) -> list[str]:
+    return [f"{name}: [", *indented(elements, "  "), "],"]
+
+
 def _host_and_port(address: Address) -> str:
-    return f"{{ host: {quoted(address.host)}, port: {address.port} }}"
+    return f"{{ {', '.join(_address_members(address))} }}"
+
+
+def _address_members(address: Address) -> list[str]:
+    return [f"host: {quoted(address.host)}", f"port: {address.port}"]
 
 
 def _login(access: ClientAccess) -> list[str]:

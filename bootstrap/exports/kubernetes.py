@@ -95,6 +95,9 @@ def kubernetes_file(spec: ClusterSpec, hosting: Hosting) -> str:
 
 
 def _check(spec: ClusterSpec, hosting: Hosting) -> None:
+    if not spec.discovery.has_slots:
+        message = f"--format kubernetes is only for clusters, not for --mode {spec.mode}"
+        raise UsageError(message, code="only-for-clusters")
     if not spec.name[0].isalpha():
         raise UsageError(f"Kubernetes takes no Service called {spec.name!r}", hint="begin the name with a letter")
     if max(replica_counts(spec)) >= len(ascii_lowercase):

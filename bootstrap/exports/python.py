@@ -3,47 +3,136 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import NamedTuple
 
+from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.exports.client_access import ClientAccess, Remap
 from valkey_bootstrap.exports.text import CA_VARIABLE, PASSWORD_VARIABLE, about_files, indented, quoted
 
 
-def cluster_client(module: str, name: str, access: ClientAccess, *, tls: Sequence[str] = ()) -> list[str]:
-    """Return a program for the class `name` of redis-py or valkey-py. `tls` has further arguments for encryption."""
-    login = access.credentials
-    nodes = ", ".join(f"ClusterNode({quoted(each.host)}, {each.port})" for each in access.addresses)
-    arguments = [f"startup_nodes=[{nodes}],", "decode_responses=True,"]
-    if login.username:
-        arguments.append(f"username={quoted(login.username)},")
-    if login.user:
-        arguments.append(f"password={_password(access)},")
-    if login.tls:
-        arguments += ["ssl=True,", *tls]
-        if access.own_authority:
-            arguments.append(f"ssl_ca_certs={_ca_file(access)},")
-    if access.remap:
-        arguments.append("address_remap=lambda where: ADDRESSES.get(where, where),")
+class Library(NamedTuple):
+    """redis-py or its fork: the module, its class for one server, and further arguments for encryption."""
+
+    module: str
+    client: str
+    tls: Sequence[str] = ()
+
+
+REDIS_PY = Library("redis", "Redis")
+VALKEY_PY = Library("valkey", "Valkey", ("ssl_check_hostname=True,",))
+"""Unlike redis-py, valkey-py compares the certificate's names with the address only if it is told to."""
+
+_WRITE_AND_READ = ('client.set("key", "value")', 'print(client.get("key"))')
+
+
+def redis_py(library: Library, access: ClientAccess) -> list[str]:
+    """Return a program for redis-py or valkey-py."""
+    writers = {"cluster": _cluster_client, "standalone": _plain_client, "sentinel": _sentinel_client}
     standard_imports = _standard_imports(access, reads_ca=False)
     if standard_imports:
         standard_imports.append("")
     return [
         *about_files(access, "#"),
         *standard_imports,
-        f"from {module}.cluster import ClusterNode, {name}",
+        *writers[access.discovery.mode](library, access),
+        *indented(_WRITE_AND_READ),
+    ]
+
+
+def _cluster_client(library: Library, access: ClientAccess) -> list[str]:
+    name = f"{library.client}Cluster"
+    nodes = ", ".join(f"ClusterNode({quoted(each.host)}, {each.port})" for each in access.addresses)
+    arguments = [f"startup_nodes=[{nodes}],", *_server_arguments(library, access)]
+    if access.remap:
+        arguments.append("address_remap=lambda where: ADDRESSES.get(where, where),")
+    return [
+        f"from {library.module}.cluster import ClusterNode, {name}",
         "",
         *_address_map(access.remap),
         f"with {name}(",
         *indented(arguments),
         ") as client:",
-        '    client.set("key", "value")',
-        '    print(client.get("key"))',
     ]
+
+
+def _plain_client(library: Library, access: ClientAccess) -> list[str]:
+    primary = access.addresses[0]
+    arguments = [f"host={quoted(primary.host)},", f"port={primary.port},", *_server_arguments(library, access)]
+    return [
+        f"from {library.module} import {library.client}",
+        "",
+        f"with {library.client}(",
+        *indented(arguments),
+        ") as client:",
+    ]
+
+
+_MAPPED_SENTINEL = (
+    "",
+    "class MappedSentinel(Sentinel):",
+    "    def discover_master(self, service_name):",
+    "        where = super().discover_master(service_name)",
+    "        return ADDRESSES.get(where, where)",
+    "",
+    "",
+)
+"""These libraries have no option that maps the addresses which Sentinels hand out."""
+
+
+def _sentinel_client(library: Library, access: ClientAccess) -> list[str]:
+    sentinels = ", ".join(f"({quoted(each.host)}, {each.port})" for each in access.addresses)
+    # Without a timeout, one frozen Sentinel would keep the client from asking the others.
+    for_sentinels = ["socket_timeout=1,"]
+    if access.discovery.sentinel_auth:
+        for_sentinels.append(f"password={_password(access)},")
+    for_sentinels += _tls_arguments(library, access)
+    arguments = [
+        f"[{sentinels}],",
+        "sentinel_kwargs=dict(",
+        *indented(for_sentinels),
+        "),",
+        *_server_arguments(library, access),
+    ]
+    lines = [f"from {library.module}.sentinel import Sentinel", ""]
+    if access.remap:
+        lines += [*_address_map(access.remap), *_MAPPED_SENTINEL]
+    name = "MappedSentinel" if access.remap else "Sentinel"
+    return [
+        *lines,
+        f"sentinel = {name}(",
+        *indented(arguments),
+        ")",
+        f"with sentinel.master_for({quoted(access.discovery.primary_name)}) as client:",
+    ]
+
+
+def _server_arguments(library: Library, access: ClientAccess) -> list[str]:
+    login = access.credentials
+    arguments = ["decode_responses=True,"]
+    if login.username:
+        arguments.append(f"username={quoted(login.username)},")
+    if login.user:
+        arguments.append(f"password={_password(access)},")
+    return [*arguments, *_tls_arguments(library, access)]
+
+
+def _tls_arguments(library: Library, access: ClientAccess) -> list[str]:
+    if not access.credentials.tls:
+        return []
+    arguments = ["ssl=True,", *library.tls]
+    if access.own_authority:
+        arguments.append(f"ssl_ca_certs={_ca_file(access)},")
+    return arguments
 
 
 def glide(access: ClientAccess) -> list[str]:
     """Return a program for GLIDE, whose client is asynchronous."""
+    if access.discovery.mode == "sentinel":
+        hint = "use another library, such as valkey-py or iovalkey"
+        raise UsageError("GLIDE cannot ask Sentinels for the primary", code="no-such-client", hint=hint)
     login = access.credentials
-    names = ["GlideClusterClient", "GlideClusterClientConfiguration", "NodeAddress"]
+    client = "GlideClusterClient" if access.discovery.has_slots else "GlideClient"
+    names = [client, f"{client}Configuration", "NodeAddress"]
     nodes = ", ".join(f"NodeAddress({quoted(each.host)}, {each.port})" for each in access.addresses)
     arguments = [f"[{nodes}],"]
     if login.user:
@@ -53,9 +142,9 @@ def glide(access: ClientAccess) -> list[str]:
     if login.tls:
         arguments.append("use_tls=True,")
         if access.own_authority:
-            names += ["AdvancedGlideClusterClientConfiguration", "TlsAdvancedConfiguration"]
+            names += [f"Advanced{client}Configuration", "TlsAdvancedConfiguration"]
             arguments += [
-                "advanced_config=AdvancedGlideClusterClientConfiguration(",
+                f"advanced_config=Advanced{client}Configuration(",
                 f"    tls_config=TlsAdvancedConfiguration(root_pem_cacerts=Path({_ca_file(access)}).read_bytes())",
                 "),",
             ]
@@ -74,8 +163,8 @@ def glide(access: ClientAccess) -> list[str]:
         *_address_map(access.remap),
         "",
         "async def main():",
-        "    client = await GlideClusterClient.create(",
-        "        GlideClusterClientConfiguration(",
+        f"    client = await {client}.create(",
+        f"        {client}Configuration(",
         *indented(arguments, " " * 12),
         "        )",
         "    )",

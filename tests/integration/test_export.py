@@ -17,7 +17,7 @@ from tests.support.commands.real import Command, end_servers
 from tests.support.commands.rigs import opened
 from tests.support.engine.containers import Containers, run_inside
 from tests.support.needs import find_server
-from valkey_bootstrap import Address, ClientAccess, Credentials
+from valkey_bootstrap import Address, ClientAccess, Credentials, blocking
 from valkey_bootstrap.exports.clients import CLIENTS as ALL
 
 pytestmark = pytest.mark.servers
@@ -119,6 +119,35 @@ def test_node_js_can_parse_every_snippet() -> None:
     texts = [valkey_bootstrap.snippet(library, each) for library in libraries for each in accesses]
     reader = "for (const text of JSON.parse(require('fs').readFileSync(0))) new (require('vm').Script)(text);"
     subprocess.run([node_program(), "-e", reader], input=json.dumps(texts), text=True, check=True, timeout=60)
+
+
+# Without cluster mode.
+
+PROTECTED = ("--tls", "--generate-password", "--user", "app")
+
+
+def test_programs_for_plain_servers_name_the_one_that_leads(processes) -> None:
+    processes.ok("--mode", "standalone", "--replicas", 1, *PROTECTED)
+    cluster = blocking.attach(processes.name, **processes.where)
+    cluster.failover(1)
+    for library in SNIPPETS:
+        assert printed_by(snippet_command(library, processes.ok("export", "--client", library))) == "value\n"
+    text = processes.ok("export")
+    assert valkey_bootstrap.snippet("redis-py", cluster.status()) == text
+    cluster.stop()
+    assert processes.ok("export") == text
+
+
+@pytest.mark.parametrize(
+    "flags",
+    [(*PROTECTED, "--sentinel-auth"), ("--generate-password",), pytest.param((), marks=pytest.mark.thorough)],
+    ids=["all", "password-of-servers", "plain"],
+)
+def test_programs_ask_the_sentinels(processes, flags: tuple[str, ...]) -> None:
+    processes.ok("--mode", "sentinel", "--replicas", 0, "--sentinels", 1, "--primary-name", "queue", *flags)
+    for library in SNIPPETS:
+        if library != "glide":
+            assert printed_by(snippet_command(library, processes.ok("export", "--client", library))) == "value\n"
 
 
 # Containers.

@@ -23,6 +23,7 @@ from valkey_bootstrap.operations.observe.status import make_status
 from valkey_bootstrap.operations.state.cluster_state import ClusterState
 from valkey_bootstrap.planning.addressing import Address, Audience, NodeAddresses, local_addresses
 from valkey_bootstrap.planning.build import build_plan
+from valkey_bootstrap.planning.modes import Discovery
 from valkey_bootstrap.reconcile.client import connector
 from valkey_bootstrap.reconcile.deployment import Access, Deployment
 from valkey_bootstrap.reconcile.nodes import Credentials
@@ -54,6 +55,25 @@ ACCESSES = {
     "map": ClientAccess(HERE, MAP),
     "all": ClientAccess(HERE, MAP, Credentials(**LOGIN, **TLS), elsewhere=True),
 }
+STANDALONE = Discovery("standalone")
+ACCESSES |= {
+    **{
+        f"standalone-{kind}": replace(access, addresses=HERE[:1], remap={}, discovery=STANDALONE)
+        for kind, access in ACCESSES.items()
+    },
+    **{
+        f"sentinel-{kind}": replace(access, discovery=Discovery("sentinel", "queue"))
+        for kind, access in ACCESSES.items()
+    },
+    "sentinel-auth": replace(ACCESSES["all"], discovery=Discovery("sentinel", "queue", sentinel_auth=True)),
+}
+
+
+def programs(clients: tuple[Client, ...]) -> list[tuple[Client, str]]:
+    """Each of these libraries with each kind of access that it supports."""
+    pairs = [(client, kind) for client in clients for kind in ACCESSES]
+    return [(client, kind) for client, kind in pairs if not (client == "glide" and kind.startswith("sentinel"))]
+
 
 WORDS: dict[str, dict[Client, str]] = {
     # The text that is in a program if its access has this, and only then.
@@ -68,7 +88,7 @@ WORDS: dict[str, dict[Client, str]] = {
         "lettuce": ".withSsl(true)", "node-redis": "tls: true",
     },
     "map": {
-        "redis-py": "address_remap=", "valkey-py": "address_remap=", "glide": "address_resolver=",
+        "redis-py": "ADDRESSES.get(", "valkey-py": "ADDRESSES.get(", "glide": "address_resolver=",
         "ioredis": "natMap: {", "iovalkey": "natMap: {", "go-redis": "Dialer:", "jedis": ".hostAndPortMapper(",
         "lettuce": "MappingSocketAddressResolver.create(", "node-redis": "nodeAddressMap: {",
     },
@@ -90,8 +110,7 @@ def wanted(access: ClientAccess) -> dict[str, bool]:
     }
 
 
-@pytest.mark.parametrize("client", CLIENTS)
-@pytest.mark.parametrize("kind", ACCESSES)
+@pytest.mark.parametrize(("client", "kind"), programs(CLIENTS))
 def test_everything_that_is_needed_and_nothing_else(client: Client, kind: str) -> None:
     access = ACCESSES[kind]
     text = snippet(client, access)
@@ -104,6 +123,8 @@ def test_everything_that_is_needed_and_nothing_else(client: Client, kind: str) -
         assert str(address.port) in text
         assert address.host in text
     assert '"default"' not in text
+    assert ("Cluster" in text) == access.discovery.has_slots
+    assert ('"queue"' in text) == (access.discovery.mode == "sentinel")
     # One write, one read, and no connection that is left behind.
     assert len(re.findall(r'\b[sS]et\((?:ctx, )?"key", "value"', text)) == 1
     assert len(re.findall(r'\b[gG]et\((?:ctx, )?"key"\)', text)) == 1
@@ -112,8 +133,7 @@ def test_everything_that_is_needed_and_nothing_else(client: Client, kind: str) -
     )
 
 
-@pytest.mark.parametrize("client", PYTHON)
-@pytest.mark.parametrize("kind", ACCESSES)
+@pytest.mark.parametrize(("client", "kind"), programs(PYTHON))
 def test_python_compiles_and_imports_what_it_uses(client: Client, kind: str) -> None:
     text = snippet(client, ACCESSES[kind])
     compile(text, client, "exec")
@@ -157,6 +177,19 @@ def test_java_has_no_syntax_error_and_imports_what_it_uses(client: Client, kind:
     assert set(imported) == used - {"String", "Example", "Exception", "System"}
     assert len(imported) == len(set(imported))
     assert not Parser(Language(tree_sitter_java.language())).parse(text.encode()).root_node.has_error
+
+
+@pytest.mark.parametrize("client", [client for client in CLIENTS if client != "glide"])
+def test_sentinels_get_the_password_only_if_they_ask_for_it_and_never_the_user(client: Client) -> None:
+    without, with_password = (snippet(client, ACCESSES[kind]) for kind in ("sentinel-all", "sentinel-auth"))
+    assert with_password.count("password") > without.count("password")
+    assert with_password.count('"app"') == without.count('"app"') == 1
+
+
+def test_glide_has_no_program_for_sentinels() -> None:
+    with pytest.raises(UsageError, match="GLIDE cannot ask Sentinels") as refused:
+        snippet("glide", ACCESSES["sentinel-plain"])
+    assert refused.value.code == "no-such-client"
 
 
 def test_java_in_the_documentation_has_no_syntax_error() -> None:
@@ -211,6 +244,39 @@ def test_a_compose_file_with_a_container_for_each_node(audience: Audience) -> No
         assert ("--cluster-announce-client-ipv4 127.0.0.1" in command) == (audience == "host")
 
 
+def service_of(audience: Audience = "host", **fields: Any) -> Any:
+    return yaml.safe_load(compose_file(ClusterSpec(**fields), audience))["services"]["valkey"]
+
+
+def test_a_compose_file_for_plain_servers() -> None:
+    service = service_of(mode="standalone", nodes=2)
+    assert service["environment"] == {"VALKEY_BOOTSTRAP_MODE": "standalone", "VALKEY_BOOTSTRAP_REPLICAS": 1}
+    assert service["ports"] == ["127.0.0.1:6379-6380:6379-6380"]
+
+
+def test_a_compose_file_for_sentinels_and_other_services() -> None:
+    service = service_of(
+        "network", mode="sentinel", sentinels=5, quorum=2, sentinel_port=5000, primary_name="no", sentinel_auth=True,
+        sentinel_settings={"notification-script": "/a,$b"},
+    )  # fmt: skip
+    variables = {name.removeprefix("VALKEY_BOOTSTRAP_"): value for name, value in service["environment"].items()}
+    assert variables.pop("PASSWORD").startswith("${VALKEY_PASSWORD:?")
+    assert variables == {
+        "MODE": "sentinel", "REPLICAS": 2, "SENTINELS": 5, "QUORUM": 2, "SENTINEL_PORT": 5000, "PRIMARY_NAME": "no",
+        "SENTINEL_AUTH": 1, "ANNOUNCE_HOST": "valkey",
+    }  # fmt: skip
+    assert service["command"] == ["--sentinel-set=notification-script=/a,$$b"]
+    assert "ports" not in service
+
+
+@pytest.mark.parametrize("ports", [{}, {"base_port": "auto"}, {"base_port": 26379}, {"sentinel_port": 6380}])
+def test_a_compose_file_publishes_the_ports_that_servers_and_sentinels_get(ports: dict[str, Any]) -> None:
+    service = service_of(mode="sentinel", **ports)
+    variables = service["environment"]
+    firsts = variables.get("VALKEY_BOOTSTRAP_BASE_PORT", 6379), variables.get("VALKEY_BOOTSTRAP_SENTINEL_PORT", 26379)
+    assert service["ports"] == [f"127.0.0.1:{first}-{first + 2}:{first}-{first + 2}" for first in firsts]
+
+
 # Contacts: the addresses and files for a program, depending on where it runs.
 
 
@@ -230,6 +296,18 @@ def test_a_plan_for_programs_on_the_network_of_the_servers() -> None:
     found = make_client_access(planned(base_port=7000), "network")
     assert found.addresses == tuple(Address(f"valkey{index}", 7000 + index) for index in range(FIRST_NODES))
     assert found.elsewhere
+
+
+def test_clients_begin_with_the_sentinels_or_with_the_plain_primary() -> None:
+    watched = planned("desktop", audience="network", mode="sentinel", sentinels=2)
+    found = make_client_access(watched)
+    assert found.addresses == (Address("127.0.0.1", 26379), Address("127.0.0.1", 26380))
+    assert {address.port for address in found.remap} == {node.port for node in watched.nodes}
+    assert make_client_access(watched, remap=found.remap) == found
+
+    plain = planned("desktop", audience="network", mode="standalone", replicas=1)
+    assert make_client_access(plain) == ClientAccess((Address("127.0.0.1", 6379),), planned=True, discovery=STANDALONE)
+    assert make_client_access(plain, "network", primary="valkey1").addresses == (Address("valkey1", 6380),)
 
 
 def test_a_plan_knows_who_logs_in_and_no_file() -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, get_args
 
 import click
@@ -18,13 +19,15 @@ from valkey_bootstrap.exports.client_access import make_client_access
 from valkey_bootstrap.exports.clients import CLIENTS, snippet
 from valkey_bootstrap.guard import is_secret_name
 from valkey_bootstrap.planning.addressing import Audience
+from valkey_bootstrap.planning.modes import DEFAULT_PRIMARY_NAME, DEFAULT_SENTINEL_PORT, DEFAULT_SENTINELS
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
-from valkey_bootstrap.planning.spec import DEFAULT_IMAGE, TOOL_IMAGE, ClusterSpec
+from valkey_bootstrap.planning.spec import DEFAULT_IMAGE, SENTINEL_FIELDS, TOOL_IMAGE, ClusterSpec
 
 if TYPE_CHECKING:
     from valkey_bootstrap.exports.clients import Client
+    from valkey_bootstrap.reconcile.deployment import Deployment
 
-_OF_FILES = ("nodes", "replicas")
+_OF_FILES = ("nodes", "replicas", "mode", *SENTINEL_FIELDS)
 _OF_SERVERS = ("image", "memory", "settings", "modules", "insecure")
 _OF_HOSTING = ("storage", "storage_class", "single_machine", "openshift", "tool_image")
 OF_FORMAT = {"compose": (*_OF_FILES, "per_node", "base_port"), "kubernetes": (*_OF_FILES, *_OF_SERVERS, *_OF_HOSTING)}
@@ -65,9 +68,32 @@ _ALSO_KUBERNETES = (
     " the path of the CA certificates from VALKEY_CA_FILE.",
 )
 @click.option("--per-node", is_flag=True, default=None, help="In a compose file: give each node its own container.")
-@click.option("--nodes", metavar="N", help="In a file: number of nodes.  [default: 6]")
+@click.option("--nodes", metavar="N", help="In a file: number of nodes.  [default: 6 for a cluster]")
 @click.option("--replicas", metavar="R", help="In a file: replicas of each primary.  [default: as in `create`]")
 @click.option("--base-port", metavar="PORT", help="In a compose file: port of the first node.  [default: 6379]")
+@click.option(
+    "--mode", metavar="cluster|standalone|sentinel", help="In a compose file: as in `create`.  [default: cluster]"
+)
+@click.option(
+    "--sentinels", metavar="N", help=f"In a compose file: number of Sentinels.  [default: {DEFAULT_SENTINELS}]"
+)
+@click.option("--quorum", metavar="N", help="In a compose file: quorum of the Sentinels.  [default: the majority]")
+@click.option(
+    "--sentinel-port", metavar="PORT",
+    help=f"In a compose file: port of the first Sentinel.  [default: {DEFAULT_SENTINEL_PORT}]",
+)  # fmt: skip
+@click.option(
+    "--primary-name", metavar="NAME",
+    help=f"In a compose file: name by which Sentinels know the primary.  [default: {DEFAULT_PRIMARY_NAME}]",
+)  # fmt: skip
+@click.option(
+    "--sentinel-set", "sentinel_settings", multiple=True, metavar="KEY=VALUE",
+    help="In a compose file: a setting of the Sentinels. Repeatable.",
+)  # fmt: skip
+@click.option(
+    "--sentinel-auth", is_flag=True, default=None,
+    help="In a compose file: servers and Sentinels ask for the password that Compose finds in VALKEY_PASSWORD.",
+)  # fmt: skip
 @click.option("--image", metavar="IMAGE", help=f"In Kubernetes: image of the servers.  [default: {DEFAULT_IMAGE}]")
 @click.option("--memory", metavar="SIZE", help="In Kubernetes: memory of each server, such as 256m.")
 @click.option("--set", "settings", multiple=True, metavar="KEY=VALUE", help="In Kubernetes: a setting. Repeatable.")
@@ -91,6 +117,8 @@ def export(client: Client, audience: Audience, kind: str, no_files: bool, **flag
 
     The program contains the addresses and the user name. It does not contain the password, but reads it from its file.
 
+    With Sentinels, the program asks them for the primary. In the mode standalone, it names the server that leads now.
+
     The cluster may be stopped if you give its name. If you give HOST:PORT, it must run.
 
     With `--format compose` or `--format kubernetes`, print the file of a new cluster called CLUSTER. It begins with the
@@ -110,13 +138,35 @@ def export(client: Client, audience: Audience, kind: str, no_files: bool, **flag
         document = {"name": spec.name, "audience": audience, "compose": text}
     else:
         frame = ClusterFrame(flags)
-        cluster = frame.run(frame.find)
-        access = make_client_access(cluster, audience)
+        cluster, primary = frame.run(partial(_find_with_primary, frame))
+        access = make_client_access(cluster, audience, primary=primary)
         if no_files:
             access = replace(access, credentials=replace(access.credentials, password_file="", ca_file=""))
         text = snippet(client, access)
         document = {"name": cluster.name, "client": client, "audience": audience, "snippet": text}
     frame.show_verbatim({"format_version": FORMAT_VERSION, **document}, text.splitlines())
+
+
+async def _find_with_primary(frame: ClusterFrame) -> tuple[Deployment, str]:
+    deployment = await frame.find()
+    return deployment, await _named_primary(deployment)
+
+
+async def _named_primary(deployment: Deployment) -> str:
+    """Return the server that a program has to name: the one that leads, or else the one that led last.
+
+    It is "" in the modes in which clients find the primary themselves.
+    """
+    if deployment.discovery.mode != "standalone" or len(deployment.nodes) == 1:
+        return ""
+    from valkey_bootstrap.operations.replicated.notes import recall
+    from valkey_bootstrap.reconcile.deployment import managed
+    from valkey_bootstrap.reconcile.rules.replicated_agreement import present_primary
+
+    cluster = managed(deployment)
+    async with cluster.clients() as clients:
+        views = await clients.only(cluster.running_servers).poll()
+    return present_primary(views) or (await recall(cluster)).lead.primary
 
 
 class _TypedOption(NamedTuple):

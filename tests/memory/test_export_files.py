@@ -1,0 +1,23 @@
+"""The modes in the files that `export` prints."""
+
+import pytest
+
+
+def test_a_configuration_file_gives_the_same_compose_file_as_flags(command, tmp_path):
+    file = tmp_path / "queue.toml"
+    file.write_text('mode = "sentinel"\nquorum = 1\nsentinel_settings = {failover-timeout = "9"}\n')
+    flags = ("--mode", "sentinel", "--quorum", "1", "--sentinel-set", "failover-timeout=9")
+    text = command.ok("export", "--format", "compose", "--config", file)
+    assert "VALKEY_BOOTSTRAP_QUORUM: 1" in text
+    assert text == command.ok("export", "--format", "compose", *flags)
+
+
+@pytest.mark.parametrize("kind", [("compose", "--per-node"), ("kubernetes",)])
+def test_other_files_are_only_for_clusters(command, tmp_path, kind):
+    file = tmp_path / "queue.toml"
+    file.write_text('mode = "sentinel"\nquorum = 1\n')
+    for flags in (("--mode", "standalone"), ("--mode", "sentinel", "--sentinel-auth"), ("--config", file)):
+        [line] = command.fails(2, "export", "--format", *kind, *flags).splitlines()
+        assert f"{kind[-1]} is only for clusters" in line
+        assert line.endswith("(only-for-clusters)")
+    assert command.ok("export", "--format", *kind, "--mode", "cluster") == command.ok("export", "--format", *kind)
