@@ -50,7 +50,8 @@ RUN mkdir -p /docker-entrypoint-initdb.d
 USER 999:999
 WORKDIR /data
 VOLUME /data
-EXPOSE 6379-6384
+# The servers, and the Sentinels of VALKEY_BOOTSTRAP_MODE=sentinel.
+EXPOSE 6379-6384 26379-26381
 STOPSIGNAL SIGTERM
 # /dev/shm is empty at each start, also after a crash. The retries give the cluster a minute to start. During a start
 # period, Docker 25 and newer would check only every 5 seconds, and older builders refuse the flag that changes this.

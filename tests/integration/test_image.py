@@ -229,11 +229,16 @@ def composed(text: str, folder: Path) -> Iterator[str]:
 
 def written_in(network: str, host: str, port: int, libraries: Sequence[str] = LIBRARIES[:1]) -> None:
     """Write keys on every primary from another container, through client libraries of this machine."""
-    programs = [shlex.join(keys_through(library, (host, port), library, KEYS)) for library in libraries]
+    programs = [keys_through(library, (host, port), library, KEYS) for library in libraries]
+    assert printed_in(network, *programs) == f"{KEYS}\n" * len(libraries)
+
+
+def printed_in(network: str, *programs: Sequence[str]) -> str:
+    """Run programs of this machine side by side in another container, and return their output."""
     path = f"PYTHONPATH={':'.join(each for each in sys.path if each)}"
     here = ("--user=0", "--env", path, *(f"--volume={each}:{each}:ro" for each in MOUNTS), "--entrypoint=sh")
-    said = docker_cli("run", "--rm", "--network", network, *here, IMAGE, "-c", " & ".join((*programs, "wait")))
-    assert said == f"{KEYS}\n" * len(libraries)
+    script = " & ".join((*map(shlex.join, programs), "wait"))
+    return docker_cli("run", "--rm", "--network", network, *here, IMAGE, "-c", script)
 
 
 def exported(*flags: str | int) -> str:
@@ -257,6 +262,35 @@ def test_a_compose_file_for_other_services(image: str, tmp_path: Path) -> None:
         docker_cli("restart", served.name)
         until(lambda: served.health == "healthy")
         written_in(f"{project}_default", "valkey", served.port, LIBRARIES if THOROUGH else ("ioredis",))
+
+
+@pytest.mark.parametrize(
+    ("mode", "audience"),
+    [
+        ("sentinel", "network"),
+        pytest.param("sentinel", "host", marks=pytest.mark.thorough),
+        pytest.param("standalone", "network", marks=pytest.mark.thorough),
+        pytest.param("standalone", "host", marks=pytest.mark.thorough),
+    ],
+)
+def test_without_cluster_mode_a_successor_keeps_its_keys_through_a_restart(
+    image: str, tmp_path: Path, mode: str, audience: str
+) -> None:
+    port = free_block(NODES)
+    flags: list[str | int] = ["--mode", mode, "--audience", audience, "--replicas", 1, "--base-port", port]
+    if mode == "sentinel":
+        flags += ["--sentinel-port", port + 2, "--sentinel-set", "down-after-milliseconds=2000"]
+    with composed(exported(*flags), tmp_path) as project:
+        served = Served(f"{project}_valkey_1", port)
+        inside = ("exec", served.name, "valkey-bootstrap")
+        until(lambda: served.health == "healthy")
+        docker_cli(*inside, "kill", "valkey0")
+        client = snippet_command("redis-py", docker_cli(*inside, "export", "--audience", audience))
+        printed = printed_by(client) if audience == "host" else printed_in(f"{project}_default", client)
+        assert printed == "value\n"
+        docker_cli("restart", served.name)
+        until(lambda: served.health == "healthy")
+        assert docker_cli(*inside, "call", "--node", "valkey1", "GETDEL", "key").split()[-1] == "value"
 
 
 @pytest.mark.parametrize("audience", ["host", pytest.param("network", marks=pytest.mark.thorough)])
