@@ -6,6 +6,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
+import redis
 import yaml
 from redis.cluster import RedisCluster
 
@@ -24,6 +25,7 @@ class Job:
     def __init__(self, workspace: Path):
         self.workspace = workspace
         self.name = f"action-{secrets.token_hex(4)}x"
+        self.clusters = {self.name}
         self.environment = {name: text for name, text in os.environ.items() if not name.startswith("VALKEY_")}
         self.environment |= {name: str(workspace / name) for name in FILES}
         self.environment |= {
@@ -35,6 +37,7 @@ class Job:
     def use_action(self, **given):
         inputs = {name: each["default"] for name, each in ACTION["inputs"].items()}
         inputs |= {"name": self.name, "port": "auto", **given}
+        self.clusters.add(inputs["name"])
         (step,) = ACTION["runs"]["steps"]
         values = {"${{ inputs." + name + " }}": value for name, value in inputs.items()}
         variables = {name: values[expression] for name, expression in step["env"].items()}
@@ -59,7 +62,8 @@ class Job:
 def job(tmp_path, engine):
     made = Job(tmp_path)
     yield made
-    blocking.delete(made.name, runtime="docker", state_root=str(tmp_path / "state" / "valkey-bootstrap"))
+    for name in made.clusters:
+        blocking.delete(name, runtime="docker", state_root=str(tmp_path / "state" / "valkey-bootstrap"))
 
 
 def test_inputs_become_a_cluster_that_later_steps_can_use(job):
@@ -83,10 +87,50 @@ def test_inputs_become_a_cluster_that_later_steps_can_use(job):
 
 def test_the_default_is_the_default_image(job):
     job.environment["VALKEY_PASSWORD_FILE"] = "of an earlier cluster"
+    job.environment["VALKEY_SENTINELS"] = "of the workflow itself"
     done = job.use_action(nodes="1")
     assert done.returncode == 0, done.stderr
     assert DEFAULT_IMAGE in done.stderr
     assert [name for name, value in job.written("GITHUB_ENV").items() if not value] == ["VALKEY_PASSWORD_FILE"]
+    assert not job.written("GITHUB_OUTPUT")["sentinels"]
+
+
+def test_three_steps_make_the_three_modes(job):
+    def step(name, **inputs):
+        done = job.use_action(name=f"{job.name}-{name}", **{key.replace("_", "-"): inputs[key] for key in inputs})
+        assert done.returncode == 0, done.stderr
+        job.environment |= job.written("GITHUB_ENV")
+        return job.written("GITHUB_OUTPUT")
+
+    watched = step(
+        "queue", mode="sentinel", replicas="1", sentinels="2", quorum="1", sentinel_port="auto", primary_name="jobs",
+        sentinel_set="down-after-milliseconds=4000\n\n  parallel-syncs=7\n", sentinel_auth="true", password="secret",
+    )  # fmt: skip
+    assert job.later_step('cat "$VALKEY_SENTINEL_PASSWORD_FILE"') == "secret"
+    plain = step("cache", mode="standalone")
+    assert not job.later_step('printf %s "$VALKEY_SENTINELS$VALKEY_REPLICAS$VALKEY_SENTINEL_PASSWORD_FILE"')
+    cluster = step("shop", nodes="1")
+
+    assert watched["nodes"] == f"{watched['host']}:{watched['port']},{watched['replicas']}"
+    with redis.Redis.from_url(f"redis://{watched['sentinels'].split(',')[0]}", password="secret") as sentinel:
+        known = sentinel.sentinel_master(watched["primary-name"])
+    asked = {
+        "name": "jobs",
+        "quorum": 1,
+        "num-other-sentinels": 1,
+        "down-after-milliseconds": 4000,
+        "parallel-syncs": 7,
+    }
+    assert {key: known[key] for key in asked} == asked
+    assert (plain["nodes"], plain["sentinels"]) == (f"{plain['host']}:{plain['port']}", "")
+    for outputs, is_cluster in ((plain, False), (cluster, True)):
+        with redis.Redis.from_url(outputs["url"]) as client:
+            assert client.info("cluster")["cluster_enabled"] == is_cluster
+
+
+def test_a_switch_that_is_neither_true_nor_false_fails_the_step(job):
+    done = job.use_action(mode="sentinel", **{"sentinel-auth": "maybe"})
+    assert (done.returncode, done.stderr) == (2, "error: the input sentinel-auth is neither true nor false\n")
 
 
 @pytest.mark.parametrize(("version", "image"), [("8.99", "valkey/valkey:8.99"), ("redis-7.99", "redis:7.99")])
