@@ -211,7 +211,7 @@ def state(cluster: Command | Containers) -> object:
 
 
 @pytest.mark.sampled("plain")
-@stored("f1dcc97-plain", "f1dcc97-protected", "f1dcc97-containers", record_format=3)
+@stored("f1dcc97-plain", "f1dcc97-protected", "f1dcc97-containers", record_format=4)
 def test_a_cluster_of_a_newer_version_is_refused_and_stays(cluster: Command | Containers) -> None:
     before = state(cluster)
     for line in COMMANDS:

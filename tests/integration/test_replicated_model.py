@@ -1,0 +1,57 @@
+"""Sequences of commands on plain servers and Sentinels, with kills of the commands and of servers in between.
+
+`tests/memory/test_model.py` does the same for clusters. Here the servers are real, since Sentinels act by themselves.
+"""
+
+import random
+
+import pytest
+
+from tests.support.commands.replicated_model import STEPS, ReplicatedModel
+from tests.support.needs import THOROUGH
+from valkey_bootstrap.operations.state.table import ONLY_FOR_CLUSTERS, TABLE
+
+MODES = ["standalone", "sentinel"]
+SEQUENCES = 12 if THOROUGH else 1
+LENGTH = 8
+
+
+@pytest.fixture
+async def model(request, processes, monkeypatch, tmp_path):
+    return await ReplicatedModel.create(processes.spec(mode=request.param, replicas=2), monkeypatch, tmp_path)
+
+
+@pytest.mark.parametrize("model", MODES, indirect=True)
+@pytest.mark.parametrize("seed", range(SEQUENCES))
+async def test_any_sequence_of_steps(model, seed):
+    chance = random.Random(f"{model.cluster.mode} {seed}")
+    for _ in range(LENGTH):
+        await model.take(chance.choice(list(STEPS)), killed=chance.choice([None, chance.randint(0, 12)]))
+    await model.follow_the_advice()
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("model", MODES, indirect=True)
+@pytest.mark.parametrize("step", ["failover", "heal", "start", "stop", "restart", "reset"])
+@pytest.mark.sampled("failover-standalone")
+async def test_a_command_is_killed_after_each_of_its_effects(model, step):
+    effects = 0
+    while True:
+        if step in ("heal", "start", "reset"):
+            await model.take("kill the primary")
+            await model.take("election")
+        outcome = await model.take(step, killed=effects)
+        # In the worst case, the machine goes down with the command.
+        if effects % 2:
+            await model.take("crash everything")
+        await model.follow_the_advice()
+        if outcome != "killed":
+            break
+        effects += 1
+    assert effects > 1
+
+
+def test_the_steps_cover_the_table():
+    commands = {row.split()[0] for row in TABLE.keys() - ONLY_FOR_CLUSTERS}
+    assert commands <= {step.split()[0] for step in STEPS}

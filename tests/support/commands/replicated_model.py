@@ -1,0 +1,209 @@
+"""What a primary with replicas must have after any commands, on real servers, and the check of four promises.
+
+1. No key that all servers had is gone without the user's word.
+2. No two servers take writes.
+3. The advice of `status` leads to a healthy deployment.
+4. `status`, `wait` and `doctor` agree on that.
+"""
+
+import re
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import anyio
+
+import valkey_bootstrap
+from valkey_bootstrap import BootstrapError, Cluster, NodeFailed, NotConverged
+from valkey_bootstrap.api import access_with
+from valkey_bootstrap.operations.lifecycle.create import CreateOptions
+from valkey_bootstrap.operations.serve import served
+from valkey_bootstrap.reconcile.client import NodeConnection
+from valkey_bootstrap.runtimes.process import ProcessRuntime
+
+SECONDS = 40
+_NEVER = {"down-after-milliseconds": "600000"}
+"""Sentinels begin no election by themselves, so that a busy machine changes no sequence."""
+
+_OF_THE_RUNTIME = ("start", "control", "put", "amend", "store_state")
+_EFFECTS = ("REPLICAOF", "CLIENT", "CONFIG", "ACL", "FLUSHDB", "RESTORE")
+
+STEPS = {
+    "create": lambda model: valkey_bootstrap.create(**model.spec, timeout=SECONDS),
+    "serve": lambda model: model.serve(),
+    "start": lambda model: model.cluster.start(timeout=SECONDS),
+    "start the first server": lambda model: model.cluster.start(0, timeout=SECONDS),
+    "start the second server": lambda model: model.cluster.start(1, timeout=SECONDS),
+    "stop": lambda model: model.cluster.stop(),
+    "stop the first server": lambda model: model.cluster.stop(0),
+    "restart": lambda model: model.cluster.restart(timeout=SECONDS),
+    "reset": lambda model: model.reset(),
+    "failover": lambda model: model.fail_over(),
+    "kill the primary": lambda model: model.cluster.kill(key="any", wait=False),
+    "kill the last node": lambda model: model.cluster.kill(model.cluster.nodes[-1].name, wait=False),
+    "freeze the primary": lambda model: model.cluster.freeze(key="any", wait=False),
+    "heal": lambda model: model.cluster.heal(timeout=SECONDS),
+    "set at once": lambda model: model.cluster.configure({"timeout": "300"}),
+    "set by restarts": lambda model: model.cluster.configure({"tcp-backlog": "400"}, timeout=SECONDS),
+    "set a password": lambda model: model.cluster.change_password(),
+    "save and load": lambda model: model.save_and_load(),
+    "load": lambda model: model.cluster.load(model.commands),
+    "election": lambda model: model.elect(),
+    "crash the second server": lambda model: model.crash(model.cluster.nodes[1:2]),
+    "crash everything": lambda model: model.crash(model.cluster.nodes),
+}
+_NO_COMMANDS = ("election", "crash")
+
+
+class Killed(BaseException):
+    """The command has no further effect, not even that of a clean-up."""
+
+
+@dataclass
+class ReplicatedModel:
+    spec: dict
+    cluster: Cluster
+    folder: Path
+    effects_left: int | None = None
+    keys: set[str] = field(default_factory=set)
+    history: list[str] = field(default_factory=list)
+
+    @classmethod
+    async def create(cls, spec, monkeypatch, folder):
+        if spec["mode"] == "sentinel":
+            spec = {**spec, "sentinel_settings": _NEVER}
+        model = cls(spec, await valkey_bootstrap.create(**spec), folder)
+        model.commands.write_text("MSET a 1 b 2\n")
+        for name in _OF_THE_RUNTIME:
+            monkeypatch.setattr(ProcessRuntime, name, model._mortal(getattr(ProcessRuntime, name), lambda *_: True))
+        monkeypatch.setattr(NodeConnection, "_exchange", model._mortal(NodeConnection._exchange, _has_an_effect))
+        await model._write()
+        return model
+
+    @property
+    def commands(self):
+        return self.folder / "commands.txt"
+
+    def _mortal(self, method, has_an_effect):
+        async def call(*args, **kwargs):
+            if self.effects_left is not None and has_an_effect(*args):
+                self.effects_left -= 1
+            if self.effects_left is not None and self.effects_left < 0:
+                raise Killed
+            return await method(*args, **kwargs)
+
+        return call
+
+    # Steps.
+
+    async def take(self, step, killed=None):
+        """Take a step, and return how it ended: ``done``, ``refused``, or ``killed`` after so many effects."""
+        self.history.append(f"$ {step}, killed after {killed}")
+        outcome = "done"
+        if not step.startswith(_NO_COMMANDS):
+            self.effects_left = killed
+        try:
+            await STEPS[step](self)
+        except* Killed:
+            outcome = "killed"
+        except* BootstrapError as errors:
+            [error] = errors.exceptions
+            self.history.append(f"{error.message} ({error.code})")
+            assert not isinstance(error, NotConverged), str(self)
+            outcome = "refused"
+        finally:
+            self.effects_left = None
+        self.history.append(outcome)
+        await self._attach()
+        if (step, outcome) == ("reset", "killed"):
+            await self.take(step)
+        await self._write()
+        return outcome
+
+    async def _attach(self):
+        where = {name: self.spec[name] for name in ("runtime", "state_root")}
+        self.cluster = await valkey_bootstrap.attach(self.cluster.name, **where)
+
+    async def serve(self):
+        await self.cluster.stop()
+        spec = self.cluster._deployment.spec
+        spec = valkey_bootstrap.api.embedded_spec(spec, {"runtime": "process", "state_root": self.spec["state_root"]})
+        async with served(spec, access_with(), observer=None, options=CreateOptions(SECONDS, given=frozenset())):
+            pass
+
+    async def reset(self):
+        self.keys.clear()
+        await self.cluster.reset(timeout=SECONDS)
+
+    async def fail_over(self):
+        status = await self.cluster.status()
+        await self.cluster.failover((status.primary or status.nodes[1]).name, timeout=SECONDS)
+
+    async def save_and_load(self):
+        folder = self.folder / f"saved{len(self.history)}"
+        await self.cluster.save(folder)
+        await self.cluster.load(folder, replace=True)
+
+    async def elect(self):
+        """Let a replica take over from a lost primary, and return as soon as one has."""
+        status = await self.cluster.status()
+        if status.primary is not None or len(status.agreement.of("silent")) != 1:
+            return
+        if self.cluster.mode == "standalone":
+            await self.cluster.failover(next(node.name for node in status.nodes if node.role == "replica"))
+            return
+        [answer] = await self.cluster.call("SENTINEL", "FAILOVER", "mymaster", which=self.cluster.nodes[-1].name)
+        with anyio.move_on_after(10):
+            while not answer.error and (await self.cluster.status()).primary is None:
+                await anyio.sleep(0.05)
+
+    async def crash(self, nodes):
+        runtime = self.cluster._deployment.runtime
+        for node in reversed(nodes):
+            with suppress(NodeFailed):
+                await runtime.control(self.cluster.name, node.name, "kill")
+
+    # Promises.
+
+    async def _write(self):
+        """Offer a new key to every server. It counts if all replicas confirm it."""
+        deployment = self.cluster._deployment
+        servers = await deployment.runtime.inspect(deployment.name)
+        key = f"key{len(self.history)}"
+        takers = []
+        async with deployment.clients() as clients:
+            for name in clients.names:
+                if servers[name].state != "running":
+                    continue
+                # A killed command may have left a pause, or a password that is not stored yet.
+                with suppress(NodeFailed):
+                    _, written, copies = await clients.run(
+                        name, ("CLIENT", "UNPAUSE"), ("SET", key, "1"), ("WAIT", "2", "200")
+                    )
+                    if written == "OK":
+                        takers.append(name)
+                    if written == "OK" and copies == 2:
+                        self.keys.add(key)
+        assert len(takers) <= 1, f"{self}\n{takers} take writes"
+
+    async def follow_the_advice(self):
+        status = await self.cluster.status()
+        if "--generate-password" in status.unfinished:
+            await self.cluster.change_password()
+        await (self.cluster.heal if status.faults else self.cluster.start)(timeout=SECONDS)
+        unfinished = dict(re.findall(r"([\w-]+)=(\w+)", (await self.cluster.status()).unfinished))
+        if unfinished:
+            await self.cluster.configure(unfinished, timeout=SECONDS)
+
+        assert (await self.cluster.wait(timeout=SECONDS)).healthy, str(self)
+        assert (await self.cluster.doctor(quick=True)).healthy, str(self)
+        for answer in await self.cluster.call("KEYS", "key*"):
+            assert self.keys <= set(answer.reply), f"{self}\n{answer.node} lacks keys"
+        await self._write()
+
+    def __repr__(self):
+        return "\n".join(self.history)
+
+
+def _has_an_effect(_connection, commands, *_):
+    return any(words[0] in _EFFECTS and words[1:2] != ("GET",) for words in commands)
