@@ -10,6 +10,9 @@ from valkey_bootstrap.planning.addressing import NodeAddresses
 from valkey_bootstrap.planning.modes import Discovery, contacts_of
 from valkey_bootstrap.reconcile.nodes import Credentials
 
+WITHOUT_CLUSTER_MODE = ("VALKEY_REPLICAS", "VALKEY_SENTINELS", "VALKEY_PRIMARY_NAME", "VALKEY_SENTINEL_PASSWORD_FILE")
+"""The variables that never have a value for a cluster."""
+
 
 class Addressed(Protocol):
     """A node, planned or running."""

@@ -204,3 +204,8 @@ def test_one_test_uses_all_three_modes(reader):
     (reader.folder / "test_modes.py").write_text(example + example.replace("test_everywhere", "test_again"))
     done = run_suite(reader, reader.folder, "-o", "asyncio_default_fixture_loop_scope=function")
     assert "2 passed" in done.stdout, done.stdout + done.stderr
+
+
+def test_run_with_a_cluster_leaves_the_users_own_sentinels(command, monkeypatch):
+    monkeypatch.setenv("VALKEY_SENTINELS", "mine:26379")
+    assert command.ok("run", "--nodes", 1, "--", "sh", "-c", "echo $VALKEY_SENTINELS") == "mine:26379\n"

@@ -16,9 +16,10 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from valkey_bootstrap.cli import created, options, signals
+from valkey_bootstrap.cli.environment import WITHOUT_CLUSTER_MODE
 from valkey_bootstrap.cli.verb import Exit, Frame
 from valkey_bootstrap.errors import BootstrapError, UsageError
-from valkey_bootstrap.operations.lookup.run_cluster import RunCluster
+from valkey_bootstrap.operations.lookup.run_cluster import RunCluster, run_cluster
 from valkey_bootstrap.planning.spec import RuntimeKind
 
 if TYPE_CHECKING:
@@ -133,7 +134,11 @@ def _environment(cluster: Cluster, state_root: str | None) -> dict[str, str]:
     variables = created.variables_of(cluster) | _whereabouts(cluster, state_root).as_variable()
     # This program may itself be the command of another `run`. Variables of that outer cluster are removed, also those
     # that have no value for this cluster.
-    outer = {name: value for name, value in os.environ.items() if name not in variables}
+    removed = set(variables)
+    if run_cluster() is None:
+        # Users may have variables of these names for their own servers.
+        removed.difference_update(WITHOUT_CLUSTER_MODE)
+    outer = {name: value for name, value in os.environ.items() if name not in removed}
     return {**outer, **{name: value for name, value in variables.items() if value}}
 
 
