@@ -30,6 +30,7 @@ from scripts._bench.page import run_page
 from scripts._bench.resets import run_resets
 from scripts._bench.reshard import Move, run_commands, run_reshard
 from scripts._bench.results import Results, failures, read_results, table, title
+from scripts._bench.sentinel import run_sentinel
 from scripts._bench.series import Series, run_series
 from scripts._bench.status import run_status
 from valkey_bootstrap import ClusterSpec
@@ -266,6 +267,15 @@ def reshard_command(keys: int, runs: int, server: str | None, cli: str | None) -
 def status(rounds: int, server: str | None) -> None:
     """Measure the whole command `status` for six local nodes, beside `python -c 'import redis'`."""
     for line in run_status(rounds, find_server(server).path, tell):
+        click.echo(line)
+
+
+@bench.command()
+@click.option("--rounds", type=click.IntRange(min=1), default=5, show_default=True, help="How often.")
+@server_option
+def sentinel(rounds: int, server: str | None) -> None:
+    """Measure how soon a primary under Sentinels could fail over, beside the usual set-up by hand."""
+    for line in run_sentinel(rounds, find_server(server).path):
         click.echo(line)
 
 

@@ -1,0 +1,114 @@
+"""Measures how soon a primary with two replicas and three Sentinels could fail over: by this tool, and by hand."""
+
+from __future__ import annotations
+
+import subprocess
+import tempfile
+import time
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from pathlib import Path
+from statistics import median
+from typing import Any, NamedTuple
+
+import redis
+
+from scripts._bench.failures import Failure
+from scripts._bench.programs import COMMAND, run_program
+from valkey_bootstrap import blocking
+
+NAME = "bench-sentinel"
+HOST = "127.0.0.1"
+PRIMARY_NAME = "mymaster"
+LIMIT_SECONDS = 60.0
+POLL_SECONDS = 0.02
+
+
+class Ports(NamedTuple):
+    """The ports of the servers, that of the primary first, and those of the Sentinels."""
+
+    servers: Sequence[int]
+    sentinels: Sequence[int]
+
+
+def run_sentinel(rounds: int, server: str) -> list[str]:
+    """Start both set-ups in turn as local processes, and return the lines of the table."""
+    ours = []
+    theirs = []
+    for _ in range(rounds):
+        with tempfile.TemporaryDirectory(prefix="valkey-bench-") as folder:
+            seconds, ports = _by_this_tool(server, folder)
+            ours.append(seconds)
+            theirs.append(_by_hand(server, Path(folder), ports))
+    cases = {"valkey-bootstrap create": median(ours), "by hand": median(theirs)}
+    return [
+        f"{'medians':26} {'seconds':>8} {'ratio':>6}",
+        *(f"{case:26} {seconds:8.2f} {seconds / median(ours):6.1f}" for case, seconds in cases.items()),
+    ]
+
+
+def _by_this_tool(server: str, folder: str) -> tuple[float, Ports]:
+    """Return the time of the whole command and of the witness, and the ports, which are free again."""
+    flags = ("--mode", "sentinel", "--replicas", "2", "--runtime", "process", "--server", server, "--base-port", "auto")
+    try:
+        took = run_program((*COMMAND, "create", NAME, *flags), folder)
+        nodes = blocking.attach(NAME, runtime="process", state_root=folder).nodes
+        ports = Ports(
+            servers=[node.addresses.host.port for node in nodes if not node.sentinel],
+            sentinels=[node.addresses.host.port for node in nodes if node.sentinel],
+        )
+        return took.seconds + _seconds_until(lambda: _could_fail_over(ports)), ports
+    finally:
+        blocking.delete(NAME, runtime="process", state_root=folder)
+
+
+def _by_hand(server: str, folder: Path, ports: Ports) -> float:
+    """Start all nodes at once with the shortest files that work, as compose files do."""
+    primary, *replicas = ports.servers
+    lines = {primary: ""}
+    lines |= dict.fromkeys(replicas, f"replicaof {HOST} {primary}")
+    lines |= dict.fromkeys(ports.sentinels, f"sentinel monitor {PRIMARY_NAME} {HOST} {primary} 2")
+    began = time.monotonic()
+    with ExitStack() as stack:
+        for port, line in lines.items():
+            own = folder / str(port)
+            own.mkdir()
+            (own / "node.conf").write_text(f"bind {HOST}\nport {port}\nlogfile log\n{line}\n")
+            argv = [server, str(own / "node.conf")]
+            if port in ports.sentinels:
+                argv.append("--sentinel")
+            process = stack.enter_context(subprocess.Popen(argv, cwd=own))
+            stack.callback(process.kill)
+        _seconds_until(lambda: _could_fail_over(ports))
+        return time.monotonic() - began
+
+
+def _seconds_until(check: Callable[[], bool]) -> float:
+    began = time.monotonic()
+    while not check():
+        if time.monotonic() - began > LIMIT_SECONDS:
+            raise Failure(f"the Sentinels were not ready within {LIMIT_SECONDS:g} s", "run it on an idle machine")
+        time.sleep(POLL_SECONDS)
+    return time.monotonic() - began
+
+
+def _could_fail_over(ports: Ports) -> bool:
+    """Return whether every Sentinel knows its peers, and knows that every replica is in sync."""
+    try:
+        return all(_knows_all(port, ports) for port in ports.sentinels)
+    except redis.ConnectionError:
+        return False
+
+
+def _knows_all(port: int, ports: Ports) -> bool:
+    primary, *replicas = ports.servers
+    without_retries: dict[str, Any] = {"retry": None}
+    sentinel: Any = redis.Redis(HOST, port, decode_responses=True, protocol=2, **without_retries)
+    with sentinel:
+        in_sync = {
+            replica["port"]
+            for replica in sentinel.sentinel_slaves(PRIMARY_NAME)
+            if (replica["flags"], replica["master-link-status"], replica["master-port"]) == ("slave", "ok", primary)
+        }
+        peers = [peer for peer in sentinel.sentinel_sentinels(PRIMARY_NAME) if peer["flags"] == "sentinel"]
+    return in_sync == set(replicas) and len(peers) == len(ports.sentinels) - 1
