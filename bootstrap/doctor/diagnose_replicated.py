@@ -19,9 +19,9 @@ from valkey_bootstrap.doctor.rules.users import differing_users
 def diagnose_replicated(evidence: ReplicatedEvidence) -> tuple[Finding, ...]:
     """Find everything that is wrong, errors first. The findings have `needs`, of which the caller makes a plan."""
     # 1. What is wrong with single nodes, and with the way to them.
-    found = [*addresses.unusable_addresses(evidence), *processes.deleted_files(evidence)]
-    explained = {finding.node for finding in found if finding.cause in addresses.CAUSES}
-    found += [*processes.not_answering(evidence, explained), *logins.refused_logins(evidence)]
+    found = [*addresses.unusable_addresses(evidence), *addresses.vanished_names(evidence)]
+    found += processes.not_answering(evidence, explained={finding.node for finding in found})
+    found += [*processes.deleted_files(evidence), *logins.refused_logins(evidence)]
     if any(finding.cause == "leads-elsewhere" for finding in found):
         # What the servers at these addresses report says nothing about the deployment.
         return _in_order(found)
@@ -37,7 +37,10 @@ def diagnose_replicated(evidence: ReplicatedEvidence) -> tuple[Finding, ...]:
     # 3. What keeps the Sentinels from a failover. What they report about a node with a fault follows from that fault.
     found += [*addresses.other_announcements(evidence), *logins.refused_sentinels(evidence)]
     found += sentinels.faulty_sentinels(evidence, _blamed(found))
-    found += [*sentinels.too_few(evidence), *sentinels.without_successor(evidence), *sentinels.strangers(evidence)]
+    found += sentinels.strangers(evidence)
+    # A Sentinel finds the replicas and its peers through the primary. Until then, their numbers say nothing.
+    if not any(finding.cause in sentinels.UNINFORMED for finding in found):
+        found += [*sentinels.too_few(evidence), *sentinels.without_successor(evidence)]
     return _in_order(found)
 
 

@@ -19,6 +19,9 @@ from valkey_bootstrap.reconcile.rules.replicated_views import (
     servers_of,
 )
 
+_PONG_SECONDS = 0.5
+"""How long a Sentinel may wait for a pong from a node that works. It flags a dead one only much later."""
+
 
 @dataclass(frozen=True, slots=True)
 class ReplicatedEvidence(Evidence):
@@ -29,7 +32,7 @@ class ReplicatedEvidence(Evidence):
     logins: Mapping[str, Credentials] = field(default_factory=dict, repr=False)  # with which each node was asked
     locked: Mapping[str, bool] = field(default_factory=dict)  # whether it asks for a password, where that is known
     noted: str = ""  # the primary according to the files of a deployment of this tool, if they were read
-    append_only_files: Mapping[str, str] = field(default_factory=dict)  # local process -> the list of these files
+    append_only_folders: Mapping[str, str] = field(default_factory=dict)  # of local processes
 
     @property
     def answering_servers(self) -> dict[str, ServerView]:
@@ -57,7 +60,8 @@ class ReplicatedEvidence(Evidence):
         """Return whether a Sentinel has a working connection to a node, and nothing shows that this is old news."""
         if node in self.servers and self.servers[node].state != "running":
             return False
-        return any(not (each.faults or each.pinged or each.refused) for each in self.reports_on(node).values())
+        reports = self.reports_on(node).values()
+        return any(not each.faults and not each.refused and each.ping_age < _PONG_SECONDS for each in reports)
 
     def handed_out(self, node: str) -> Address:
         """Return the address by which Sentinels and replicas know a node."""
@@ -69,6 +73,8 @@ class ReplicatedEvidence(Evidence):
 
     def call(self, command: str, *arguments: str, nodes: Sequence[str] = (), last: str = "") -> str:
         """See `Evidence.call`. Since `call` refuses external Sentinels and their servers, these get `valkey-cli`."""
+        # In one order, so that the plan finds equal repairs.
+        nodes = [name for name in self.nodes if name in nodes]
         if self.cluster:
             return Evidence.call(self, command, *arguments, nodes=nodes, last=last)
         words = f"{shlex.join([*command.split(), *arguments])} {last}".rstrip()

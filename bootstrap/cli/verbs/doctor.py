@@ -11,6 +11,7 @@ import click
 
 from valkey_bootstrap.cli import options, render, style
 from valkey_bootstrap.cli.verb import EXIT_NOT_HEALTHY, ClusterFrame, Exit
+from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.exports.client_access import make_client_access
 from valkey_bootstrap.exports.clients import CLIENTS, snippet_lines
 from valkey_bootstrap.planning.text import listing, plural
@@ -29,20 +30,26 @@ if TYPE_CHECKING:
     type=click.Choice(CLIENTS),
     help="Client library for the example that is shown if clients need an address map.  [default: redis-py]",
 )
+@click.option(
+    "--primary-name",
+    metavar="NAME",
+    help="Which primary to examine, if HOST:PORT is a Sentinel that watches several.",
+)
 @options.login_options
 @options.where_options
 @options.output_options("text", "json", quiet="Print only the node and the cause of each problem.")
-def doctor(quick: bool, client: Client | None, **flags: Any) -> None:
+def doctor(quick: bool, client: Client | None, primary_name: str | None, **flags: Any) -> None:
     """Find out what is wrong with a cluster, and how to fix it. Nothing is changed.
 
     The doctor asks every node, and tests the connections to all nodes from this machine and from inside the containers.
 
     For a cluster that this tool did not create, give HOST:PORT of several nodes, since nodes may have lost each other.
+    HOST:PORT may also be a Sentinel: the doctor then finds its primary, the replicas and the other Sentinels.
 
     The exit code is 7 if the cluster does not work. Warnings do not change the exit code.
     """
     frame = ClusterFrame(flags)
-    found = frame.on_cluster(lambda cluster: cluster.doctor(quick=quick, observer=frame.progress), every_seed=True)
+    found = frame.run(lambda: _examine(frame, primary_name, quick=quick))
     document: object = found.as_dict()
     # Programs get the same commands however this one was started, unless they say what it is called.
     if os.environ.get(options.environment("program")):
@@ -54,6 +61,19 @@ def doctor(quick: bool, client: Client | None, **flags: Any) -> None:
     )
     if not found.healthy:
         raise Exit(EXIT_NOT_HEALTHY)
+
+
+async def _examine(frame: ClusterFrame, primary_name: str | None, *, quick: bool) -> Diagnosis:
+    from valkey_bootstrap.api import Cluster
+    from valkey_bootstrap.operations.lookup.discover_sentinel import SentinelSeeds, discover_watched
+
+    deployment = await frame.find(every_seed=True)
+    if isinstance(deployment, SentinelSeeds):
+        deployment = await discover_watched(deployment, primary_name)
+    elif primary_name not in (None, deployment.discovery.primary_name):
+        message = f'"{deployment.name}" has no Sentinels that watch "{primary_name}"'
+        raise UsageError(message, code="no-such-cluster", hint="leave out --primary-name")
+    return await Cluster(deployment).doctor(quick=quick, observer=frame.progress)
 
 
 def _with_own_commands(value: object) -> object:

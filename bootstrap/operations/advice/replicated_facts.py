@@ -83,11 +83,12 @@ async def _with_files(cluster: Managed, evidence: ReplicatedEvidence) -> Replica
     lost |= dict.fromkeys(await without_data(runtime, record, settled), "data")
     lost |= dict.fromkeys(gone - record.running, "all")
     noted = (await recall(cluster)).lead.primary if stopped else ""
-    return replace(evidence, lost_files=lost, noted=noted, append_only_files=_append_only_files(cluster))
+    return replace(evidence, lost_files=lost, noted=noted, append_only_folders=_append_only_folders(cluster))
 
 
-def _append_only_files(cluster: Managed) -> Mapping[str, str]:
+def _append_only_folders(cluster: Managed) -> Mapping[str, str]:
     settings = cluster.spec.settings
     if not (cluster.record.folder and saves_every_write(settings)):
         return {}
-    return {name: str(PurePath(cluster.record.folder, name, append_only_index(settings))) for name in cluster.addresses}
+    folder = PurePath(append_only_index(settings)).parent
+    return {name: str(PurePath(cluster.record.folder, name, folder)) for name in cluster.addresses}

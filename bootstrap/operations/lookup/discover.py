@@ -8,6 +8,7 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from valkey_bootstrap import concurrency
+from valkey_bootstrap.operations.lookup.discover_sentinel import find_sentinel_seeds
 from valkey_bootstrap.operations.lookup.host_names import addresses_of
 from valkey_bootstrap.planning.addressing import Address, NodeAddresses
 from valkey_bootstrap.planning.plan import Node
@@ -16,7 +17,7 @@ from valkey_bootstrap.planning.spec import BUS_OFFSET, looks_like_an_address
 from valkey_bootstrap.reconcile.clients import open_clients
 from valkey_bootstrap.reconcile.deployment import Access, Deployment, deployment_of_others
 from valkey_bootstrap.reconcile.nodes import Unreachable
-from valkey_bootstrap.reconcile.rules.views import NodeView, Peer, Silent, SilentCode, Views, answering_nodes
+from valkey_bootstrap.reconcile.rules.views import NodeView, Peer, Silent, SilentCode, View, Views, answering_nodes
 
 
 class _Advice(NamedTuple):
@@ -61,13 +62,21 @@ async def discover(seeds: Sequence[Address], access: Access, *, every_seed: bool
     Its nodes are named by their addresses, and it by that of the first seed that answers. Primaries come first.
 
     `every_seed` includes seeds that do not answer, are not in cluster mode, or have the same node id as another seed.
-    Then a fault that all servers have is no error either: the doctor explains it.
+    Then a fault that all servers have is no error either: the doctor explains it. If no seed is a node of a
+    cluster, but one is a Sentinel, the result is then `SentinelSeeds`.
     """
     async with open_clients(access.connect, {str(seed): seed for seed in seeds}) as clients:
         views = await clients.poll()
     nodes = answering_nodes(views)
+    if not nodes and every_seed and any(map(_may_be_sentinel, views.values())):
+        sentinels = await find_sentinel_seeds(seeds, access)
+        if sentinels is not None:
+            return sentinels
     if not nodes and not (every_seed and _have_faults(views)):
-        raise _unreachable(views, seeds, access)
+        error = _unreachable(views, seeds, access)
+        if every_seed:
+            error.hint += _hint_for_sentinels(views)
+        raise error
     found: dict[str, _Found] = {}
     _add_members(found, nodes, tls=access.credentials.tls)
     answers = await _ask_other_members(found, views, access)
@@ -89,6 +98,24 @@ async def discover(seeds: Sequence[Address], access: Access, *, every_seed: bool
     deployment = deployment_of_others(name, access, tuple(members))
     answered = {seed: str(found[view.id].address) for seed, view in nodes.items() if view.id in found}
     return replace(deployment, seeds=answered)
+
+
+def _may_be_sentinel(view: View) -> bool:
+    """A Sentinel may refuse the login of its servers."""
+    return isinstance(view, NodeView) or view.code == "login"
+
+
+def _hint_for_sentinels(views: Views) -> str:
+    """Return the end of the doctor's hint. A node that cannot be asked does not tell whether it is a Sentinel."""
+    codes = {view.code for view in views.values() if isinstance(view, Silent)}
+    if "login" in codes:
+        return "; for a Sentinel, that may be another one than the servers have"
+    if "no-answer" in codes:
+        return (
+            "; a Sentinel stalls like this if its log says `Failed to resolve hostname`: start the container with that"
+            " name, and give all nodes fixed IP addresses"
+        )
+    return ""
 
 
 def _has_host_name(address: Address) -> bool:

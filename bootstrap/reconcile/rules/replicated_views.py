@@ -71,6 +71,7 @@ class Watched:
     linked: bool  # for a replica, whether its link was up in that reply
     pinged: bool  # whether the Sentinel still waits for a pong
     refused: bool = False  # whether its last reply to PING was an error, such as NOAUTH
+    ping_age: float = 0.0  # seconds for which it has waited for that pong
     report_age: float = 0.0  # seconds since its last reply to INFO
 
 
@@ -200,6 +201,7 @@ def _watched(fields: Mapping[str, object], identify: Identify) -> Watched:
         linked=fields.get("master-link-status") == "ok",
         pinged=_number(fields, "last-ping-sent") > 0,
         refused=_number(fields, "last-ok-ping-reply") - _number(fields, "last-ping-reply") > _SAME_REPLY_MILLISECONDS,
+        ping_age=_number(fields, "last-ping-sent") / 1000,
         report_age=_number(fields, "info-refresh") / 1000,
     )
 

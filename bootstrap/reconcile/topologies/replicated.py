@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.plan import Node
@@ -35,10 +35,14 @@ _ASK_A_SERVER: tuple[Command, ...] = (
 
 @dataclass(frozen=True, slots=True)
 class ReplicatedTopology:
-    """See `Topology`. `primary_name` is the name by which the Sentinels among the nodes know the primary."""
+    """See `Topology`. `primary_name` is the name by which the Sentinels among the nodes know the primary.
+
+    `aliases` are further addresses by which external nodes know each other, each with the name of its node.
+    """
 
     nodes: Sequence[Node]
     primary_name: str
+    aliases: Mapping[Address, str] = field(default_factory=dict)
 
     @property
     def _sentinels(self) -> list[str]:
@@ -81,7 +85,7 @@ class ReplicatedTopology:
             known = node.addresses
             if address in (known.announced, known.meet) or str(address) in known.spellings:
                 return node.name
-        return str(address)
+        return self.aliases.get(address, str(address))
 
     def agree(self, views: Views) -> Agreement:
         return agree_replicated(views)

@@ -7,11 +7,9 @@ from collections.abc import Iterator
 from valkey_bootstrap.doctor.evidence import Dial, Finding, Level, NodeDetails
 from valkey_bootstrap.doctor.replicated_evidence import ReplicatedEvidence
 from valkey_bootstrap.planning.addressing import Address
+from valkey_bootstrap.planning.spec import looks_like_an_address
 from valkey_bootstrap.reconcile.rules.views import NodeView, Silent
 from valkey_bootstrap.runtimes.servers import OUTCOME_WORDS
-
-CAUSES = ("announced-container-address", "announced-unreachable", "announce-host-unresolvable", "leads-elsewhere")
-"""The causes of `unusable_addresses`. They explain why a node does not answer the doctor."""
 
 _ONE_HOST = (
     "publish each node's port under its own number, and choose a HOST that leads to these ports both from here and from"
@@ -19,6 +17,9 @@ _ONE_HOST = (
     " files with `sentinel announce-ip HOST` and `sentinel monitor {name} HOST PORT QUORUM`; if HOST is a name, begin"
     " these with `sentinel resolve-hostnames yes` and `sentinel announce-hostnames yes`"
 )
+
+_UNRESOLVED = "Failed to resolve hostname"
+"""What a Sentinel logs for a name without an address. It does nothing else while it waits for the name server."""
 
 _CLOCK_SECONDS = 2
 """By how much the age of a Sentinel's report and the uptime of a server may be off."""
@@ -75,6 +76,33 @@ def _is_another_server(evidence: ReplicatedEvidence, name: str) -> bool:
         return False
     uptime = evidence.details.get(name, NodeDetails()).number("uptime_in_seconds")
     return all(each.run != server.run and each.report_age + _CLOCK_SECONDS < uptime for each in reports)
+
+
+def vanished_names(evidence: ReplicatedEvidence) -> Iterator[Finding]:
+    """Find external nodes whose host names have gone with their containers, so that Sentinels stall."""
+    if evidence.cluster:
+        return
+    silent = [name for name, view in evidence.views.items() if isinstance(view, Silent)]
+    hosts = {name: evidence.handed_out(name).host for name in silent if not evidence.works_for_sentinels(name)}
+    down = [name for name, host in hosts.items() if _is_name(host)]
+    logs = "\n".join(map(evidence.log, evidence.sentinels))
+    logged = [name for name in down if f"{_UNRESOLVED} '{hosts[name]}'" in logs]
+    stalled = [name for name, view in evidence.answering_sentinels.items() if view.tilt]
+    if not (logged or stalled):
+        return
+    # Replicas stall, too, while they look for their primary. Then they only seem to be gone.
+    named = {view.named for view in evidence.answering_sentinels.values()}
+    for name in logged or [each for each in down if each in named] or down:
+        words = f"its name {hosts[name]} has gone with it: Sentinels stall while they look for it, and do not fail over"
+        repair = "start it again; for the future, give all nodes fixed IP addresses, or one name that always resolves"
+        seen = [f"{each} is in TILT mode" for each in stalled]
+        if logged:
+            seen.append(f"{_UNRESOLVED} '{hosts[name]}'")
+        yield Finding(name, "name-vanished", words, repair, "resolve-hostnames", tuple(seen))
+
+
+def _is_name(host: str) -> bool:
+    return not (looks_like_an_address(host) or ":" in host or host == "localhost")
 
 
 def other_announcements(evidence: ReplicatedEvidence) -> Iterator[Finding]:

@@ -76,7 +76,7 @@ def refused_sentinels(evidence: ReplicatedEvidence) -> Iterator[Finding]:
     """Find Sentinels that cannot log in. They take these nodes for dead, although `SENTINEL CKQUORUM` may pass."""
     for name, sentinel in evidence.answering_sentinels.items():
         refusing = [each for each, watched in watched_by(sentinel).items() if watched.refused]
-        refusing = [each for each in refusing if _asks_for_login(evidence, each)]
+        refusing = [each for each in evidence.nodes if each in refusing and _asks_for_login(evidence, each)]
         servers = [each for each in refusing if each not in evidence.sentinels]
         peers = [each for each in refusing if each in evidence.sentinels]
         if servers:

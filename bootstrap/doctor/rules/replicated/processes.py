@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 from collections.abc import Collection, Iterator
 from dataclasses import replace
@@ -23,6 +24,9 @@ from valkey_bootstrap.runtimes.servers import Server
 
 NOT_CONNECTED = ("unreachable", "no-connection")
 """The codes of nodes at whose address nothing accepts a connection."""
+
+_DAMAGED_WRITES = re.compile(r"reading the append only file (?P<file>[^\s/]+\.incr\.aof)")
+"""Names the file to repair. Given the manifest, `valkey-check-aof` 9.1.0 takes a whole snapshot for damaged."""
 
 
 def not_answering(evidence: ReplicatedEvidence, explained: Collection[str]) -> Iterator[Finding]:
@@ -105,14 +109,15 @@ def _without_damaged_primary(evidence: ReplicatedEvidence, name: str) -> tuple[N
     """`start` never replaces the files of a primary, since they may have writes that no replica has got."""
     running = list(evidence.answering_servers)
     stopped = [each for each in _servers_with_keys(evidence) if each not in running]
+    damaged = _DAMAGED_WRITES.findall(evidence.log(name))
     if running:
         successor = best_copy(running, evidence.answering_servers)
         commands = evidence.command("failover", successor)
     elif stopped:
         successor = stopped[0]
         commands = f"{evidence.for_nodes('start', [successor])}, then {evidence.command('failover', successor)}"
-    elif name in evidence.append_only_files:
-        fix = shlex.join(["valkey-check-aof", "--fix", evidence.append_only_files[name]])
+    elif damaged and name in evidence.append_only_folders:
+        fix = shlex.join(["valkey-check-aof", "--fix", f"{evidence.append_only_folders[name]}/{damaged[-1]}"])
         repair = f"give up the writes behind the damage: `{fix}`; if that fails, `reset` gives up all keys"
         return Direct(repair), Complete("start it again")
     else:
@@ -134,7 +139,11 @@ def _silent(evidence: ReplicatedEvidence, name: str, view: Silent) -> Finding:
         for sentinel, watched in evidence.reports_on(name).items()
         if watched.faults
     )
-    repair = "start it again, or check its address"
+    repair = "check its address, or start it again"
+    if name not in evidence.sentinels and evidence.primary is not None:
+        # An old primary would take writes for some seconds, and lose them.
+        where = evidence.handed_out(evidence.primary)
+        repair += f", with `replicaof {where.host} {where.port}`"
     if not evidence.cluster and _may_be_forgotten(evidence, name):
         repair += f"; if it is gone for good, {forget_advice(evidence)}"
     finding = Finding(name, "silent", view.reason, repair, evidence=seen)

@@ -9,17 +9,15 @@ from valkey_bootstrap.doctor.needs import Complete, Configure, Direct, Need, Wai
 from valkey_bootstrap.doctor.replicated_evidence import ReplicatedEvidence, watched_by
 from valkey_bootstrap.doctor.rules.replicated.roles import unready_level
 from valkey_bootstrap.planning.modes import majority
-from valkey_bootstrap.planning.spec import looks_like_an_address
 from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.rules.agreement import Doubt
 from valkey_bootstrap.reconcile.rules.replicated_agreement import agree_replicated
 from valkey_bootstrap.reconcile.rules.replicated_views import SentinelView
-from valkey_bootstrap.reconcile.rules.views import Silent
+
+UNINFORMED = ("sentinel-login", "sentinel-no-link", "sentinel-not-ready")
+"""The causes with which a Sentinel may not know all nodes."""
 
 _USUAL_PRIORITY = "100"
-
-_UNRESOLVED = "Failed to resolve hostname"
-"""What a Sentinel logs for a name without an address. It does nothing else while it waits for the name server."""
 
 
 def faulty_sentinels(evidence: ReplicatedEvidence, blamed: Collection[str]) -> Iterator[Finding]:
@@ -29,7 +27,6 @@ def faulty_sentinels(evidence: ReplicatedEvidence, blamed: Collection[str]) -> I
         if name not in blamed:
             own = [doubt for doubt in doubts if doubt.node == name and doubt.about and doubt.about not in blamed]
             yield from _first_fault(evidence, sentinel, own, blamed)
-    yield from _vanished_names(evidence)
 
 
 def _first_fault(
@@ -85,24 +82,6 @@ def _watches_other(evidence: ReplicatedEvidence, sentinel: SentinelView, words: 
     return Finding(name, "sentinel-misled", words, setting="monitor", needs=(need,))
 
 
-def _vanished_names(evidence: ReplicatedEvidence) -> Iterator[Finding]:
-    """Find nodes whose host names have gone with their containers, so that Sentinels stall."""
-    stalled = [name for name, view in evidence.answering_sentinels.items() if view.tilt]
-    for name, view in evidence.views.items():
-        host = evidence.handed_out(name).host
-        is_name = not (looks_like_an_address(host) or ":" in host or host == "localhost")
-        is_down = isinstance(view, Silent) and not evidence.works_for_sentinels(name)
-        if evidence.cluster or not (is_name and is_down):
-            continue
-        logged = [each for each in evidence.sentinels if f"{_UNRESOLVED} '{host}'" in evidence.log(each)]
-        if not (stalled or logged):
-            continue
-        words = f"its host name {host} has gone with it: Sentinels stall while they look for it, and do not fail over"
-        repair = "start it again; for the future, give all nodes fixed IP addresses, or one name that always resolves"
-        seen = (*(f"{each} is in TILT mode" for each in stalled), *(f"{each}: {_UNRESOLVED}" for each in logged))
-        yield Finding(name, "name-vanished", words, repair, "resolve-hostnames", seen)
-
-
 def too_few(evidence: ReplicatedEvidence) -> Iterator[Finding]:
     """Find out whether any Sentinel could get the votes for a failover: its quorum, and a majority of all it knows."""
     watching = [view for view in evidence.answering_sentinels.values() if view.leader is not None]
@@ -111,11 +90,14 @@ def too_few(evidence: ReplicatedEvidence) -> Iterator[Finding]:
     best = max(watching, key=lambda view: _voters(evidence, view))
     known = len(best.others) + 1
     words = f"a failover needs {plural(_votes_needed(best), 'Sentinel')}"
-    if _votes_needed(best) <= len(evidence.sentinels):
+    total = max(known, len(evidence.sentinels))
+    if _votes_needed(best) <= total:
         # Other findings say why, and how these Sentinels come back.
-        words += f", but only {_voters(evidence, best)} of {len(evidence.sentinels)} can vote"
+        words += f", but only {_voters(evidence, best)} of {total} can vote"
         back = (Complete("bring the other Sentinels back"),) if evidence.cluster else ()
         yield Finding("", "too-few-sentinels", words, level=unready_level(evidence), needs=back)
+        return
+    if evidence.primary is None:
         return
     names = [view.id for view in watching]
     needs: list[Need] = [evidence.rewrite_or(name, "") for name in names]
@@ -150,8 +132,11 @@ def without_successor(evidence: ReplicatedEvidence) -> Iterator[Finding]:
     # For a deployment of this tool, that was asked for.
     if not evidence.cluster and len(evidence.nodes) - len(evidence.sentinels) == 1:
         where = evidence.handed_out(primary)
-        repair = f"for a failover, start a server with `replicaof {where.host} {where.port}`"
-        yield Finding(primary, "no-successor", "has no replica", repair, level="warning")
+        repair = (
+            f"start a server with `replicaof {where.host} {where.port}`; if one runs, but has never got in, as with a"
+            " wrong `masterauth`, give the doctor its address, too"
+        )
+        yield Finding(primary, "no-successor", "has no replica that Sentinels know", repair, level="warning")
 
 
 def strangers(evidence: ReplicatedEvidence) -> Iterator[Finding]:
