@@ -209,3 +209,14 @@ def test_one_test_uses_all_three_modes(reader):
 def test_run_with_a_cluster_leaves_the_users_own_sentinels(command, monkeypatch):
     monkeypatch.setenv("VALKEY_SENTINELS", "mine:26379")
     assert command.ok("run", "--nodes", 1, "--", "sh", "-c", "echo $VALKEY_SENTINELS") == "mine:26379\n"
+
+
+def test_a_primary_with_an_empty_base_file_does_not_empty_its_replica(processes):
+    cluster = blocking.create(**processes.spec(mode="standalone", replicas=1))
+    write(cluster, "kept")
+    cluster.stop(0)
+    for file in (processes.folder / processes.node(0) / "appendonlydir").glob("*.base.rdb"):
+        file.write_bytes(b"")
+    cluster.start()
+    assert roles(cluster) == "rp"
+    assert keys_everywhere(cluster) == {"kept"}

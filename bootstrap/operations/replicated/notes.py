@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from valkey_bootstrap.concurrency import together
 from valkey_bootstrap.operations.servers.keeping_keys import read_files
+from valkey_bootstrap.operations.servers.lost_files import without_base
 from valkey_bootstrap.planning.configuration import SENTINEL_FILE, append_only_index, saves_every_write, snapshot_file
 from valkey_bootstrap.planning.sentinel_file import Lead, read_current_epoch, read_lead
 from valkey_bootstrap.reconcile.deployment import Managed
@@ -92,7 +93,9 @@ async def _times_of_writes(cluster: Managed) -> dict[str, float]:
             found[name] = await cluster.runtime.changed_at(cluster.name, name, file)
 
     await together(partial(look_at, name) for name in cluster.addresses)
-    return {name: found[name] for name in cluster.addresses if found.get(name)}
+    # A server would start on these, with only its latest writes.
+    damaged = await without_base(cluster.runtime, cluster.record, found)
+    return {name: found[name] for name in cluster.addresses if found.get(name) and name not in damaged}
 
 
 async def _newest_data_file(cluster: Managed, name: str) -> str:
