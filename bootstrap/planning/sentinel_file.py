@@ -1,4 +1,4 @@
-"""Writes the lines that tell a Sentinel whom it watches, and reads back what it has made of them.
+"""Writes the lines that tell a Sentinel which servers it watches, and reads back what it has made of them.
 
 A Sentinel that knows its replicas and its peers from its file need not find them, which would take seconds.
 """
