@@ -322,15 +322,18 @@ def _problems(status: Status, style: Style) -> Iterable[str]:
 
 
 def records_text(records: Sequence[Record]) -> list[str]:
-    """Return a table of clusters. It fits in 80 columns if names are not too long."""
-    rows: list[Sequence[str]] = [("NAME", "RUNTIME", "MODE", "RUNNING", "PORTS", "SERVER", "CREATED")]
+    """Return a table of clusters. It fits in 80 columns if names are not too long.
+
+    The mode is only shown if there is more than clusters. It comes last, so that no column moves for a script.
+    """
+    rows: list[Sequence[str]] = [("NAME", "RUNTIME", "RUNNING", "PORTS", "SERVER", "CREATED", "MODE")]
     only_clusters = all(record.discovery.has_slots for record in records)
     for record in records:
         running = f"{len(record.running)} of {len(record.nodes)}"
         ports = format_ranges(merge(node.port for node in record.nodes))
         created = datetime.fromisoformat(record.created_at).astimezone().strftime("%Y-%m-%d %H:%M")
         mode = "" if only_clusters else record.discovery.mode
-        rows.append((record.name, record.runtime, mode, running, ports, _servers_of(record), created))
+        rows.append((record.name, record.runtime, running, ports, _servers_of(record), created, mode))
     return columns(rows)
 
 

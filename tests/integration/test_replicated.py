@@ -220,3 +220,12 @@ def test_a_primary_with_an_empty_base_file_does_not_empty_its_replica(processes)
     cluster.start()
     assert roles(cluster) == "rp"
     assert keys_everywhere(cluster) == {"kept"}
+
+
+def test_the_mode_moves_no_column_of_the_list(command):
+    command.ok("create", "shards", "--nodes", 1, "--base-port", "auto")
+    before = command.ok("list").splitlines()[1].split()
+    command.ok("create", "plain", "--mode", "standalone", "--base-port", "auto")
+    rows = {line.split()[0]: line.split() for line in command.ok("list").splitlines()}
+    assert rows["shards"] == [*before, "cluster"]
+    assert rows["plain"][-1] == "standalone"
