@@ -32,7 +32,7 @@ class ReplicatedEvidence(Evidence):
     logins: Mapping[str, Credentials] = field(default_factory=dict, repr=False)  # with which each node was asked
     locked: Mapping[str, bool] = field(default_factory=dict)  # whether it asks for a password, where that is known
     noted: str = ""  # the primary according to the files of a deployment of this tool, if they were read
-    append_only_folders: Mapping[str, str] = field(default_factory=dict)  # of local processes
+    file_repairs: Mapping[str, str] = field(default_factory=dict)  # server -> its `file_repair_command`
 
     @property
     def answering_servers(self) -> dict[str, ServerView]:

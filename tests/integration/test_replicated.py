@@ -2,8 +2,10 @@
 
 import json
 import re
+import shlex
 import shutil
 import signal
+import subprocess
 import sys
 
 import pytest
@@ -229,3 +231,19 @@ def test_the_mode_moves_no_column_of_the_list(command):
     rows = {line.split()[0]: line.split() for line in command.ok("list").splitlines()}
     assert rows["shards"] == [*before, "cluster"]
     assert rows["plain"][-1] == "standalone"
+
+
+@pytest.mark.sampled("valkey-9.1", "redis-7.0")
+def test_the_advised_command_repairs_a_damaged_file(command, server):
+    command.ok("create", "q", "--mode", "standalone", "--base-port", "auto", "--server", server)
+    command.ok("call", "-c", "q", "SET", "kept", "1")
+    command.ok("stop", "q")
+    [file] = command.root.rglob("*.incr.aof")
+    file.write_bytes(file.read_bytes() + b"garbage\r\n")
+    [advised] = re.findall(r"`(\w+-check-aof .*?)`", command.fails(5, "start", "q"))
+    assert advised in command("doctor", "q", "--output", "json").stdout
+
+    # A server is its own checker if it runs under that name.
+    subprocess.run(shlex.split(advised), executable=server, input=b"y\n", check=True, capture_output=True)
+    command.ok("start", "q")
+    assert "kept" in command.ok("call", "-c", "q", "KEYS", "*")

@@ -11,7 +11,7 @@ from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.testing import FAKE_SERVER
 
 SIX = ("--nodes", 6, "--replicas", 1)
-DAMAGED = "Bad file format reading the append only file"
+DAMAGED = "Bad file format reading the append only file appendonly.aof.1.incr.aof: make a backup"
 THREE = [f"10.0.0.{number}:6379" for number in (1, 2, 3)]
 MANY_EPOCHS = 50
 """How often an old primary may have raised its config epoch while the others did not hear of it."""
@@ -59,7 +59,7 @@ def test_a_damaged_file_with_the_only_copy_is_kept(command: Memory) -> None:
     lose(command, "valkey0", "damaged")
     told = command.fails(5, "start")
     assert "the data files of valkey0 are damaged, and no other node has its keys (server-append-only)" in told
-    assert "`valkey-check-aof --fix /fake/valkey/valkey0/appendonlydir/appendonly.aof.manifest`" in told
+    assert "`valkey-check-aof --fix /fake/valkey/valkey0/appendonlydir/appendonly.aof.1.incr.aof`" in told
     command.runtime.deaths.clear()  # The user has repaired it.
     command.ok("start")
     assert command.kept()

@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from pathlib import PurePath
 
 from valkey_bootstrap.doctor.evidence import Evidence
+from valkey_bootstrap.doctor.file_repair import file_repair_command
 from valkey_bootstrap.doctor.rules.slot_owners import former_ids
 from valkey_bootstrap.operations.advice.forecast import after_forgetting, after_meeting, after_reset, after_takeover
 from valkey_bootstrap.operations.advice.goal import DeadNode
 from valkey_bootstrap.operations.advice.rehearsal import Rehearsal
 from valkey_bootstrap.operations.reshape.requests import RemoveNodes
 from valkey_bootstrap.planning.addressing import Address
-from valkey_bootstrap.planning.configuration import append_only_index, saves_every_write
 from valkey_bootstrap.planning.slots import common, expand, slots_text
 from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.deployment import Managed
@@ -121,9 +119,10 @@ class Replacement:
     def _repair_of_files(self, name: str) -> str:
         cluster = self.rehearsal.cluster
         again = "and run the doctor again once it has started"
-        if isinstance(cluster, Managed) and saves_every_write(cluster.spec.settings):
-            index = PurePath(cluster.record.folder, name, append_only_index(cluster.spec.settings))
-            fix = f"`{shlex.join(['valkey-check-aof', '--fix', str(index)])}`"
+        fix = ""
+        if isinstance(cluster, Managed):
+            fix = file_repair_command(cluster.record, name, self.evidence.log(name))
+        if fix:
             return f"put a backup in its folder, or cut off what is damaged with {fix}, {again}"
         return f"put a backup in its folder, {again}"
 

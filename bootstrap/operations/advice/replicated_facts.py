@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import fields, replace
-from pathlib import PurePath
 
 from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.doctor.evidence import LostFiles
+from valkey_bootstrap.doctor.file_repair import file_repair_command
 from valkey_bootstrap.doctor.gather_replicated import ask_nodes, dial_handed_out
 from valkey_bootstrap.doctor.local_servers import with_local_facts
 from valkey_bootstrap.doctor.replicated_evidence import ReplicatedEvidence
@@ -19,7 +18,6 @@ from valkey_bootstrap.operations.observe.status import with_stopped
 from valkey_bootstrap.operations.replicated.notes import recall
 from valkey_bootstrap.operations.servers.keeping_keys import without_data
 from valkey_bootstrap.operations.servers.lost_files import without_base
-from valkey_bootstrap.planning.configuration import append_only_index, saves_every_write
 from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.reconcile.clients import Clients, open_clients
 from valkey_bootstrap.reconcile.deployment import Deployment, Managed
@@ -83,12 +81,5 @@ async def _with_files(cluster: Managed, evidence: ReplicatedEvidence) -> Replica
     lost |= dict.fromkeys(await without_data(runtime, record, settled), "data")
     lost |= dict.fromkeys(gone - record.running, "all")
     noted = (await recall(cluster)).lead.primary if stopped else ""
-    return replace(evidence, lost_files=lost, noted=noted, append_only_folders=_append_only_folders(cluster))
-
-
-def _append_only_folders(cluster: Managed) -> Mapping[str, str]:
-    settings = cluster.spec.settings
-    if not (cluster.record.folder and saves_every_write(settings)):
-        return {}
-    folder = PurePath(append_only_index(settings)).parent
-    return {name: str(PurePath(cluster.record.folder, name, folder)) for name in cluster.addresses}
+    repairs = {name: file_repair_command(record, name, evidence.log(name)) for name in unreadable}
+    return replace(evidence, lost_files=lost, noted=noted, file_repairs=repairs)

@@ -6,10 +6,10 @@ import itertools
 from collections.abc import Callable, Collection, Sequence
 from contextlib import ExitStack
 from functools import partial
-from pathlib import PurePath
 from typing import NamedTuple
 
 from valkey_bootstrap.concurrency import together
+from valkey_bootstrap.doctor.file_repair import file_repair_command
 from valkey_bootstrap.doctor.rules.deaths import UNREADABLE_DATA
 from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.operations.replicated.freezes import end_freezes, frozen_nodes
@@ -22,7 +22,7 @@ from valkey_bootstrap.operations.servers.liveness import causes_of_death
 from valkey_bootstrap.operations.servers.long_waits import finish_anyway
 from valkey_bootstrap.operations.servers.programs import check_program
 from valkey_bootstrap.operations.servers.starting import await_listening
-from valkey_bootstrap.planning.configuration import append_only_index, empty_data_files, saves_every_write
+from valkey_bootstrap.planning.configuration import empty_data_files
 from valkey_bootstrap.planning.sentinel_file import Lead
 from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.rules.lead import Candidates, choose_primary, sentinels_are_calm
@@ -152,7 +152,9 @@ def _warn_of_lost_files(group: Group, candidates: Candidates, primary: str) -> N
     if primary != noted:
         group.reporter.warn(f"{primary} takes over from {noted}, which has no data files")
     elif candidates.saves_every_write and not group.cluster.record.blank:
-        group.reporter.warn(f"the data files of {noted} were deleted, and no other server has its keys: they are gone")
+        group.reporter.warn(
+            f"the data files of {noted} were deleted or emptied, and no other server has any: these keys are gone"
+        )
 
 
 async def _start_servers(group: Group, names: Sequence[str], lead: Lead, *, disposable: bool) -> None:
@@ -170,7 +172,7 @@ async def _start_servers(group: Group, names: Sequence[str], lead: Lead, *, disp
                 if not damaged:
                     raise
                 if lead.primary in damaged and not disposable:
-                    error.hint = _advice_for_damaged_primary(group, lead.primary)
+                    error.hint = _advice_for_damaged_primary(group, lead.primary, error.nodes[lead.primary])
                     raise
             else:
                 return
@@ -185,15 +187,15 @@ async def _with_damaged_files(group: Group, error: NodeFailed) -> set[str]:
     return {name for name, cause in causes.items() if cause.name == UNREADABLE_DATA}
 
 
-def _advice_for_damaged_primary(group: Group, name: str) -> str:
+def _advice_for_damaged_primary(group: Group, name: str, log: str) -> str:
     record = group.cluster.record
     advice = f"give up all keys: `valkey-bootstrap reset {record.name}`"
     for replica in group.plan.servers:
         if replica.name != name and replica.name in group.running:
             advice = f"let a replica take over: `valkey-bootstrap failover {replica.name}`, then start again"
-    if record.folder and saves_every_write(group.plan.spec.settings):
-        index = PurePath(record.folder, name, append_only_index(group.plan.spec.settings))
-        return f"repair its files: `valkey-check-aof --fix {index}`; or {advice}"
+    repair = file_repair_command(record, name, log)
+    if repair:
+        return f"repair its files: {repair}; or {advice}"
     return advice
 
 

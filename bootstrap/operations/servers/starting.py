@@ -7,11 +7,11 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
-from pathlib import PurePath
 
 import anyio
 
 from valkey_bootstrap.concurrency import run_per_node, together
+from valkey_bootstrap.doctor.file_repair import file_repair_command
 from valkey_bootstrap.doctor.rules.deaths import UNREADABLE_DATA
 from valkey_bootstrap.errors import Conflict, NodeFailed, NotConverged, PortTaken
 from valkey_bootstrap.events import PhaseReporter, Reporter
@@ -21,7 +21,7 @@ from valkey_bootstrap.operations.servers.keeping_keys import outrank, read_claim
 from valkey_bootstrap.operations.servers.liveness import causes_of_death, check_alive, log_excerpt
 from valkey_bootstrap.operations.servers.lost_files import restore_identities, without_base
 from valkey_bootstrap.operations.servers.programs import check_program, refuse_intact_files
-from valkey_bootstrap.planning.configuration import NODES_FILE, append_only_index, empty_data_files, saves_every_write
+from valkey_bootstrap.planning.configuration import NODES_FILE, empty_data_files, saves_every_write
 from valkey_bootstrap.planning.plan import PlannedNode
 from valkey_bootstrap.planning.ports import lasting_holders
 from valkey_bootstrap.planning.text import listing, plural
@@ -219,14 +219,7 @@ async def _start_without_data(start: _Start, record: Record, damaged: Mapping[st
         if kept_elsewhere(claims[name], nodes):
             continue
         if name in damaged:
-            index = PurePath(record.folder, name, append_only_index(plan.spec.settings))
-            raise NodeFailed(
-                f"the data files of {name} are damaged, and no other node has its keys",
-                code="server-append-only",
-                nodes=damaged,
-                hint=f"repair them: `valkey-check-aof --fix {index}`; or give up the keys: "
-                f"`valkey-bootstrap remove-node {name} --lose-data --fewer-replicas -c {plan.name}`",
-            )
+            raise _last_copy_damaged(record, name, damaged)
         formation.reporter.warn(f"the data files of {name} were deleted, and no other node has its keys: they are gone")
     for name in damaged:
         formation.reporter.warn(f"{name} is filled from another node: its own data files are damaged, and are kept")
@@ -236,6 +229,15 @@ async def _start_without_data(start: _Start, record: Record, damaged: Mapping[st
     if unreadable:
         await _give_empty_files(start, unreadable)
         await _start_and_await(replace(start, nodes=[node for node in start.nodes if node.name in unreadable]))
+
+
+def _last_copy_damaged(record: Record, name: str, logs: Mapping[str, str]) -> NodeFailed:
+    hint = f"give up the keys: `valkey-bootstrap remove-node {name} --lose-data --fewer-replicas -c {record.name}`"
+    repair = file_repair_command(record, name, logs[name])
+    if repair:
+        hint = f"repair them: {repair}; or {hint}"
+    message = f"the data files of {name} are damaged, and no other node has its keys"
+    return NodeFailed(message, code="server-append-only", nodes=logs, hint=hint)
 
 
 async def _give_empty_files(start: _Start, names: Collection[str]) -> None:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import re
-import shlex
 from collections.abc import Collection, Iterator
 from dataclasses import replace
 
@@ -24,9 +22,6 @@ from valkey_bootstrap.runtimes.servers import Server
 
 NOT_CONNECTED = ("unreachable", "no-connection")
 """The codes of nodes at whose address nothing accepts a connection."""
-
-_DAMAGED_WRITES = re.compile(r"reading the append only file (?P<file>[^\s/]+\.incr\.aof)")
-"""Names the file to repair. Given the manifest, `valkey-check-aof` 9.1.0 takes a whole snapshot for damaged."""
 
 
 def not_answering(evidence: ReplicatedEvidence, explained: Collection[str]) -> Iterator[Finding]:
@@ -109,16 +104,15 @@ def _without_damaged_primary(evidence: ReplicatedEvidence, name: str) -> tuple[N
     """`start` never replaces the files of a primary, since they may have writes that no replica has got."""
     running = list(evidence.answering_servers)
     stopped = [each for each in _servers_with_keys(evidence) if each not in running]
-    damaged = _DAMAGED_WRITES.findall(evidence.log(name))
+    fix = evidence.file_repairs.get(name)
     if running:
         successor = best_copy(running, evidence.answering_servers)
         commands = evidence.command("failover", successor)
     elif stopped:
         successor = stopped[0]
         commands = f"{evidence.for_nodes('start', [successor])}, then {evidence.command('failover', successor)}"
-    elif damaged and name in evidence.append_only_folders:
-        fix = shlex.join(["valkey-check-aof", "--fix", f"{evidence.append_only_folders[name]}/{damaged[-1]}"])
-        repair = f"give up the writes behind the damage: `{fix}`; if that fails, `reset` gives up all keys"
+    elif fix:
+        repair = f"give up the writes behind the damage: {fix}; if that fails, `reset` gives up all keys"
         return Direct(repair), Complete("start it again")
     else:
         return (Direct(f"give up all keys: {evidence.for_cluster('reset')}", Turn.START),)
