@@ -139,7 +139,7 @@ async def _verify_complete(formation: Formation, window: Window) -> Views:
     await restore(window, formation.clients, formation.reporter)
     proof = Proof(exact=False, write=False)
     views = await prove(formation.plan, formation.clients, formation.access.connect, formation.reporter, proof)
-    await _check_writes(formation, views)
+    await check_writes(formation, views)
     return views
 
 
@@ -165,7 +165,7 @@ async def _complete_and_prove(formation: Formation, window: Window, views: Views
     async with fast_window(window, clients, reporter) as tempo:
         views = await prove(formation.plan, clients, formation.access.connect, reporter, proof, tempo)
     if not proof.write:
-        await _check_writes(formation, views)
+        await check_writes(formation, views)
     return views
 
 
@@ -230,7 +230,7 @@ async def until_loaded(clients: Clients, views: Views) -> Views:
     return views
 
 
-async def _check_writes(formation: Formation, views: Views) -> None:
+async def check_writes(formation: Formation, views: Views) -> None:
     """Raise `NodeFailed` if primaries refuse writes. Nothing is written, so this also suits a cluster in use."""
     watcher = ""
     if not formation.managed:

@@ -19,14 +19,13 @@ from valkey_bootstrap.operations.observe.status import Status, make_status, not_
 from valkey_bootstrap.operations.security.protection import load_secrets
 from valkey_bootstrap.operations.servers.broken_promises import replicas_left, warn_of_refused_writes
 from valkey_bootstrap.operations.servers.keeping_keys import save_again
-from valkey_bootstrap.operations.servers.long_waits import finish_anyway
+from valkey_bootstrap.operations.servers.long_waits import Tell, finish_anyway
 from valkey_bootstrap.operations.servers.programs import check_program
 from valkey_bootstrap.operations.servers.unsaved_settings import foretell_losses, warn_of_losses
 from valkey_bootstrap.operations.state.frame import Change, changing
 from valkey_bootstrap.operations.state.preview import Preview, Step
 from valkey_bootstrap.operations.state.table import Intent
 from valkey_bootstrap.operations.steering import steering_of, stop_if_running
-from valkey_bootstrap.operations.steering.base import Tell
 from valkey_bootstrap.planning.configuration import NODES_FILE, saves_nothing
 from valkey_bootstrap.planning.layout import Layout
 from valkey_bootstrap.planning.plan import Plan

@@ -6,7 +6,7 @@ the successor.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Collection
+from collections.abc import AsyncIterator, Collection
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 
@@ -18,7 +18,7 @@ from valkey_bootstrap.operations.replicated.group import Group
 from valkey_bootstrap.operations.replicated.notes import recall, remember
 from valkey_bootstrap.operations.replicated.readiness import await_links, await_offset, await_ready
 from valkey_bootstrap.operations.replicated.roles import DROP_CLIENTS, FOLLOW_NO_SERVER, give_roles, start_sentinels
-from valkey_bootstrap.operations.servers.long_waits import finish_anyway
+from valkey_bootstrap.operations.servers.long_waits import Tell, finish_anyway
 from valkey_bootstrap.planning.plan import Node
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.nodes import Unreachable
@@ -29,8 +29,6 @@ from valkey_bootstrap.reconcile.rules.views import STOPPED, Silent, Views, answe
 
 PAUSE_SECONDS = 10.0
 """How long a primary pauses writes at most during a hand-over, also if this process is killed."""
-
-Tell = Callable[[str], None]
 
 
 async def fail_over(group: Group, node: Node, lost: Collection[str]) -> Views:

@@ -9,17 +9,17 @@ from functools import partial
 
 import anyio
 
-from valkey_bootstrap.concurrency import beside, together
-from valkey_bootstrap.errors import NotConverged, PortTaken
-from valkey_bootstrap.events import Reporter
-from valkey_bootstrap.operations.forming.formation import Deadline
+from valkey_bootstrap.concurrency import together
+from valkey_bootstrap.errors import NotConverged
+from valkey_bootstrap.events import PhaseReporter, Reporter
+from valkey_bootstrap.operations.forming.formation import Deadline, Formation
 from valkey_bootstrap.operations.replicated.notes import note_file
 from valkey_bootstrap.operations.security.protection import load_secrets, sentinel_files, server_files
+from valkey_bootstrap.operations.servers.launching import launch
 from valkey_bootstrap.operations.servers.liveness import check_alive
-from valkey_bootstrap.operations.servers.starting import answers, no_answer
+from valkey_bootstrap.operations.servers.long_waits import Tell
 from valkey_bootstrap.planning.configuration import ConfigLine
 from valkey_bootstrap.planning.plan import Plan, PlannedNode
-from valkey_bootstrap.planning.ports import lasting_holders
 from valkey_bootstrap.planning.sentinel_file import Lead, primary_address
 from valkey_bootstrap.reconcile.clients import Clients, several_failed
 from valkey_bootstrap.reconcile.deployment import Managed
@@ -29,9 +29,6 @@ from valkey_bootstrap.runtimes.base import Secrets
 
 POLL_SECONDS = 0.02
 """The pause between two polls. A poll of a few plain servers costs far less than one of a cluster."""
-
-_LIVENESS_SECONDS = 0.25
-"""The time between two checks whether a starting node has died."""
 
 
 @dataclass(slots=True)
@@ -62,6 +59,12 @@ class Group:
         record = self.cluster.record
         return [name for name in self.cluster.addresses if name in self.running or name in record.programs]
 
+    @property
+    def formation(self) -> Formation:
+        """The same nodes, for the steps that they share with clusters."""
+        fresh = self.cluster.record.blank
+        return Formation.of(self.cluster, self.plan, self.clients, self.reporter, self.deadline, fresh=fresh)
+
     async def load_secrets(self, starting: Collection[str] = ()) -> Secrets:
         if self.secrets is None:
             servers = self.clients.only(self.running.intersection(self.cluster.addresses))
@@ -79,45 +82,17 @@ class Group:
             role.append(("replicaof", address.host, str(address.port)))
         return {**note_file(lead), **server_files(node, self.plan.spec.user, secrets, role)}
 
-    async def start(self, names: Collection[str], lead: Lead, answered: Callable[[], None] = lambda: None) -> None:
-        """Start nodes side by side, and wait until they answer. `answered` is called for each of them."""
+    async def start(self, names: Collection[str], lead: Lead, phase: PhaseReporter | None = None) -> None:
+        """Start nodes side by side, and wait until they answer. The `phase` counts those that do."""
+        runtime = self.cluster.runtime
         nodes = [node for node in self.plan.nodes if node.name in names]
         files = {node.name: await self.files_of(node, lead) for node in nodes}
-        waiting = set(names)
 
-        async def bring_up(node: PlannedNode) -> None:
-            await self._spawn(node, files[node.name])
-            while not await answers(self.clients, node.name):
-                await anyio.sleep(POLL_SECONDS)
-            waiting.remove(node.name)
-            self.reporter.emit("node.answered", node=node.name, address=str(node.addresses.control))
-            answered()
-            await self.cluster.runtime.note_program(self.plan.name, node.name)
+        async def spawn(node: PlannedNode) -> None:
+            await runtime.start(self.plan.name, node, files[node.name])
+            self.running.add(node.name)
 
-        async def watch_for_deaths() -> None:
-            while True:
-                await anyio.sleep(_LIVENESS_SECONDS)
-                await self.check_alive(waiting & self.running)
-
-        with anyio.move_on_after(self.deadline.at - anyio.current_time()) as scope:
-            async with beside(watch_for_deaths):
-                await together(partial(bring_up, node) for node in nodes)
-        if scope.cancelled_caught:
-            raise await no_answer(self.cluster.runtime, self.plan.name, sorted(waiting), self.deadline)
-        # Another server may have taken a port first, and have answered there. Then the planned one has died.
-        await self.check_alive(names)
-
-    async def _spawn(self, node: PlannedNode, files: Mapping[str, bytes]) -> None:
-        while True:
-            try:
-                await self.cluster.runtime.start(self.plan.name, node, files)
-                break
-            except PortTaken as error:
-                if lasting_holders(error.ports):
-                    raise
-                await anyio.sleep(_LIVENESS_SECONDS)
-        self.running.add(node.name)
-        self.reporter.emit("node.started", node=node.name, address=str(node.addresses.control), role=node.role)
+        await launch(self.formation, runtime, nodes, spawn=spawn, progress=phase.progress if phase else None)
 
     async def check_alive(self, names: Collection[str]) -> None:
         await check_alive(self.plan, set(names), self.cluster.runtime, fresh=self.cluster.record.blank)
@@ -126,9 +101,7 @@ class Group:
         await together(partial(self.cluster.runtime.control, self.plan.name, name, "kill") for name in names)
         self.running.difference_update(names)
 
-    async def wait_for(
-        self, names: Collection[str], find_missing: Callable[[Views], str], tell: Callable[[str], None]
-    ) -> Views:
+    async def wait_for(self, names: Collection[str], find_missing: Callable[[Views], str], tell: Tell) -> Views:
         """Poll some nodes until `find_missing` finds nothing. Raises `NotConverged` at the deadline."""
         clients = self.clients.only(names)
         missing = "the nodes do not answer"

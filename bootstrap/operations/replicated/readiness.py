@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from functools import partial
 
-import anyio
-
 from valkey_bootstrap.concurrency import run_per_node
-from valkey_bootstrap.errors import NodeFailed
+from valkey_bootstrap.operations.forming.formation import check_writes
 from valkey_bootstrap.operations.replicated.group import Group
 from valkey_bootstrap.operations.replicated.roles import STEADY
+from valkey_bootstrap.operations.servers.long_waits import Tell
 from valkey_bootstrap.planning.text import listing
-from valkey_bootstrap.reconcile.clients import TRIES
-from valkey_bootstrap.reconcile.probe import refused_writes
 from valkey_bootstrap.reconcile.proof import check_modules, write_everywhere
 from valkey_bootstrap.reconcile.rules.replicated_agreement import present_primary
 from valkey_bootstrap.reconcile.rules.replicated_views import servers_of
@@ -22,11 +19,8 @@ from valkey_bootstrap.reconcile.rules.views import Views, answering_members, ans
 
 _CHANNEL = "valkey-bootstrap:ready"
 
-_COUNT_REPLICAS_SECONDS = 1.0
-"""How long a primary may need after its start to count its replicas (`min-replicas-to-write`)."""
 
-
-async def await_ready(group: Group, names: Collection[str], tell: Callable[[str], None]) -> Views:
+async def await_ready(group: Group, names: Collection[str], tell: Tell) -> Views:
     """Wait until these nodes agree, and writes reach every replica among them. Return the views in which they agree."""
     topology = group.cluster.topology
     views = await group.wait_for(names, lambda views: topology.summarize(topology.agree(views), len(views)), tell)
@@ -39,7 +33,7 @@ async def await_ready(group: Group, names: Collection[str], tell: Callable[[str]
     return views
 
 
-async def await_offset(group: Group, primary: str, replicas: Collection[str], tell: Callable[[str], None]) -> None:
+async def await_offset(group: Group, primary: str, replicas: Collection[str], tell: Tell) -> None:
     """Wait until replicas have all that their primary has now."""
 
     def is_silent(views: Views) -> str:
@@ -55,7 +49,7 @@ async def await_offset(group: Group, primary: str, replicas: Collection[str], te
     await group.wait_for(replicas, behind, tell)
 
 
-async def await_links(group: Group, primary: str, names: Collection[str], tell: Callable[[str], None]) -> None:
+async def await_links(group: Group, primary: str, names: Collection[str], tell: Tell) -> None:
     """Wait until the replicas among these servers are linked to the primary."""
 
     def unlinked(views: Views) -> str:
@@ -66,7 +60,7 @@ async def await_links(group: Group, primary: str, names: Collection[str], tell: 
     await group.wait_for(set(names) - {primary}, unlinked, tell)
 
 
-async def await_joined(group: Group, names: Collection[str], tell: Callable[[str], None]) -> None:
+async def await_joined(group: Group, names: Collection[str], tell: Tell) -> None:
     """Wait until nodes that were just started work with those that answer. Without a primary, there is no work."""
     views = await group.clients.only(group.running).poll_patiently()
     if present_primary(views) is not None:
@@ -80,25 +74,9 @@ async def prove_group(group: Group, *, fresh: bool) -> Views:
         # A Sentinel that Docker has restarted has the default periods.
         await run_per_node(group.cluster.sentinels, lambda name: group.clients.run(name, STEADY))
         views = await await_ready(group, names, partial(phase.progress, 0))
-        await _await_writable(group, views)
+        await check_writes(group.formation, views)
         if fresh:
             layout = current_layout(answering_nodes(views))
             await write_everywhere(layout, {}, group.clients, group.cluster.access.connect, group.reporter)
         await check_modules(group.plan, group.clients)
     return views
-
-
-async def _await_writable(group: Group, views: Views) -> None:
-    refused = await refused_writes(group.clients, views)
-    for _ in range(TRIES - 1):
-        if not refused:
-            return
-        await anyio.sleep(_COUNT_REPLICAS_SECONDS)
-        refused = await refused_writes(group.clients, views)
-    for name, reason in refused.items():
-        raise NodeFailed(
-            f"all servers run, but {name} refuses writes: {reason}",
-            code="proof-failed",
-            nodes={name: f"refuses writes: {reason}"},
-            hint=f"see how to repair it: {group.cluster.command('doctor')}",
-        )

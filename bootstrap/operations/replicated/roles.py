@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from functools import partial
 
 from valkey_bootstrap.concurrency import run_per_node, to_the_end, together
 from valkey_bootstrap.operations.replicated.group import Group
+from valkey_bootstrap.operations.servers.long_waits import Tell
 from valkey_bootstrap.planning.configuration import CONFIG_FILE
 from valkey_bootstrap.planning.plan import PlannedNode
 from valkey_bootstrap.planning.sentinel_file import Lead, primary_address
@@ -77,7 +78,7 @@ async def _store_role(group: Group, node: PlannedNode, lead: Lead) -> None:
     await group.cluster.runtime.put(group.plan.name, node.name, {CONFIG_FILE: files[CONFIG_FILE]})
 
 
-async def start_sentinels(group: Group, names: Collection[str], lead: Lead, tell: Callable[[str], None]) -> None:
+async def start_sentinels(group: Group, names: Collection[str], lead: Lead, tell: Tell) -> None:
     """Start Sentinels, and wait until they have heard from their peers and from the servers.
 
     The replicas should be in sync by then: a Sentinel asks a server again only after a second.

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import itertools
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Collection, Sequence
 from contextlib import ExitStack
 from functools import partial
 from typing import NamedTuple
@@ -18,10 +17,10 @@ from valkey_bootstrap.operations.replicated.notes import Memory, find_candidates
 from valkey_bootstrap.operations.replicated.readiness import await_links
 from valkey_bootstrap.operations.replicated.roles import give_roles, start_sentinels
 from valkey_bootstrap.operations.servers.keeping_keys import refuse_deleted_files
+from valkey_bootstrap.operations.servers.launching import await_listening
 from valkey_bootstrap.operations.servers.liveness import causes_of_death
-from valkey_bootstrap.operations.servers.long_waits import finish_anyway
+from valkey_bootstrap.operations.servers.long_waits import Tell, finish_anyway
 from valkey_bootstrap.operations.servers.programs import check_program
-from valkey_bootstrap.operations.servers.starting import await_listening
 from valkey_bootstrap.planning.configuration import empty_data_files
 from valkey_bootstrap.planning.sentinel_file import Lead
 from valkey_bootstrap.planning.text import listing, plural
@@ -162,11 +161,10 @@ async def _start_servers(group: Group, names: Sequence[str], lead: Lead, *, disp
         return
     servers = plural(len(names), "container" if group.plan.network else "server")
     with group.reporter.phase("start", f"Starting {servers}", f"Started {servers}", total=len(names)) as phase:
-        counter = itertools.count(1)
         emptied: set[str] = set()
         while True:
             try:
-                await group.start(names, lead, lambda: phase.progress(min(next(counter), len(names))))
+                await group.start(names, lead, phase)
             except NodeFailed as error:
                 damaged = await _with_damaged_files(group, error) - emptied
                 if not damaged:
@@ -221,7 +219,7 @@ async def _start_watching(group: Group, names: Sequence[str], lead: Lead, views:
         await start_sentinels(group, names, lead, tell)
 
 
-async def renew_sentinels(group: Group, tell: Callable[[str], None]) -> None:
+async def renew_sentinels(group: Group, tell: Tell) -> None:
     """Restart the Sentinels that work, with files that are written anew."""
     names = set(group.running_sentinels) - await frozen_nodes(group.cluster)
     await group.load_secrets()

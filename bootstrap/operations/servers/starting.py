@@ -1,4 +1,4 @@
-"""Starts servers and waits until they answer."""
+"""Starts the servers of a cluster, in an order in which those that have lost their files empty no others."""
 
 from __future__ import annotations
 
@@ -10,25 +10,23 @@ from functools import partial
 
 import anyio
 
-from valkey_bootstrap.concurrency import run_per_node, together
 from valkey_bootstrap.doctor.file_repair import file_repair_command
 from valkey_bootstrap.doctor.rules.deaths import UNREADABLE_DATA
-from valkey_bootstrap.errors import Conflict, NodeFailed, NotConverged, PortTaken
+from valkey_bootstrap.errors import Conflict, NodeFailed
 from valkey_bootstrap.events import PhaseReporter, Reporter
-from valkey_bootstrap.operations.forming.formation import Deadline, Formation, hide
+from valkey_bootstrap.operations.forming.formation import Formation, hide
 from valkey_bootstrap.operations.security.protection import load_secrets, server_files
 from valkey_bootstrap.operations.servers.keeping_keys import outrank, read_claims, refuse_deleted_files, without_data
-from valkey_bootstrap.operations.servers.liveness import causes_of_death, check_alive, log_excerpt
+from valkey_bootstrap.operations.servers.launching import await_listening, launch
+from valkey_bootstrap.operations.servers.liveness import causes_of_death
 from valkey_bootstrap.operations.servers.lost_files import restore_identities, without_base
 from valkey_bootstrap.operations.servers.programs import check_program, refuse_intact_files
 from valkey_bootstrap.planning.configuration import NODES_FILE, empty_data_files, saves_every_write
 from valkey_bootstrap.planning.plan import PlannedNode
-from valkey_bootstrap.planning.ports import lasting_holders
 from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Managed, existing_record
 from valkey_bootstrap.reconcile.loop import poll_seconds, run_steps
-from valkey_bootstrap.reconcile.nodes import ServerError, Unreachable
 from valkey_bootstrap.reconcile.rules.next_steps import Goal, next_steps, silent_copies, successors
 from valkey_bootstrap.reconcile.rules.placeholder import first_nodes_file
 from valkey_bootstrap.reconcile.rules.returning import Claim, kept_elsewhere
@@ -37,18 +35,6 @@ from valkey_bootstrap.runtimes.base import Record, Runtime
 
 Files = Callable[[PlannedNode], Mapping[str, bytes]]
 """Returns the files with which a node is started: name -> content."""
-
-LISTEN_SECONDS = 10.0
-"""How long a server that already runs may refuse connections, and still count as starting."""
-
-_PING_SECONDS = 0.02
-"""The pause before a starting server is asked again."""
-
-_LIVENESS_SECONDS = 0.1
-"""The time between two checks whether a starting server has died."""
-
-_PORT_RETRY_SECONDS = 0.5
-"""The pause before a server is started again, if its port will be free soon."""
 
 _NODE_ID_BYTES = 20
 
@@ -170,25 +156,6 @@ async def _with_latest_writes(
     return [node for node in returning if node.name not in outdated]
 
 
-async def await_listening(clients: Clients, deadline: Deadline, reporter: Reporter, running: Collection[str]) -> None:
-    """Wait for servers that run, but do not listen yet: a killed command may have started them a moment ago.
-
-    This raises no error. The steps that follow need these servers, and say what is wrong with them.
-    """
-    with anyio.move_on_after(min(LISTEN_SECONDS, deadline.at - anyio.current_time())):
-        starting = await _refusing_connections(clients, running)
-        if starting:
-            reporter.emit("note.made", message=f"waiting for {listing(starting, 3)} to accept connections")
-        while starting:
-            await anyio.sleep(_PING_SECONDS)
-            starting = await _refusing_connections(clients, starting)
-
-
-async def _refusing_connections(clients: Clients, names: Collection[str]) -> list[str]:
-    _, errors = await run_per_node(names, lambda name: clients.run(name, ("PING",)))
-    return sorted(name for name, error in errors.items() if error.code == "unreachable")
-
-
 async def _start_readable(start: _Start) -> dict[str, str]:
     """Start servers. Return those that cannot read their data files, with the end of their logs."""
     damaged: dict[str, str] = {}
@@ -295,74 +262,15 @@ class _Start:
 
 
 async def _start_and_await(start: _Start) -> None:
-    """Start all servers side by side. Each one is asked as soon as it has started, without waiting for the others."""
     formation = start.formation
-    plan = formation.plan
-    deadline = formation.deadline
-    waiting = [node.name for node in start.nodes]
-    started: set[str] = set()
-    all_answered = anyio.Event()
 
-    def report_progress(reason: str = "") -> None:
-        start.phase.progress(len(start.nodes) - len(waiting), reason)
+    async def spawn(node: PlannedNode) -> None:
+        files = start.files(node)
+        first = first_files(node) if formation.fresh else {}
+        await start.runtime.start(formation.plan.name, node, files, first=first)
 
-    async def start_server(node: PlannedNode) -> None:
-        while True:
-            try:
-                files = start.files(node)
-                first = first_files(node) if formation.fresh else {}
-                await start.runtime.start(plan.name, node, files, first=first)
-                break
-            except PortTaken as error:
-                if lasting_holders(error.ports):
-                    raise
-                # This may take a minute, which is the whole default timeout.
-                deadline.begin_again()
-                scope.deadline = deadline.at
-                report_progress(f"{error.message}, for a minute at most")
-                await anyio.sleep(_PORT_RETRY_SECONDS)
-        started.add(node.name)
-        formation.reporter.emit("node.started", node=node.name, address=str(node.addresses.control), role=node.role)
-
-    async def await_answer(node: PlannedNode) -> None:
-        while not await answers(formation.clients, node.name):
-            await anyio.sleep(_PING_SECONDS)
-        waiting.remove(node.name)
-        if not waiting:
-            all_answered.set()
-        formation.reporter.emit("node.answered", node=node.name, address=str(node.addresses.control))
-        report_progress()
-
-    async def bring_up(node: PlannedNode) -> None:
-        await start_server(node)
-        await await_answer(node)
-        if formation.fresh:
-            await _take_first_steps(formation, node)
-        await start.runtime.note_program(plan.name, node.name)
-
-    async def watch_for_deaths() -> None:
-        while waiting:
-            with anyio.move_on_after(_LIVENESS_SECONDS):
-                await all_answered.wait()
-            await check_alive(plan, started & set(waiting), start.runtime, fresh=formation.fresh)
-
-    with anyio.move_on_after(deadline.at - anyio.current_time()) as scope:
-        await together([*(partial(bring_up, node) for node in start.nodes), watch_for_deaths])
-    if scope.cancelled_caught:
-        raise await no_answer(start.runtime, plan.name, waiting, deadline)
-    # Another server may have taken a port first, and have answered there. Then the planned server has died.
-    await check_alive(plan, {node.name for node in start.nodes}, start.runtime, fresh=formation.fresh)
-
-
-async def no_answer(runtime: Runtime, cluster: str, late: Sequence[str], deadline: Deadline) -> NotConverged:
-    """Return the error for servers that did not answer before the deadline. It shows the ends of their logs."""
-    logs = {name: await log_excerpt(runtime, cluster, name) for name in late}
-    return NotConverged(
-        f"{plural(len(late), 'server')} did not answer within {deadline.seconds:g} s",
-        code="no-answer",
-        nodes={name: log or "does not answer" for name, log in logs.items()},
-        hint="allow more time with --timeout",
-    )
+    greet = partial(_take_first_steps, formation) if formation.fresh else None
+    await launch(formation, start.runtime, start.nodes, spawn=spawn, greet=greet, progress=start.phase.progress)
 
 
 async def _take_first_steps(formation: Formation, node: PlannedNode) -> None:
@@ -380,20 +288,6 @@ async def _take_first_steps(formation: Formation, node: PlannedNode) -> None:
             await hide(formation, node.name)
             views = await clients.only({node.name}).poll()
             await run_steps(clients, formation.reporter, next_steps(Goal((node,)), views).steps)
-
-
-async def answers(clients: Clients, name: str) -> bool:
-    """Return whether a server that was started has loaded its data, and takes commands."""
-    try:
-        [reply] = await clients.run(name, ("PING",))
-    except Unreachable as error:
-        if error.code == "login-failed":
-            # The server has just started with the stored password. Only an ACL file can have another one.
-            error.hint = "give `valkey-bootstrap create` the password that the ACL file has, with --password-file"
-            raise
-        return False
-    # A server that still loads its data answers with an error, and is not ready.
-    return not (isinstance(reply, ServerError) and reply.text.startswith("LOADING"))
 
 
 async def start_existing(

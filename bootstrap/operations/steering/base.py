@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import Protocol
 
 from valkey_bootstrap.events import PhaseReporter, Reporter
 from valkey_bootstrap.operations.forming.formation import Formation
 from valkey_bootstrap.operations.observe.status import Status
+from valkey_bootstrap.operations.servers.long_waits import Tell
 from valkey_bootstrap.operations.state.fault_kinds import FaultKind, Victims
 from valkey_bootstrap.operations.state.frame import Change
 from valkey_bootstrap.planning.layout import Layout
@@ -18,9 +19,6 @@ from valkey_bootstrap.reconcile.deployment import Deployment, Managed
 from valkey_bootstrap.reconcile.rules.agreement import DoubtKind
 from valkey_bootstrap.reconcile.rules.views import Views
 from valkey_bootstrap.runtimes.base import Record, Runtime, Secrets
-
-Tell = Callable[[str], None]
-"""Reports what is still missing."""
 
 
 class Steering(Protocol):

@@ -12,10 +12,10 @@ from valkey_bootstrap.events import PhaseReporter, Reporter
 from valkey_bootstrap.operations.forming.formation import Formation, form_and_prove
 from valkey_bootstrap.operations.observe.status import Status, not_in_time
 from valkey_bootstrap.operations.security.protection import server_files
+from valkey_bootstrap.operations.servers.long_waits import Tell
 from valkey_bootstrap.operations.servers.starting import start_existing, start_nodes
 from valkey_bootstrap.operations.state.fault_kinds import FaultKind, Victims
 from valkey_bootstrap.operations.state.frame import Change
-from valkey_bootstrap.operations.steering.base import Tell
 from valkey_bootstrap.planning.layout import Layout
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.reconcile.clients import Clients

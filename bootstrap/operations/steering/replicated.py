@@ -17,9 +17,9 @@ from valkey_bootstrap.operations.replicated.group import Group, open_group
 from valkey_bootstrap.operations.replicated.readiness import await_joined, await_ready, prove_group
 from valkey_bootstrap.operations.replicated.starting import renew_sentinels, start_group
 from valkey_bootstrap.operations.replicated.stopping import stop_group
+from valkey_bootstrap.operations.servers.long_waits import Tell
 from valkey_bootstrap.operations.state.fault_kinds import FaultKind, Victims
 from valkey_bootstrap.operations.state.frame import Change
-from valkey_bootstrap.operations.steering.base import Tell
 from valkey_bootstrap.planning.layout import Layout
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.reconcile.clients import Clients

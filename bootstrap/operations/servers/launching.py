@@ -1,0 +1,150 @@
+"""Launches the processes or containers of nodes, and waits until they answer. This is the same in all modes."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from functools import partial
+
+import anyio
+
+from valkey_bootstrap.concurrency import run_per_node, together
+from valkey_bootstrap.errors import NotConverged, PortTaken
+from valkey_bootstrap.events import Reporter
+from valkey_bootstrap.operations.forming.formation import Deadline, Formation
+from valkey_bootstrap.operations.servers.liveness import check_alive, log_excerpt
+from valkey_bootstrap.planning.plan import PlannedNode
+from valkey_bootstrap.planning.ports import lasting_holders
+from valkey_bootstrap.planning.text import listing, plural
+from valkey_bootstrap.reconcile.clients import Clients
+from valkey_bootstrap.reconcile.nodes import ServerError, Unreachable
+from valkey_bootstrap.runtimes.base import Runtime
+
+LISTEN_SECONDS = 10.0
+"""How long a server that already runs may refuse connections, and still count as starting."""
+
+_PING_SECONDS = 0.02
+"""The pause before a starting server is asked again."""
+
+_LIVENESS_SECONDS = 0.1
+"""The time between two checks whether a starting server has died."""
+
+_PORT_RETRY_SECONDS = 0.5
+"""The pause before a server is started again, if its port will be free soon."""
+
+_NodeStep = Callable[[PlannedNode], Awaitable[None]]
+
+
+async def launch(
+    formation: Formation,
+    runtime: Runtime,
+    nodes: Sequence[PlannedNode],
+    *,
+    spawn: _NodeStep,
+    greet: _NodeStep | None = None,
+    progress: Callable[[int, str], None] | None = None,
+) -> None:
+    """Start nodes side by side. Each one is asked as soon as it has started, without waiting for the others.
+
+    Args:
+        spawn: starts the process or the container of a node.
+        greet: called for each node as soon as it answers.
+        progress: gets the number of nodes that have answered, and the reason for a long wait.
+    """
+    plan = formation.plan
+    deadline = formation.deadline
+    waiting = [node.name for node in nodes]
+    started: set[str] = set()
+    all_answered = anyio.Event()
+
+    def report_progress(reason: str = "") -> None:
+        if progress is not None:
+            progress(len(nodes) - len(waiting), reason)
+
+    async def start_server(node: PlannedNode) -> None:
+        while True:
+            try:
+                await spawn(node)
+                break
+            except PortTaken as error:
+                if lasting_holders(error.ports):
+                    raise
+                # This may take a minute, which is the whole default timeout.
+                deadline.begin_again()
+                scope.deadline = deadline.at
+                report_progress(f"{error.message}, for a minute at most")
+                await anyio.sleep(_PORT_RETRY_SECONDS)
+        started.add(node.name)
+        formation.reporter.emit("node.started", node=node.name, address=str(node.addresses.control), role=node.role)
+
+    async def await_answer(node: PlannedNode) -> None:
+        while not await _answers(formation.clients, node.name):
+            await anyio.sleep(_PING_SECONDS)
+        waiting.remove(node.name)
+        if not waiting:
+            all_answered.set()
+        formation.reporter.emit("node.answered", node=node.name, address=str(node.addresses.control))
+        report_progress()
+
+    async def bring_up(node: PlannedNode) -> None:
+        await start_server(node)
+        await await_answer(node)
+        if greet is not None:
+            await greet(node)
+        await runtime.note_program(plan.name, node.name)
+
+    async def watch_for_deaths() -> None:
+        while waiting:
+            with anyio.move_on_after(_LIVENESS_SECONDS):
+                await all_answered.wait()
+            await check_alive(plan, started & set(waiting), runtime, fresh=formation.fresh)
+
+    with anyio.move_on_after(deadline.at - anyio.current_time()) as scope:
+        await together([*(partial(bring_up, node) for node in nodes), watch_for_deaths])
+    if scope.cancelled_caught:
+        raise await _no_answer(runtime, plan.name, waiting, deadline)
+    # Another server may have taken a port first, and have answered there. Then the planned server has died.
+    await check_alive(plan, {node.name for node in nodes}, runtime, fresh=formation.fresh)
+
+
+async def _answers(clients: Clients, name: str) -> bool:
+    """Return whether a server that was started has loaded its data, and takes commands."""
+    try:
+        [reply] = await clients.run(name, ("PING",))
+    except Unreachable as error:
+        if error.code == "login-failed":
+            # The server has just started with the stored password. Only an ACL file can have another one.
+            error.hint = "give `valkey-bootstrap create` the password that the ACL file has, with --password-file"
+            raise
+        return False
+    # A server that still loads its data answers with an error, and is not ready.
+    return not (isinstance(reply, ServerError) and reply.text.startswith("LOADING"))
+
+
+async def _no_answer(runtime: Runtime, cluster: str, late: Sequence[str], deadline: Deadline) -> NotConverged:
+    """Return the error for servers that did not answer before the deadline. It shows the ends of their logs."""
+    logs = {name: await log_excerpt(runtime, cluster, name) for name in late}
+    return NotConverged(
+        f"{plural(len(late), 'server')} did not answer within {deadline.seconds:g} s",
+        code="no-answer",
+        nodes={name: log or "does not answer" for name, log in logs.items()},
+        hint="allow more time with --timeout",
+    )
+
+
+async def await_listening(clients: Clients, deadline: Deadline, reporter: Reporter, running: Collection[str]) -> None:
+    """Wait for servers that run, but do not listen yet: a killed command may have started them a moment ago.
+
+    This raises no error. The steps that follow need these servers, and say what is wrong with them.
+    """
+    with anyio.move_on_after(min(LISTEN_SECONDS, deadline.at - anyio.current_time())):
+        starting = await _refusing_connections(clients, running)
+        if starting:
+            reporter.emit("note.made", message=f"waiting for {listing(starting, 3)} to accept connections")
+        while starting:
+            await anyio.sleep(_PING_SECONDS)
+            starting = await _refusing_connections(clients, starting)
+
+
+async def _refusing_connections(clients: Clients, names: Collection[str]) -> list[str]:
+    _, errors = await run_per_node(names, lambda name: clients.run(name, ("PING",)))
+    return sorted(name for name, error in errors.items() if error.code == "unreachable")
