@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shlex
+import time
 from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from contextlib import asynccontextmanager
 from copy import deepcopy
@@ -34,8 +35,6 @@ from valkey_bootstrap.runtimes.servers import Contact, Server
 from valkey_bootstrap.runtimes.stored_state import StoredState
 from valkey_bootstrap.testing.answers import FakeServer, nodes_file
 from valkey_bootstrap.testing.servers import FakeServers
-
-_ONLY_CLUSTERS = "servers in memory only run in cluster mode"
 
 INDEX = append_only_index({})
 
@@ -238,10 +237,14 @@ class FakeRuntime:
         return (await self.read(name, node, file))[:size]
 
     async def provide(self, name: str, node: PlannedNode) -> None:
-        raise NotImplementedError(_ONLY_CLUSTERS)
+        await anyio.lowlevel.checkpoint()
+        if name not in self._kept:
+            raise deleted_meanwhile(name)
+        self._kept[name].logs.setdefault(node.name, _Log())
 
     async def changed_at(self, name: str, node: str, file: str) -> float:
-        raise NotImplementedError(_ONLY_CLUSTERS)
+        """The files of servers in memory are made up whenever they are read."""
+        return time.time() if await self.read(name, node, file) else 0.0
 
     async def store_secrets(self, name: str, files: Mapping[str, bytes]) -> None:
         await anyio.lowlevel.checkpoint()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from contextlib import aclosing
 from dataclasses import replace
 from functools import partial
@@ -131,6 +132,24 @@ async def test_the_beginning_of_a_file_can_be_read(world: World) -> None:
     whole = await world.runtime.read(plan.name, node, "nodes.conf")
     assert await world.runtime.read_beginning(plan.name, node, "nodes.conf", 40) == whole[:40] != b""
     assert await world.runtime.read_beginning(plan.name, node, "missing", 40) == b""
+
+
+async def test_a_file_tells_when_it_was_written(world: World) -> None:
+    before = time.time()
+    plan = (await world.formed(nodes=1, replicas=0)).plan
+    # File systems may round down.
+    assert before - 2 <= await world.runtime.changed_at(plan.name, world.node(0), "nodes.conf") <= time.time()
+    assert await world.runtime.changed_at(plan.name, world.node(0), "missing") == 0
+
+
+async def test_a_provided_node_takes_files_and_does_not_run(world: World) -> None:
+    plan = await world.prepared(nodes=1, replicas=0)
+    [node] = plan.nodes
+    for _ in range(2):
+        await world.runtime.provide(plan.name, node)
+    await world.runtime.put(plan.name, node.name, {"note": b"text"})
+    [record] = await world.runtime.inventory(plan.name)
+    assert not record.running
 
 
 async def test_files_configure_the_server_at_every_start_but_saved_users_remain(world: World) -> None:
