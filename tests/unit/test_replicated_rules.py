@@ -124,3 +124,8 @@ def test_the_old_vote_of_a_peer_is_no_fault():
     peer = ["ip", "t", "port", "2", "flags", "sentinel,master_down"]
     view = make_sentinel_view("s", {}, [leader, [], [peer]], lambda address: address.host)
     assert view.others["t"].faults == ()
+
+
+def test_a_quorum_that_cannot_be_reached_is_a_gap():
+    [gap] = replicated_gaps(READY | {"s": sentinel("s", "t", quorum=3), "t": sentinel("t", "s", quorum=2)})
+    assert (gap.node, gap.text) == ("s", "begins no failover: its quorum is 3, of 2 Sentinels")

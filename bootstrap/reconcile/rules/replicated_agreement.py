@@ -15,6 +15,7 @@ from collections.abc import Collection, Iterator, Mapping
 
 from valkey_bootstrap.planning.layout import Layout, Shard, make_layout
 from valkey_bootstrap.planning.slots import ALL_SLOTS
+from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.reconcile.rules.agreement import Agreement, Doubt
 from valkey_bootstrap.reconcile.rules.replicated_views import (
     SentinelView,
@@ -161,10 +162,14 @@ def why_unserved(views: Views, refusals: Mapping[str, str], sentinels: Collectio
 
 
 def replicated_gaps(views: Views) -> Iterator[Gap]:
-    """Find replicas that still copy data, and a primary from which no replica may take over."""
+    """Find replicas that still copy data, and settings that keep the Sentinels from any failover."""
     for name, primary in copying_replicas(views).items():
         yield Gap(name, f"still copies the data of {primary}")
     replicas = [view for view in servers_of(views).values() if view.follows is not None]
     leader = present_primary(views)
     if leader and sentinels_of(views) and replicas and not any(view.priority for view in replicas):
         yield Gap(leader, "has no replica that Sentinels may promote: replica-priority is 0")
+    for name, sentinel in sentinels_of(views).items():
+        known = len(sentinel.others) + 1
+        if sentinel.quorum > known:
+            yield Gap(name, f"begins no failover: its quorum is {sentinel.quorum}, of {plural(known, 'Sentinel')}")
