@@ -105,7 +105,6 @@ class Group:
         """Poll some nodes until `find_missing` finds nothing. Raises `NotConverged` at the deadline."""
         clients = self.clients.only(names)
         missing = "the nodes do not answer"
-        views: Views = {}
         with anyio.move_on_after(self.deadline.at - anyio.current_time()):
             while True:
                 views = await clients.poll()
@@ -115,6 +114,8 @@ class Group:
                 tell(missing)
                 await self._refuse_hopeless(views)
                 await anyio.sleep(POLL_SECONDS)
+        # Without their primary, the replicas that were waited for would seem to have none.
+        views = await self.clients.only(self.running).poll()
         raise NotConverged(
             f'"{self.plan.name}" was not ready after {self.deadline.seconds:g} s: {missing}',
             nodes=agree_replicated(views).by_node(),

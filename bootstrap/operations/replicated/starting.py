@@ -10,7 +10,7 @@ from typing import NamedTuple
 from valkey_bootstrap.concurrency import together
 from valkey_bootstrap.doctor.file_repair import file_repair_command
 from valkey_bootstrap.doctor.rules.deaths import UNREADABLE_DATA
-from valkey_bootstrap.errors import NodeFailed
+from valkey_bootstrap.errors import NodeFailed, UsageError
 from valkey_bootstrap.operations.replicated.freezes import end_freezes, frozen_nodes
 from valkey_bootstrap.operations.replicated.group import Group
 from valkey_bootstrap.operations.replicated.notes import Memory, find_candidates, recall, remember
@@ -21,12 +21,18 @@ from valkey_bootstrap.operations.servers.launching import await_listening
 from valkey_bootstrap.operations.servers.liveness import causes_of_death
 from valkey_bootstrap.operations.servers.long_waits import Tell, finish_anyway
 from valkey_bootstrap.operations.servers.programs import check_program
+from valkey_bootstrap.planning.addressing import LOOPBACK
 from valkey_bootstrap.planning.configuration import empty_data_files
 from valkey_bootstrap.planning.sentinel_file import Lead
 from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.rules.lead import Candidates, choose_primary, sentinels_are_calm
 from valkey_bootstrap.reconcile.rules.replicated_views import servers_of
 from valkey_bootstrap.reconcile.rules.views import Silent, Views
+from valkey_bootstrap.runtimes.dialling import LocalVantage
+from valkey_bootstrap.runtimes.servers import OUTCOME_WORDS
+
+_DIAL_SECONDS = 10.0
+"""How long an announced host may take to resolve and to accept a connection."""
 
 
 async def start_group(group: Group, names: Collection[str], *, fresh: bool = False, disposable: bool = False) -> int:
@@ -214,9 +220,26 @@ async def _start_watching(group: Group, names: Sequence[str], lead: Lead, views:
         tell = partial(phase.progress, 0)
         servers = servers_of(views)
         if lead.primary in servers:
+            await _refuse_unreachable(group, lead.primary)
             # A Sentinel would promote a replica that has no copy yet.
             await await_links(group, lead.primary, servers, tell)
         await start_sentinels(group, names, lead, tell)
+
+
+async def _refuse_unreachable(group: Group, primary: str) -> None:
+    """Raise `UsageError` if local processes announce a host for other machines that does not work on this one."""
+    address = next(node.addresses.outward for node in group.plan.servers if node.name == primary)
+    if address is None:
+        return
+    contact = await LocalVantage().dial(address.host, address.port, timeout=_DIAL_SECONDS)
+    if contact.outcome == "open":
+        return
+    hint = "give --announce-host a name or an address that also leads from here to these servers"
+    if contact.outcome == "unresolvable":
+        hint = f"add the name to /etc/hosts; for a container, use `--add-host {address.host}:{LOOPBACK}`"
+    fault = f"{address} {OUTCOME_WORDS[contact.outcome]}"
+    message = f"Sentinels connect to the addresses that they hand out, but here {fault}"
+    raise UsageError(message, code="announce-impossible", hint=hint)
 
 
 async def renew_sentinels(group: Group, tell: Tell) -> None:
