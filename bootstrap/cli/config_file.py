@@ -10,7 +10,8 @@ from typing import Any
 
 from valkey_bootstrap.cli.given_files import read_config
 from valkey_bootstrap.errors import UsageError
-from valkey_bootstrap.planning.spec import SPEC_FLAGS, ClusterSpec, parse_spec
+from valkey_bootstrap.planning.spec import SPEC_FLAGS, ClusterSpec
+from valkey_bootstrap.planning.spec_parsing import parse_spec
 from valkey_bootstrap.planning.text import listing
 
 

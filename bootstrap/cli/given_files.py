@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from valkey_bootstrap.errors import UsageError
-from valkey_bootstrap.planning.spec import RESERVED_SETTINGS
+from valkey_bootstrap.planning.reserved_settings import RESERVED_SETTINGS
 
 MOST_MEGABYTES = 4
 """The size of the largest file that is read. The certificates of all public authorities take about one megabyte."""

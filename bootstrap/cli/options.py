@@ -17,7 +17,8 @@ from valkey_bootstrap.cli.output import OutputOptions
 from valkey_bootstrap.cli.progress import show_warning
 from valkey_bootstrap.errors import BootstrapError, Problem, SpecError, UsageError
 from valkey_bootstrap.planning.modes import DEFAULT_PRIMARY_NAME, DEFAULT_SENTINEL_PORT, DEFAULT_SENTINELS
-from valkey_bootstrap.planning.spec import DEFAULT_IMAGE, SPEC_FLAGS, ClusterSpec, RuntimeKind, parse_spec
+from valkey_bootstrap.planning.spec import DEFAULT_IMAGE, SPEC_FLAGS, ClusterSpec, RuntimeKind
+from valkey_bootstrap.planning.spec_parsing import parse_spec
 
 if TYPE_CHECKING:
     from valkey_bootstrap.operations.security.protection import Certificates, Login

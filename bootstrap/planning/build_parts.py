@@ -14,13 +14,15 @@ from valkey_bootstrap.planning.addressing import (
     local_addresses,
     reach,
 )
+from valkey_bootstrap.planning.field_values import memory_bytes
 from valkey_bootstrap.planning.placement import Place
 from valkey_bootstrap.planning.plan import Container, Creation, PlannedNode
+from valkey_bootstrap.planning.reserved_settings import warned_settings
 from valkey_bootstrap.planning.setting_costs import as_flags, costs_of_start
 from valkey_bootstrap.planning.settings import refuse_unwritable
 from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.slots import format_ranges
-from valkey_bootstrap.planning.spec import ClusterSpec, memory_bytes, warned_settings
+from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.planning.strategy import demand_password
 from valkey_bootstrap.planning.subnets import Network
 

@@ -6,13 +6,14 @@ import re
 from collections.abc import Mapping, Sequence
 
 from valkey_bootstrap.planning.addressing import EVERYWHERE, LOOPBACK, Address, Reach
+from valkey_bootstrap.planning.field_values import looks_like_an_address, module_words
 from valkey_bootstrap.planning.modes import Mode
 from valkey_bootstrap.planning.plan import Node, PlannedNode
 from valkey_bootstrap.planning.quoting import quoted
 from valkey_bootstrap.planning.server_facts import BUS_PROTECTION
 from valkey_bootstrap.planning.settings import as_servers_read
 from valkey_bootstrap.planning.site import ServerInfo
-from valkey_bootstrap.planning.spec import ClusterSpec, looks_like_an_address, module_words
+from valkey_bootstrap.planning.spec import ClusterSpec
 
 CONFIG_FILE = "valkey.conf"
 

@@ -15,9 +15,10 @@ from typing import Any, Literal
 from valkey_bootstrap.old_arguments import takes_old
 from valkey_bootstrap.planning.addressing import Address, Announcement, NodeAddresses
 from valkey_bootstrap.planning.layout import Layout, Shard, make_layout
+from valkey_bootstrap.planning.reserved_settings import RESERVED_SETTINGS
 from valkey_bootstrap.planning.site import ServerInfo
 from valkey_bootstrap.planning.slots import ALL_SLOTS, SlotRange
-from valkey_bootstrap.planning.spec import RESERVED_SETTINGS, ClusterSpec
+from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.planning.subnets import Network
 
 FORMAT_VERSION = 1

@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.configuration import ConfigLine
+from valkey_bootstrap.planning.field_values import looks_like_an_address
 from valkey_bootstrap.planning.modes import (
     DEFAULT_SENTINEL_SETTINGS,
     SETTINGS_OF_THE_PRIMARY,
@@ -19,7 +20,7 @@ from valkey_bootstrap.planning.modes import (
     majority,
 )
 from valkey_bootstrap.planning.plan import Node, Plan, PlannedNode
-from valkey_bootstrap.planning.spec import ClusterSpec, looks_like_an_address
+from valkey_bootstrap.planning.spec import ClusterSpec
 
 _MONITOR = re.compile(rb"^sentinel monitor \S+ \S+ (?P<port>\d+) ", re.MULTILINE)
 _CONFIG_EPOCH = re.compile(rb"^sentinel config-epoch \S+ (?P<epoch>\d+)$", re.MULTILINE)

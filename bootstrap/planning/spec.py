@@ -2,14 +2,29 @@
 
 from __future__ import annotations
 
-import ipaddress
-import re
-import shlex
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
-from typing import Any, Literal, NamedTuple, TypedDict, cast, get_args
+from typing import Literal, NamedTuple, TypedDict, cast, get_args
 
 from valkey_bootstrap.errors import Problem, SpecError
+from valkey_bootstrap.planning.field_values import (
+    HOST_PATTERN,
+    IMAGE_PATTERN,
+    LABEL_PATTERN,
+    USER_PATTERN,
+    choice_problems,
+    first_port_problems,
+    is_between,
+    is_ipv4_address,
+    is_memory_limit,
+    is_name,
+    is_reachable_address,
+    leads_out_of_containers,
+    matches,
+    module_problems,
+    setting_problems,
+    zone_problems,
+)
 from valkey_bootstrap.planning.modes import (
     DEFAULT_REPLICAS,
     DEFAULT_SENTINELS,
@@ -18,6 +33,7 @@ from valkey_bootstrap.planning.modes import (
     Discovery,
     Mode,
 )
+from valkey_bootstrap.planning.reserved_settings import RESERVED_SETTINGS
 from valkey_bootstrap.planning.text import plural
 
 MAX_NODES = 1000
@@ -57,68 +73,15 @@ Announce = Literal["auto", "fixed-address", "gateway", "host-name", "client-addr
 AudienceChoice = Literal["auto", "both", "host", "network"]
 """The clients that must be able to use a cluster: see `audience` of `ClusterSpec`."""
 
-# The patterns are compiled when they are used: most commands need only the first.
-_NAME = r"[a-z0-9]([a-z0-9-]{0,38}[a-z0-9])?"
-_USER = r"[A-Za-z0-9_][A-Za-z0-9_.@-]{0,63}"
-_SETTING = r"[a-z][a-z0-9-]*(\.[a-z0-9_-]+)?"
-"""The name of a server setting, or of a setting of a module: `search.reader-threads`."""
-_ZONE = r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}"
-_HOST = r"[A-Za-z0-9]([A-Za-z0-9-]*[A-Za-z0-9])?(\.[A-Za-z0-9]([A-Za-z0-9-]*[A-Za-z0-9])?)*"
-_IMAGE = r"[A-Za-z0-9][A-Za-z0-9._:/@-]{0,254}"
-_MEMORY = r"(?i)(?P<number>\d{1,12})(?P<unit>[kmg]?)b?"
-_MEMORY_UNITS = {"": 1, "k": 1024, "m": 1024**2, "g": 1024**3}
-MIN_MEMORY = 16 * 1024**2
-"""The smallest memory limit of a container, in bytes: an empty server takes about 10 MiB."""
-
-_DECIDED = "valkey-bootstrap sets it"
-_DECIDED_SETTINGS = (
-    "bind", "daemonize", "dir", "include", "logfile", "pidfile", "protected-mode", "supervised", "tls-port",
-    "cluster-enabled", "cluster-config-file", "cluster-port", "cluster-preferred-endpoint-type",
-    "cluster-announce-ip", "cluster-announce-port", "cluster-announce-bus-port", "cluster-announce-tls-port",
-    "cluster-announce-hostname", "cluster-announce-human-nodename",
-    "cluster-announce-client-ipv4", "cluster-announce-client-ipv6",
-    "cluster-announce-client-port", "cluster-announce-client-tls-port",
-    "replica-announce-ip", "replica-announce-port", "slave-announce-ip", "slave-announce-port",
-)  # fmt: skip
-_LOGIN_SETTINGS = ("requirepass", "masterauth", "masteruser", "primaryauth", "primaryuser", "user", "aclfile")
-_TLS_SETTINGS = (
-    "tls-auth-clients", "tls-cluster", "tls-replication", "tls-ca-cert-dir", "tls-ca-cert-file",
-    "tls-cert-file", "tls-key-file", "tls-client-cert-file", "tls-client-key-file",
-)  # fmt: skip
-RESERVED_SETTINGS: Mapping[str, str] = {
-    **dict.fromkeys(_DECIDED_SETTINGS, _DECIDED),
-    "port": f"{_DECIDED}; use --base-port",
-    "availability-zone": f"{_DECIDED}; use --zones",
-    **dict.fromkeys(("replicaof", "slaveof"), "valkey-bootstrap attaches the replicas"),
-    **dict.fromkeys(_LOGIN_SETTINGS, "use --password-file, --user or --acl-file"),
-    **dict.fromkeys(_TLS_SETTINGS, "use --tls"),
-    "cluster-protocol": "valkey-bootstrap forms clusters by gossip, and nodes of another protocol join in other steps",
-    "rename-command": "valkey-bootstrap needs the commands under their own names",
-}
-"""Server settings that ``--set`` refuses, each with the reason."""
-
-
-WARNED_SETTINGS: Mapping[str, str] = {
-    "databases": "has no effect in a cluster: use cluster-databases, which needs Valkey 9",
-    "enable-debug-command": "lets clients crash and stop the server (DEBUG)",
-    "enable-module-command": "lets clients load code into the server (MODULE LOAD)",
-    "enable-protected-configs": "lets clients write files anywhere (CONFIG SET dir)",
-    "unixsocket": "lets programs on the same machine connect through this socket",
-}
-"""Server settings that ``--set`` accepts with a warning, each with the reason."""
-
-
-def warned_settings(mode: Mode) -> Mapping[str, str]:
-    if mode == "cluster":
-        return WARNED_SETTINGS
-    return {key: why for key, why in WARNED_SETTINGS.items() if key != "databases"}
-
 
 class _Unstated(int):
     """A number of nodes that the user did not give. It follows from the mode, also after `dataclasses.replace`."""
 
 
 _CLUSTER_NODES = _Unstated(6)
+
+BOOLEAN_FIELDS = ("publish", "insecure", "ephemeral", "tls", "sentinel_auth")
+LIST_FIELDS = ("extra_replica_of", "zones", "modules")
 
 SENTINEL_FIELDS = ("sentinels", "quorum", "sentinel_port", "primary_name", "sentinel_settings", "sentinel_auth")
 """The fields of a specification that only the mode ``sentinel`` has."""
@@ -256,7 +219,7 @@ class ClusterSpec:
     def __post_init__(self) -> None:
         # Copy lists and dicts, so that a caller cannot change the frozen specification through them. A value of a wrong
         # type stays as it is, and `problems` reports it.
-        for name in _LIST_FIELDS:
+        for name in LIST_FIELDS:
             value = getattr(self, name)
             if isinstance(value, (list, tuple)):
                 object.__setattr__(self, name, tuple(value))
@@ -337,61 +300,6 @@ SPEC_FLAGS: Mapping[str, str] = {
 """Field of `ClusterSpec` -> its flag. Messages name the flag instead of the field."""
 
 
-def parse_spec(raw: Mapping[str, object]) -> ClusterSpec:
-    """Return the specification for values from flags, the environment or TOML, where numbers may be text."""
-    unknown = [Problem(name, "no such field", _unknown_field_hint(name)) for name in raw if name not in SPEC_FLAGS]
-    values = {name: _parse_field(name, value) for name, value in raw.items() if name in SPEC_FLAGS}
-    spec = ClusterSpec(**values)
-    problems = (*unknown, *spec.problems())
-    if problems:
-        raise SpecError(problems)
-    return spec
-
-
-_NUMBER_FIELDS = ("nodes", "replicas", "min_primaries", "base_port", "sentinels", "quorum", "sentinel_port")
-_BOOLEAN_FIELDS = ("publish", "insecure", "ephemeral", "tls", "sentinel_auth")
-_LIST_FIELDS = ("extra_replica_of", "zones", "modules")
-
-
-def _parse_field(name: str, value: object) -> Any:
-    """Return the value in the type of its field. If that fails, it stays as it is, and `problems` reports it."""
-    if name in ("settings", "sentinel_settings") and isinstance(value, Mapping):
-        return {str(key): _setting_text(each) for key, each in value.items()}
-    if not isinstance(value, str):
-        return value
-    if name in _NUMBER_FIELDS and re.fullmatch(r"\s*-?\d+\s*", value):
-        return int(value)
-    if name in _BOOLEAN_FIELDS:
-        return _TRUTH.get(value.lower(), value)
-    if name in _LIST_FIELDS:
-        return _split_at_commas(value)
-    return value
-
-
-def _split_at_commas(text: str) -> tuple[str, ...]:
-    if not text:
-        return ()
-    return tuple(part.strip() for part in text.split(","))
-
-
-def _unknown_field_hint(name: str) -> str:
-    from difflib import get_close_matches
-
-    alike = get_close_matches(name, SPEC_FLAGS, n=1)
-    if alike:
-        return f"did you mean {alike[0]}?"
-    return f"fields: {', '.join(sorted(SPEC_FLAGS))}"
-
-
-_TRUTH = {"yes": True, "true": True, "1": True, "on": True, "no": False, "false": False, "0": False, "off": False}
-
-
-def _setting_text(value: object) -> str:
-    if isinstance(value, bool):
-        return "yes" if value else "no"
-    return str(value)
-
-
 def node_name(cluster: str, index: int) -> str:
     """Return the name of a node, such as ``valkey0``, or ``web1-0`` where the cluster's name ends in a digit."""
     if cluster[-1:].isdigit():
@@ -421,23 +329,6 @@ def primary_index(spec: ClusterSpec, ref: str) -> int | None:
     return names.get(str(ref))
 
 
-def module_words(text: str) -> tuple[str, ...]:
-    """Return the path and the arguments of a module. Raises `ValueError` if a quotation mark is missing."""
-    return tuple(shlex.split(text))
-
-
-def memory_bytes(text: str) -> int:
-    """Return an amount such as ``256m`` in bytes; units are powers of 1024. Raises `ValueError` for other text."""
-    match = re.fullmatch(_MEMORY, text.strip())
-    if match is None:
-        raise ValueError(f"{text!r} is no amount of memory")
-    return int(match["number"]) * _MEMORY_UNITS[match["unit"].lower()]
-
-
-def is_name(text: str) -> bool:
-    return _matches(_NAME, text)
-
-
 def _field_problems(spec: ClusterSpec) -> Iterator[Problem]:
     if not is_name(spec.name):
         hint = "use 1 to 40 lower-case letters, digits and hyphens, such as `valkey`"
@@ -446,23 +337,18 @@ def _field_problems(spec: ClusterSpec) -> Iterator[Problem]:
     if spec.replicas is not None:
         yield from _number("replicas", spec.replicas, 0, MAX_NODES - 1)
     yield from _number("min_primaries", spec.min_primaries, 1, MAX_NODES)
-    yield from _choice("runtime", spec.runtime, get_args(RuntimeKind))
-    yield from _choice("mode", spec.mode, get_args(Mode))
-    yield from _first_port_problems("base_port", spec.base_port)
+    yield from choice_problems("runtime", spec.runtime, get_args(RuntimeKind))
+    yield from choice_problems("mode", spec.mode, get_args(Mode))
+    yield from first_port_problems("base_port", spec.base_port)
     if not isinstance(spec.extra_replica_of, tuple):
         yield Problem("extra_replica_of", f"{spec.extra_replica_of!r} is not a list of names", "use a tuple of names")
     yield from _container_problems(spec)
-    yield from _zone_problems(spec.zones)
-    if spec.user is not None and not _matches(_USER, spec.user):
+    yield from zone_problems(spec.zones)
+    if spec.user is not None and not matches(USER_PATTERN, spec.user):
         yield Problem("user", f"{spec.user!r} is not the name of a user", "use letters, digits, and . _ @ -")
-    yield from _module_problems(spec.modules)
-    yield from _setting_problems("settings", spec.settings, RESERVED_SETTINGS)
+    yield from module_problems(spec.modules)
+    yield from setting_problems("settings", spec.settings, RESERVED_SETTINGS)
     yield from _sentinel_problems(spec)
-
-
-def _first_port_problems(name: str, port: object) -> Iterator[Problem]:
-    if port not in (None, "auto") and (not isinstance(port, int) or isinstance(port, bool)):
-        yield Problem(name, f"{port!r} is not a port", "use a number or auto")
 
 
 def _sentinel_problems(spec: ClusterSpec) -> Iterator[Problem]:
@@ -472,53 +358,33 @@ def _sentinel_problems(spec: ClusterSpec) -> Iterator[Problem]:
             if not (value is None or value is False or value == {}):
                 yield Problem(name, "is only for Sentinels", f"add --mode sentinel, or leave out {SPEC_FLAGS[name]}")
         return
-    if spec.sentinels is not None and not _is_between(spec.sentinels, 1, MAX_SENTINELS):
+    if spec.sentinels is not None and not is_between(spec.sentinels, 1, MAX_SENTINELS):
         yield Problem("sentinels", f"{spec.sentinels!r} is not a number of Sentinels", f"use 1 to {MAX_SENTINELS}")
-    elif spec.quorum is not None and not _is_between(spec.quorum, 1, spec.sentinel_count):
+    elif spec.quorum is not None and not is_between(spec.quorum, 1, spec.sentinel_count):
         sentinels = plural(spec.sentinel_count, "Sentinel")
         yield Problem("quorum", f"{spec.quorum!r} is no quorum of {sentinels}", f"use 1 to {spec.sentinel_count}")
-    yield from _first_port_problems("sentinel_port", spec.sentinel_port)
-    if spec.primary_name is not None and not _matches(_ZONE, spec.primary_name):
+    yield from first_port_problems("sentinel_port", spec.sentinel_port)
+    if spec.primary_name is not None and not matches(LABEL_PATTERN, spec.primary_name):
         yield Problem("primary_name", f"{spec.primary_name!r} is not a name", "use letters, digits, and . _ -")
     reserved = {**RESERVED_SETTINGS, **RESERVED_SENTINEL_SETTINGS}
-    yield from _setting_problems("sentinel_settings", spec.sentinel_settings, reserved)
-
-
-def _is_between(value: object, low: int, high: int) -> bool:
-    return isinstance(value, int) and not isinstance(value, bool) and low <= value <= high
-
-
-def _matches(pattern: str, value: object) -> bool:
-    return isinstance(value, str) and re.fullmatch(pattern, value) is not None
-
-
-def _choice(name: str, value: object, choices: Sequence[str]) -> Iterator[Problem]:
-    if value not in choices:
-        yield Problem(name, f"{value!r} is not one of {', '.join(choices)}", f"use {' or '.join(choices)}")
+    yield from setting_problems("sentinel_settings", spec.sentinel_settings, reserved)
 
 
 def _container_problems(spec: ClusterSpec) -> Iterator[Problem]:
-    yield from _choice("pull", spec.pull, get_args(Pull))
-    yield from _choice("announce", spec.announce, get_args(Announce))
-    yield from _choice("audience", spec.audience, get_args(AudienceChoice))
-    for name in _BOOLEAN_FIELDS:
+    yield from choice_problems("pull", spec.pull, get_args(Pull))
+    yield from choice_problems("announce", spec.announce, get_args(Announce))
+    yield from choice_problems("audience", spec.audience, get_args(AudienceChoice))
+    for name in BOOLEAN_FIELDS:
         value = getattr(spec, name)
         if not isinstance(value, bool):
             yield Problem(name, f"{value!r} is neither true nor false", "use true or false")
-    if spec.image is not None and not _matches(_IMAGE, spec.image):
+    if spec.image is not None and not matches(IMAGE_PATTERN, spec.image):
         yield Problem("image", f"{spec.image!r} is not the name of an image", f"use a name such as {DEFAULT_IMAGE}")
-    if spec.memory is not None and not _is_memory_limit(spec.memory):
+    if spec.memory is not None and not is_memory_limit(spec.memory):
         yield Problem("memory", f"{spec.memory!r} is not a valid memory limit", "use 16m or more, such as 256m")
     yield from _announce_host_problems(spec)
     yield from _expose_problems(spec)
     yield from _runtime_problems(spec)
-
-
-def _is_memory_limit(text: str) -> bool:
-    try:
-        return memory_bytes(text) >= MIN_MEMORY
-    except (ValueError, AttributeError):
-        return False
 
 
 def _runtime_problems(spec: ClusterSpec) -> Iterator[Problem]:
@@ -557,7 +423,7 @@ def _announce_host_problems(spec: ClusterSpec) -> Iterator[Problem]:
         if spec.announce == "host-name":
             yield Problem("announce", "host-name needs the name to announce", "use --announce-host NAME")
         return
-    if not _matches(_HOST, name):
+    if not matches(HOST_PATTERN, name):
         yield Problem("announce_host", f"{name!r} is not a host name", "use a name such as myhost.local")
     elif len(name) > MAX_ANNOUNCED:
         yield Problem(
@@ -565,7 +431,7 @@ def _announce_host_problems(spec: ClusterSpec) -> Iterator[Problem]:
             f"{name!r} has {len(name)} characters, and servers announce at most {MAX_ANNOUNCED}",
             "use a shorter name for this machine, or leave it out",
         )
-    elif spec.bind is None and not _leads_out_of_containers(name):
+    elif spec.bind is None and not leads_out_of_containers(name):
         hint = "use a name that resolves to this machine, such as myhost.local"
         yield Problem("announce_host", f"containers cannot reach this machine as {name}", hint)
     if spec.announce not in ("auto", "host-name"):
@@ -578,7 +444,7 @@ def _announce_host_problems(spec: ClusterSpec) -> Iterator[Problem]:
 def _expose_problems(spec: ClusterSpec) -> Iterator[Problem]:
     if spec.expose is None:
         return
-    if not (isinstance(spec.expose, str) and _is_reachable_address(spec.expose)):
+    if not (isinstance(spec.expose, str) and is_reachable_address(spec.expose)):
         hint = "use an IPv4 address of this machine, such as 192.168.1.5"
         yield Problem("expose", f"{spec.expose!r} is not an address on a local network", hint)
     elif spec.announce not in ("auto", "client-address") or spec.announce_host is not None:
@@ -589,37 +455,11 @@ def _expose_problems(spec: ClusterSpec) -> Iterator[Problem]:
 
 
 def _bind_problems(address: object, runtime: RuntimeKind) -> Iterator[Problem]:
-    if not _is_ipv4_address(address):
+    if not is_ipv4_address(address):
         hint = "use an address of this machine, such as 192.168.1.5, or 0.0.0.0 for all of them"
         yield Problem("bind", f"{address!r} is not an IPv4 address", hint)
     if runtime == "docker":
         yield Problem("bind", "is for local processes", "use --expose ADDRESS for containers, or --runtime process")
-
-
-def _is_ipv4_address(value: object) -> bool:
-    if not isinstance(value, str):
-        return False
-    try:
-        ipaddress.IPv4Address(value)
-    except ValueError:
-        return False
-    return True
-
-
-def looks_like_an_address(name: str) -> bool:
-    """Return whether a host consists of numbers and dots, so that programs read it as an IPv4 address."""
-    return all(part.isdigit() for part in name.split("."))
-
-
-def _leads_out_of_containers(name: str) -> bool:
-    return name.lower() != "localhost" and (not looks_like_an_address(name) or _is_reachable_address(name))
-
-
-def _is_reachable_address(text: str) -> bool:
-    if not _is_ipv4_address(text):
-        return False
-    address = ipaddress.IPv4Address(text)
-    return not (address.is_loopback or address.is_unspecified or address.is_multicast)
 
 
 def _number(name: str, value: object, low: int, high: int) -> Iterator[Problem]:
@@ -728,56 +568,6 @@ def given_ports(spec: ClusterSpec) -> frozenset[int]:
     if isinstance(spec.sentinel_port, int):
         ports.update(range(spec.sentinel_port, spec.sentinel_port + spec.sentinel_count))
     return frozenset(ports)
-
-
-def _zone_problems(zones: object) -> Iterator[Problem]:
-    if not isinstance(zones, tuple):
-        yield Problem("zones", f"{zones!r} is not a list of names", "use a tuple such as ('a', 'b')")
-        return
-    for zone in zones:
-        if not _matches(_ZONE, zone):
-            yield Problem("zones", f"{zone!r} is not a zone's name", "use letters, digits, dots, hyphens, underscores")
-    if len(set(map(str, zones))) != len(zones):
-        yield Problem(
-            "zones", "the same zone is named twice", "name each zone once: nodes are assigned to them in turn"
-        )
-
-
-def _module_problems(modules: object) -> Iterator[Problem]:
-    if not isinstance(modules, tuple):
-        yield Problem("modules", f"{modules!r} is not a list of modules", "use a tuple such as ('/path/to/module.so',)")
-        return
-    for module in modules:
-        if not _begins_with_full_path(module):
-            hint = "use a path that begins with a slash, such as `--module $PWD/module.so`"
-            yield Problem("modules", f"{module!r} does not begin with the full path of a module", hint)
-
-
-def _begins_with_full_path(module: object) -> bool:
-    if not isinstance(module, str) or _has_control_characters(module):
-        return False
-    try:
-        words = module_words(module)
-    except ValueError:
-        return False
-    return bool(words) and words[0].startswith("/")
-
-
-def _has_control_characters(text: str) -> bool:
-    return any(char < " " for char in text)
-
-
-def _setting_problems(name: str, settings: object, reserved: Mapping[str, str]) -> Iterator[Problem]:
-    if not isinstance(settings, dict):
-        yield Problem(name, f"{settings!r} is not a table of settings", "use a mapping of names to values")
-        return
-    for key, value in settings.items():
-        if not _matches(_SETTING, key):
-            yield Problem(name, f"{key!r} is not the name of a server setting", "use KEY=VALUE, as in valkey.conf")
-        elif key in reserved:
-            yield Problem(name, f"{key} is reserved: {reserved[key]}", f"leave out {key}")
-        elif not isinstance(value, str) or _has_control_characters(value):
-            yield Problem(name, f"the value of {key} must be text of one line", "leave out control characters")
 
 
 def split_modules(settings: Mapping[str, str], modules: Sequence[str]) -> tuple[dict[str, str], Sequence[str]]:

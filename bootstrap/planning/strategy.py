@@ -6,8 +6,9 @@ from ipaddress import ip_address, ip_network
 
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.planning.addressing import HOST_GATEWAY, LOOPBACK, Announcement, Strategy, ports_used, serves
+from valkey_bootstrap.planning.field_values import looks_like_an_address
 from valkey_bootstrap.planning.site import Engine, Resolved, Site
-from valkey_bootstrap.planning.spec import ClusterSpec, looks_like_an_address
+from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.planning.subnets import network_name
 
 _FIRST_FILTERING_ENGINE = 28

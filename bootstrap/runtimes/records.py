@@ -9,13 +9,15 @@ from typing import Any, TypeVar
 
 from valkey_bootstrap.planning.addressing import Address, Announcement, NodeAddresses, ports_used, serves
 from valkey_bootstrap.planning.configuration import default_settings
+from valkey_bootstrap.planning.field_values import memory_bytes
 from valkey_bootstrap.planning.modes import DEFAULT_SENTINEL_SETTINGS, majority
 from valkey_bootstrap.planning.plan import Plan, PlannedNode, UnfinishedChange
 from valkey_bootstrap.planning.ports import block_ports
 from valkey_bootstrap.planning.settings import as_servers_read, with_changes
 from valkey_bootstrap.planning.site import ServerInfo
 from valkey_bootstrap.planning.slots import SLOTS, SlotRange
-from valkey_bootstrap.planning.spec import SENTINEL_FIELDS, ClusterSpec, memory_bytes, parse_spec, split_modules
+from valkey_bootstrap.planning.spec import SENTINEL_FIELDS, ClusterSpec, split_modules
+from valkey_bootstrap.planning.spec_parsing import parse_spec
 from valkey_bootstrap.planning.subnets import Network
 from valkey_bootstrap.runtimes.base import Record
 from valkey_bootstrap.runtimes.binaries import binary_path

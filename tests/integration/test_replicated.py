@@ -252,7 +252,6 @@ def test_the_advised_command_repairs_a_damaged_file(command, server):
 def test_an_announced_host_that_sentinels_cannot_reach_is_named(processes):
     # The servers listen at 127.0.0.1 and 127.0.0.2 only.
     announcing = ("--bind", "127.0.0.2", "--announce-host", "127.0.0.3")
-    assert "but here 127.0.0.3:" in processes.error(
-        2, "announce-impossible", "create", "--mode", "sentinel", *announcing
-    )
+    told = processes.error(2, "announce-impossible", "create", "--mode", "sentinel", *announcing)
+    assert "but here 127.0.0.3:" in told
     processes.assert_nothing_left()

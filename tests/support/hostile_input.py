@@ -23,7 +23,7 @@ from valkey_bootstrap.operations.transfer.survey import survey
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.site import server_of_tag
 from valkey_bootstrap.planning.slots import SLOTS
-from valkey_bootstrap.planning.spec import parse_spec
+from valkey_bootstrap.planning.spec_parsing import parse_spec
 from valkey_bootstrap.reconcile.nodes import read_poll
 from valkey_bootstrap.reconcile.rules.agreement import agree, conforms
 from valkey_bootstrap.reconcile.rules.views import NodeView, make_view

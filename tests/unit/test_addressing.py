@@ -22,9 +22,10 @@ from valkey_bootstrap.planning.addressing import (
     reach,
     serves,
 )
+from valkey_bootstrap.planning.reserved_settings import RESERVED_SETTINGS
 from valkey_bootstrap.planning.server_facts import Version
 from valkey_bootstrap.planning.site import Engine, EnginePlace, Host, Resolved, ServerInfo, Site
-from valkey_bootstrap.planning.spec import RESERVED_SETTINGS, ClusterSpec
+from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.planning.strategy import (
     announcement_notes,
     announcement_warnings,

@@ -12,7 +12,8 @@ from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.configuration import render_config, role_lines
 from valkey_bootstrap.planning.sentinel_file import Lead, read_current_epoch, read_lead, sentinel_lines
 from valkey_bootstrap.planning.site import Engine
-from valkey_bootstrap.planning.spec import SENTINEL_FIELDS, parse_spec
+from valkey_bootstrap.planning.spec import SENTINEL_FIELDS
+from valkey_bootstrap.planning.spec_parsing import parse_spec
 from valkey_bootstrap.runtimes.engine import labels
 from valkey_bootstrap.runtimes.records import differences, dump_record, load_record, reserved_ports, spec_of
 

@@ -10,19 +10,18 @@ import pytest
 from valkey_bootstrap.errors import SpecError
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.configuration import render_config
+from valkey_bootstrap.planning.field_values import memory_bytes
+from valkey_bootstrap.planning.reserved_settings import RESERVED_SETTINGS, WARNED_SETTINGS
 from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.spec import (
     DEFAULT_IMAGE,
     MAX_ANNOUNCED,
-    RESERVED_SETTINGS,
-    WARNED_SETTINGS,
     ClusterSpec,
     containers_asked,
-    memory_bytes,
     node_name,
-    parse_spec,
     replica_counts,
 )
+from valkey_bootstrap.planning.spec_parsing import parse_spec
 
 
 def wrong(**fields: Any) -> dict[str, str]:

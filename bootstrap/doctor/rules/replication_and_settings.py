@@ -19,7 +19,8 @@ from valkey_bootstrap.doctor.rules.full_copies import LINES_PER_ATTEMPT, USUAL_T
 from valkey_bootstrap.doctor.rules.refusals import REPAIR_DISK, REPAIR_SNAPSHOTS
 from valkey_bootstrap.doctor.rules.users import keeping_users, with_same_user
 from valkey_bootstrap.planning.configuration import ANNOUNCE_HOSTNAME, ENDPOINT_TYPE
-from valkey_bootstrap.planning.spec import DEFAULT_USER, looks_like_an_address
+from valkey_bootstrap.planning.field_values import looks_like_an_address
+from valkey_bootstrap.planning.spec import DEFAULT_USER
 from valkey_bootstrap.planning.text import listing, short_id
 from valkey_bootstrap.reconcile.rules.agreement import Agreement
 from valkey_bootstrap.reconcile.rules.pace import left_by_command

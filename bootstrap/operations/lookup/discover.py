@@ -11,9 +11,10 @@ from valkey_bootstrap import concurrency
 from valkey_bootstrap.operations.lookup.discover_sentinel import find_sentinel_seeds
 from valkey_bootstrap.operations.lookup.host_names import addresses_of
 from valkey_bootstrap.planning.addressing import Address, NodeAddresses
+from valkey_bootstrap.planning.field_values import looks_like_an_address
 from valkey_bootstrap.planning.plan import Node
 from valkey_bootstrap.planning.slots import SlotRange
-from valkey_bootstrap.planning.spec import BUS_OFFSET, looks_like_an_address
+from valkey_bootstrap.planning.spec import BUS_OFFSET
 from valkey_bootstrap.reconcile.clients import open_clients
 from valkey_bootstrap.reconcile.deployment import Access, Deployment, deployment_of_others
 from valkey_bootstrap.reconcile.nodes import Unreachable

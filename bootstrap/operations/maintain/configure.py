@@ -38,6 +38,7 @@ from valkey_bootstrap.planning.configuration import (
     saves_every_write,
 )
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
+from valkey_bootstrap.planning.reserved_settings import RESERVED_SETTINGS, warned_settings
 from valkey_bootstrap.planning.secret_values import SecretValues, is_concealed
 from valkey_bootstrap.planning.settings import (
     FILE_SETTINGS,
@@ -47,7 +48,6 @@ from valkey_bootstrap.planning.settings import (
     usual_name,
     with_changes,
 )
-from valkey_bootstrap.planning.spec import RESERVED_SETTINGS, warned_settings
 from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment, Managed, managed

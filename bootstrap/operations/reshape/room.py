@@ -11,10 +11,10 @@ from valkey_bootstrap.errors import Conflict
 from valkey_bootstrap.operations.reshape.decision import Decision
 from valkey_bootstrap.operations.state.fault_kinds import MEMORY_SETTINGS
 from valkey_bootstrap.operations.state.frame import Change, D
+from valkey_bootstrap.planning.field_values import memory_bytes
 from valkey_bootstrap.planning.setting_costs import Case, find_costs
 from valkey_bootstrap.planning.settings import as_servers_read, set_command
 from valkey_bootstrap.planning.slots import common, expand
-from valkey_bootstrap.planning.spec import memory_bytes
 from valkey_bootstrap.planning.text import MEGABYTE, megabytes, plural
 from valkey_bootstrap.reconcile.census import take_census
 from valkey_bootstrap.reconcile.clients import Clients

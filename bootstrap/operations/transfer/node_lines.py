@@ -9,8 +9,8 @@ from valkey_bootstrap.data.script import Line
 from valkey_bootstrap.guard import is_secret_name
 from valkey_bootstrap.operations.transfer.groups import lines_text
 from valkey_bootstrap.operations.transfer.primaries import Primaries
+from valkey_bootstrap.planning.reserved_settings import RESERVED_SETTINGS
 from valkey_bootstrap.planning.settings import set_command
-from valkey_bootstrap.planning.spec import RESERVED_SETTINGS
 from valkey_bootstrap.reconcile.clients import error_text
 from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.nodes import ServerError

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from valkey_bootstrap.doctor.evidence import Dial, Finding, Level, NodeDetails
 from valkey_bootstrap.doctor.replicated_evidence import ReplicatedEvidence
 from valkey_bootstrap.planning.addressing import Address
-from valkey_bootstrap.planning.spec import looks_like_an_address
+from valkey_bootstrap.planning.field_values import looks_like_an_address
 from valkey_bootstrap.reconcile.rules.views import NodeView, Silent
 from valkey_bootstrap.runtimes.servers import OUTCOME_WORDS
 

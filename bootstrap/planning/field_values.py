@@ -1,0 +1,141 @@
+"""Reads and checks the values of single fields of a specification. They may have any type."""
+
+from __future__ import annotations
+
+import ipaddress
+import re
+import shlex
+from collections.abc import Iterator, Mapping, Sequence
+
+from valkey_bootstrap.errors import Problem
+
+# The patterns are compiled when they are used: most commands need only the first.
+_NAME = r"[a-z0-9]([a-z0-9-]{0,38}[a-z0-9])?"
+USER_PATTERN = r"[A-Za-z0-9_][A-Za-z0-9_.@-]{0,63}"
+_SETTING = r"[a-z][a-z0-9-]*(\.[a-z0-9_-]+)?"
+"""The name of a server setting, or of a setting of a module: `search.reader-threads`."""
+LABEL_PATTERN = r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}"
+HOST_PATTERN = r"[A-Za-z0-9]([A-Za-z0-9-]*[A-Za-z0-9])?(\.[A-Za-z0-9]([A-Za-z0-9-]*[A-Za-z0-9])?)*"
+IMAGE_PATTERN = r"[A-Za-z0-9][A-Za-z0-9._:/@-]{0,254}"
+_MEMORY = r"(?i)(?P<number>\d{1,12})(?P<unit>[kmg]?)b?"
+_MEMORY_UNITS = {"": 1, "k": 1024, "m": 1024**2, "g": 1024**3}
+MIN_MEMORY = 16 * 1024**2
+"""The smallest memory limit of a container, in bytes: an empty server takes about 10 MiB."""
+
+
+def is_name(text: str) -> bool:
+    return matches(_NAME, text)
+
+
+def module_words(text: str) -> tuple[str, ...]:
+    """Return the path and the arguments of a module. Raises `ValueError` if a quotation mark is missing."""
+    return tuple(shlex.split(text))
+
+
+def memory_bytes(text: str) -> int:
+    """Return an amount such as ``256m`` in bytes; units are powers of 1024. Raises `ValueError` for other text."""
+    match = re.fullmatch(_MEMORY, text.strip())
+    if match is None:
+        raise ValueError(f"{text!r} is no amount of memory")
+    return int(match["number"]) * _MEMORY_UNITS[match["unit"].lower()]
+
+
+def is_memory_limit(text: str) -> bool:
+    try:
+        return memory_bytes(text) >= MIN_MEMORY
+    except (ValueError, AttributeError):
+        return False
+
+
+def matches(pattern: str, value: object) -> bool:
+    return isinstance(value, str) and re.fullmatch(pattern, value) is not None
+
+
+def is_between(value: object, low: int, high: int) -> bool:
+    return isinstance(value, int) and not isinstance(value, bool) and low <= value <= high
+
+
+def choice_problems(name: str, value: object, choices: Sequence[str]) -> Iterator[Problem]:
+    if value not in choices:
+        yield Problem(name, f"{value!r} is not one of {', '.join(choices)}", f"use {' or '.join(choices)}")
+
+
+def first_port_problems(name: str, port: object) -> Iterator[Problem]:
+    if port not in (None, "auto") and (not isinstance(port, int) or isinstance(port, bool)):
+        yield Problem(name, f"{port!r} is not a port", "use a number or auto")
+
+
+def is_ipv4_address(value: object) -> bool:
+    if not isinstance(value, str):
+        return False
+    try:
+        ipaddress.IPv4Address(value)
+    except ValueError:
+        return False
+    return True
+
+
+def looks_like_an_address(name: str) -> bool:
+    """Return whether a host consists of numbers and dots, so that programs read it as an IPv4 address."""
+    return all(part.isdigit() for part in name.split("."))
+
+
+def leads_out_of_containers(name: str) -> bool:
+    return name.lower() != "localhost" and (not looks_like_an_address(name) or is_reachable_address(name))
+
+
+def is_reachable_address(text: str) -> bool:
+    if not is_ipv4_address(text):
+        return False
+    address = ipaddress.IPv4Address(text)
+    return not (address.is_loopback or address.is_unspecified or address.is_multicast)
+
+
+def zone_problems(zones: object) -> Iterator[Problem]:
+    if not isinstance(zones, tuple):
+        yield Problem("zones", f"{zones!r} is not a list of names", "use a tuple such as ('a', 'b')")
+        return
+    for zone in zones:
+        if not matches(LABEL_PATTERN, zone):
+            yield Problem("zones", f"{zone!r} is not a zone's name", "use letters, digits, dots, hyphens, underscores")
+    if len(set(map(str, zones))) != len(zones):
+        yield Problem(
+            "zones", "the same zone is named twice", "name each zone once: nodes are assigned to them in turn"
+        )
+
+
+def module_problems(modules: object) -> Iterator[Problem]:
+    if not isinstance(modules, tuple):
+        yield Problem("modules", f"{modules!r} is not a list of modules", "use a tuple such as ('/path/to/module.so',)")
+        return
+    for module in modules:
+        if not _begins_with_full_path(module):
+            hint = "use a path that begins with a slash, such as `--module $PWD/module.so`"
+            yield Problem("modules", f"{module!r} does not begin with the full path of a module", hint)
+
+
+def _begins_with_full_path(module: object) -> bool:
+    if not isinstance(module, str) or _has_control_characters(module):
+        return False
+    try:
+        words = module_words(module)
+    except ValueError:
+        return False
+    return bool(words) and words[0].startswith("/")
+
+
+def _has_control_characters(text: str) -> bool:
+    return any(char < " " for char in text)
+
+
+def setting_problems(name: str, settings: object, reserved: Mapping[str, str]) -> Iterator[Problem]:
+    if not isinstance(settings, dict):
+        yield Problem(name, f"{settings!r} is not a table of settings", "use a mapping of names to values")
+        return
+    for key, value in settings.items():
+        if not matches(_SETTING, key):
+            yield Problem(name, f"{key!r} is not the name of a server setting", "use KEY=VALUE, as in valkey.conf")
+        elif key in reserved:
+            yield Problem(name, f"{key} is reserved: {reserved[key]}", f"leave out {key}")
+        elif not isinstance(value, str) or _has_control_characters(value):
+            yield Problem(name, f"the value of {key} must be text of one line", "leave out control characters")

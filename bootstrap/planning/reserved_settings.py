@@ -1,0 +1,50 @@
+"""Lists the server settings that users may not give, or only with a warning."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from valkey_bootstrap.planning.modes import Mode
+
+_DECIDED = "valkey-bootstrap sets it"
+_DECIDED_SETTINGS = (
+    "bind", "daemonize", "dir", "include", "logfile", "pidfile", "protected-mode", "supervised", "tls-port",
+    "cluster-enabled", "cluster-config-file", "cluster-port", "cluster-preferred-endpoint-type",
+    "cluster-announce-ip", "cluster-announce-port", "cluster-announce-bus-port", "cluster-announce-tls-port",
+    "cluster-announce-hostname", "cluster-announce-human-nodename",
+    "cluster-announce-client-ipv4", "cluster-announce-client-ipv6",
+    "cluster-announce-client-port", "cluster-announce-client-tls-port",
+    "replica-announce-ip", "replica-announce-port", "slave-announce-ip", "slave-announce-port",
+)  # fmt: skip
+_LOGIN_SETTINGS = ("requirepass", "masterauth", "masteruser", "primaryauth", "primaryuser", "user", "aclfile")
+_TLS_SETTINGS = (
+    "tls-auth-clients", "tls-cluster", "tls-replication", "tls-ca-cert-dir", "tls-ca-cert-file",
+    "tls-cert-file", "tls-key-file", "tls-client-cert-file", "tls-client-key-file",
+)  # fmt: skip
+RESERVED_SETTINGS: Mapping[str, str] = {
+    **dict.fromkeys(_DECIDED_SETTINGS, _DECIDED),
+    "port": f"{_DECIDED}; use --base-port",
+    "availability-zone": f"{_DECIDED}; use --zones",
+    **dict.fromkeys(("replicaof", "slaveof"), "valkey-bootstrap attaches the replicas"),
+    **dict.fromkeys(_LOGIN_SETTINGS, "use --password-file, --user or --acl-file"),
+    **dict.fromkeys(_TLS_SETTINGS, "use --tls"),
+    "cluster-protocol": "valkey-bootstrap forms clusters by gossip, and nodes of another protocol join in other steps",
+    "rename-command": "valkey-bootstrap needs the commands under their own names",
+}
+"""Server settings that ``--set`` refuses, each with the reason."""
+
+
+WARNED_SETTINGS: Mapping[str, str] = {
+    "databases": "has no effect in a cluster: use cluster-databases, which needs Valkey 9",
+    "enable-debug-command": "lets clients crash and stop the server (DEBUG)",
+    "enable-module-command": "lets clients load code into the server (MODULE LOAD)",
+    "enable-protected-configs": "lets clients write files anywhere (CONFIG SET dir)",
+    "unixsocket": "lets programs on the same machine connect through this socket",
+}
+"""Server settings that ``--set`` accepts with a warning, each with the reason."""
+
+
+def warned_settings(mode: Mode) -> Mapping[str, str]:
+    if mode == "cluster":
+        return WARNED_SETTINGS
+    return {key: why for key, why in WARNED_SETTINGS.items() if key != "databases"}

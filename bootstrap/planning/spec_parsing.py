@@ -1,0 +1,63 @@
+"""Makes a `ClusterSpec` of the values of flags, variables or a TOML file."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Any
+
+from valkey_bootstrap.errors import Problem, SpecError
+from valkey_bootstrap.planning.spec import BOOLEAN_FIELDS, LIST_FIELDS, SPEC_FLAGS, ClusterSpec
+
+
+def parse_spec(raw: Mapping[str, object]) -> ClusterSpec:
+    """Return the specification for values from flags, the environment or TOML, where numbers may be text."""
+    unknown = [Problem(name, "no such field", _unknown_field_hint(name)) for name in raw if name not in SPEC_FLAGS]
+    values = {name: _parse_field(name, value) for name, value in raw.items() if name in SPEC_FLAGS}
+    spec = ClusterSpec(**values)
+    problems = (*unknown, *spec.problems())
+    if problems:
+        raise SpecError(problems)
+    return spec
+
+
+_NUMBER_FIELDS = ("nodes", "replicas", "min_primaries", "base_port", "sentinels", "quorum", "sentinel_port")
+
+
+def _parse_field(name: str, value: object) -> Any:
+    """Return the value in the type of its field. If that fails, it stays as it is, and `problems` reports it."""
+    if name in ("settings", "sentinel_settings") and isinstance(value, Mapping):
+        return {str(key): _setting_text(each) for key, each in value.items()}
+    if not isinstance(value, str):
+        return value
+    if name in _NUMBER_FIELDS and re.fullmatch(r"\s*-?\d+\s*", value):
+        return int(value)
+    if name in BOOLEAN_FIELDS:
+        return _TRUTH.get(value.lower(), value)
+    if name in LIST_FIELDS:
+        return _split_at_commas(value)
+    return value
+
+
+def _split_at_commas(text: str) -> tuple[str, ...]:
+    if not text:
+        return ()
+    return tuple(part.strip() for part in text.split(","))
+
+
+def _unknown_field_hint(name: str) -> str:
+    from difflib import get_close_matches
+
+    alike = get_close_matches(name, SPEC_FLAGS, n=1)
+    if alike:
+        return f"did you mean {alike[0]}?"
+    return f"fields: {', '.join(sorted(SPEC_FLAGS))}"
+
+
+_TRUTH = {"yes": True, "true": True, "1": True, "on": True, "no": False, "false": False, "0": False, "off": False}
+
+
+def _setting_text(value: object) -> str:
+    if isinstance(value, bool):
+        return "yes" if value else "no"
+    return str(value)
