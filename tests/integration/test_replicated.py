@@ -255,3 +255,35 @@ def test_an_announced_host_that_sentinels_cannot_reach_is_named(processes):
     told = processes.error(2, "announce-impossible", "create", "--mode", "sentinel", *announcing)
     assert "but here 127.0.0.3:" in told
     processes.assert_nothing_left()
+
+
+def test_sentinels_do_not_get_a_stale_replica_without_its_primary(processes):
+    cluster = blocking.create(**processes.spec(mode="sentinel", replicas=1, sentinels=1))
+    sentinel = cluster.nodes[2].name
+    cluster.stop(1)
+    write(cluster, "late")
+    cluster.stop()
+    for before, refused in [((), (1, sentinel)), ((1,), (sentinel,)), ((sentinel,), (1,))]:
+        if before:
+            cluster.start(*before)
+        with pytest.raises(valkey_bootstrap.Conflict, match=f"would promote {processes.node(1)}, which may lack"):
+            cluster.start(*refused)
+        cluster.stop()
+    cluster.start()
+    assert keys_everywhere(cluster) == {"late"}
+
+
+@pytest.mark.parametrize("noted_by", ["kill", "stop"])
+def test_an_election_outlasts_the_files_of_the_sentinels(processes, noted_by):
+    cluster = blocking.create(**processes.spec(mode="sentinel", replicas=1, sentinels=1, sentinel_settings=QUICK))
+    sentinel = cluster.nodes[2].name
+    cluster.kill(0, wait=noted_by == "kill")
+    cluster.wait(serving=True)
+    write(cluster, "late")
+    if noted_by == "kill":
+        cluster.kill(1, sentinel, wait=False)
+    else:
+        cluster.stop()
+    shutil.rmtree(processes.folder / sentinel)
+    cluster.start()
+    assert keys_everywhere(cluster) == {"late"}

@@ -10,6 +10,7 @@ from valkey_bootstrap.operations.forming.formation import Deadline
 from valkey_bootstrap.operations.forming.plans import plan_again
 from valkey_bootstrap.operations.replicated.failover import take_over
 from valkey_bootstrap.operations.replicated.group import open_group
+from valkey_bootstrap.operations.replicated.notes import recall, remember
 from valkey_bootstrap.operations.state.fault_kinds import Victims
 from valkey_bootstrap.planning.modes import majority
 from valkey_bootstrap.planning.text import plural
@@ -57,6 +58,9 @@ async def await_loss(cluster: Managed, victims: Victims, phase: PhaseReporter, t
         except NotConverged as error:
             error.hint = f"undo it: {cluster.command('heal')}; or allow more time with --timeout"
             raise
+    if cluster.sentinels:
+        # Otherwise only the files of the Sentinels would know of it.
+        await remember((await recall(cluster)).lead, cluster, servers_of(views))
     successor = present_primary(views)
     assert successor is not None, "that was waited for"
     return dict.fromkeys(victims.primaries, successor)

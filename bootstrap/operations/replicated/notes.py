@@ -29,10 +29,11 @@ _NOTE = {"primary": str, "epoch": int}
 
 
 class Memory(NamedTuple):
-    """What the files of all nodes say: the `lead` that counts, and the highest epoch that any election has used."""
+    """What the files of all nodes say."""
 
-    lead: Lead
-    last_epoch: int
+    lead: Lead  # the one that counts
+    noted: Lead  # the latest one in this tool's notes, which is older after an election
+    last_epoch: int  # the highest one that any election has used
 
     def next_lead(self, primary: str) -> Lead:
         """Return a note that outranks all earlier ones."""
@@ -44,11 +45,14 @@ async def recall(cluster: Managed) -> Memory:
     notes = await read_files(cluster.runtime, cluster.name, cluster.addresses, NOTE_FILE)
     of_sentinels = await read_files(cluster.runtime, cluster.name, cluster.sentinels, SENTINEL_FILE)
     names = {address.port: name for name, address in cluster.addresses.items()}
-    found = [Lead(cluster.nodes[0].name, 0)]
-    found += filter(None, (_read_note(content, cluster) for content in notes.values()))
-    found += filter(None, (read_lead(content, names) for content in of_sentinels.values()))
-    lead = max(found, key=lambda each: each.epoch)
-    return Memory(lead, max(lead.epoch, *map(read_current_epoch, of_sentinels.values()), 0))
+    own = [Lead(cluster.nodes[0].name, 0), *(_read_note(content, cluster) for content in notes.values())]
+    noted = _latest(own)
+    lead = _latest([noted, *(read_lead(content, names) for content in of_sentinels.values())])
+    return Memory(lead, noted, max(lead.epoch, *map(read_current_epoch, of_sentinels.values()), 0))
+
+
+def _latest(leads: Iterable[Lead | None]) -> Lead:
+    return max(filter(None, leads), key=lambda lead: lead.epoch)
 
 
 def _read_note(content: bytes, cluster: Managed) -> Lead | None:

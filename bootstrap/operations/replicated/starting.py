@@ -10,7 +10,7 @@ from typing import NamedTuple
 from valkey_bootstrap.concurrency import together
 from valkey_bootstrap.doctor.file_repair import file_repair_command
 from valkey_bootstrap.doctor.rules.deaths import UNREADABLE_DATA
-from valkey_bootstrap.errors import NodeFailed, UsageError
+from valkey_bootstrap.errors import Conflict, NodeFailed, UsageError
 from valkey_bootstrap.operations.replicated.freezes import end_freezes, frozen_nodes
 from valkey_bootstrap.operations.replicated.group import Group
 from valkey_bootstrap.operations.replicated.notes import Memory, find_candidates, recall, remember
@@ -25,7 +25,7 @@ from valkey_bootstrap.planning.addressing import LOOPBACK
 from valkey_bootstrap.planning.configuration import empty_data_files
 from valkey_bootstrap.planning.sentinel_file import Lead
 from valkey_bootstrap.planning.text import listing, plural
-from valkey_bootstrap.reconcile.rules.lead import Candidates, choose_primary, sentinels_are_calm
+from valkey_bootstrap.reconcile.rules.lead import Candidates, choose_primary, sentinels_are_calm, unproven_replicas
 from valkey_bootstrap.reconcile.rules.replicated_views import servers_of
 from valkey_bootstrap.reconcile.rules.views import Silent, Views
 from valkey_bootstrap.runtimes.dialling import LocalVantage
@@ -137,6 +137,9 @@ async def _decide(group: Group, names: Collection[str], frozen: Collection[str])
     memory, candidates, views = await look()
     primary = choose_primary(candidates)
     awake_sentinels = [name for name in group.running_sentinels if name not in frozen]
+    if awake_sentinels or any(name in names for name in cluster.sentinels):
+        starting = [name for name in cluster.addresses if name in names]
+        _refuse_unproven(group, unproven_replicas(primary, candidates, starting), primary)
     if primary == memory.lead.primary:
         stays_away = primary not in names and primary not in candidates.answering
         if stays_away or sentinels_are_calm(primary, views, awake_sentinels):
@@ -148,6 +151,16 @@ async def _decide(group: Group, names: Collection[str], frozen: Collection[str])
         memory, candidates, _ = await look()
         primary = choose_primary(candidates)
     return _Decision(memory.next_lead(primary), candidates, awake_sentinels)
+
+
+def _refuse_unproven(group: Group, replicas: Sequence[str], primary: str) -> None:
+    if not replicas:
+        return
+    raise Conflict(
+        f"{primary} does not answer, so the Sentinels would promote {listing(replicas, 3)}, which may lack its writes",
+        code="data-loss",
+        hint=f"start all nodes together: {group.cluster.command('start')}; or leave all Sentinels stopped",
+    )
 
 
 def _warn_of_lost_files(group: Group, candidates: Candidates, primary: str) -> None:

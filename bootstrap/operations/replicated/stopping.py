@@ -36,12 +36,16 @@ def _running_sentinels(cluster: Managed) -> frozenset[str]:
 
 
 async def _note_primary(cluster: Managed, frozen: Collection[str], *, watched: bool) -> str:
-    """Return the server that leads, and note it if a user has promoted it. If it is `watched`, Sentinels note it."""
+    """Return the server that leads, and note it if that is new. If it is `watched`, only Sentinels raise the epoch."""
     running = cluster.running_servers
     async with cluster.clients() as clients:
         views = await clients.only(running.difference(frozen)).poll_patiently()
     memory = await recall(cluster)
     primary = choose_primary(await find_candidates(cluster, memory.lead.primary, views, running))
-    if primary != memory.lead.primary and not watched:
-        await remember(memory.next_lead(primary), cluster, running)
+    lead = memory.lead
+    if primary != lead.primary and not watched:
+        # A user has promoted it.
+        lead = memory.next_lead(primary)
+    if lead != memory.noted:
+        await remember(lead, cluster, running)
     return primary

@@ -74,6 +74,18 @@ def choose_primary(candidates: Candidates) -> str:  # noqa: PLR0911 - one for ea
     return max(candidates.written, key=lambda name: candidates.written[name])
 
 
+def unproven_replicas(primary: str, candidates: Candidates, starting: Collection[str]) -> list[str]:
+    """Return the servers that would run without their primary, and were not in sync with it when it was lost.
+
+    Sentinels promote such a replica, even an empty one, and prefer it to one whose link broke long ago. `starting` are
+    the servers that are started or thawed now.
+    """
+    if primary in candidates.answering or primary in starting:
+        return []
+    unsynced = [name for name, view in candidates.answering.items() if not view.synced]
+    return [*unsynced, *(name for name in starting if name not in candidates.answering)]
+
+
 def sentinels_are_calm(primary: str, views: Views, running: Collection[str]) -> bool:
     """Return whether a server is at work as the primary, and all `running` Sentinels watch it without a doubt.
 

@@ -111,6 +111,9 @@ def _without_damaged_primary(evidence: ReplicatedEvidence, name: str) -> tuple[N
     elif stopped:
         successor = stopped[0]
         commands = f"{evidence.for_nodes('start', [successor])}, then {evidence.command('failover', successor)}"
+        if evidence.answering_sentinels:
+            # `start` refuses to let them choose.
+            commands = f"{evidence.for_nodes('stop', list(evidence.answering_sentinels))}, then {commands}"
     elif fix:
         repair = f"give up the writes behind the damage: {fix}; if that fails, `reset` gives up all keys"
         return Direct(repair), Complete("start it again")
