@@ -11,10 +11,9 @@ import click
 
 from valkey_bootstrap.cli import options
 from valkey_bootstrap.cli.config_file import ConfigFile
-from valkey_bootstrap.cli.output import OutputOptions
 from valkey_bootstrap.cli.progress import show_warning
 from valkey_bootstrap.cli.verb import ClusterFrame, Frame, refuse_several, take_clusters
-from valkey_bootstrap.errors import UsageError
+from valkey_bootstrap.errors import Conflict, RuntimeUnavailable, UsageError
 from valkey_bootstrap.exports.client_access import make_client_access
 from valkey_bootstrap.exports.clients import CLIENTS, snippet
 from valkey_bootstrap.guard import is_secret_name
@@ -127,13 +126,13 @@ def export(client: Client, audience: Audience, kind: str, no_files: bool, **flag
     _refuse_other_formats(kind)
     if kind == "kubernetes":
         frame = Frame(flags)
-        name, text = _kubernetes_file(flags, frame.output)
+        name, text = _kubernetes_file(flags, frame)
         document = {"name": name, "kubernetes": text}
     elif kind == "compose":
         from valkey_bootstrap.exports.compose import compose_file
 
         frame = Frame(flags)
-        spec = _new_cluster(flags, frame.output, *_OF_FILES, "base_port")
+        spec = _new_cluster(flags, frame, *_OF_FILES, "base_port")
         text = compose_file(spec, audience, per_node=bool(flags["per_node"]))
         document = {"name": spec.name, "audience": audience, "compose": text}
     else:
@@ -194,7 +193,7 @@ def _refuse_other_formats(kind: str) -> None:
             raise UsageError(f"{flag} has no effect on a file for Kubernetes", hint=hint)
 
 
-def _new_cluster(flags: dict[str, Any], output: OutputOptions, *fields: str) -> ClusterSpec:
+def _new_cluster(flags: dict[str, Any], frame: Frame, *fields: str) -> ClusterSpec:
     """Return the cluster of a file. Only these `fields` of the flags and of ``--config`` count."""
     config: ConfigFile | None = flags["config"]
     names, default = take_clusters({**flags, "config": None})
@@ -204,23 +203,41 @@ def _new_cluster(flags: dict[str, Any], output: OutputOptions, *fields: str) -> 
     given["name"] = next(iter(names), default or None)
     if config is not None:
         given["config"] = config.only({"name", *fields})
-    spec, _ = options.read_spec(given, output)
+    spec, stated = options.read_spec(given, frame.output)
+    if names and "mode" not in stated:
+        frame.run(partial(_refuse_other_mode, spec.name, flags["runtime"], flags["state_root"]))
     return spec
 
 
-def _kubernetes_file(flags: dict[str, Any], output: OutputOptions) -> tuple[str, str]:
+async def _refuse_other_mode(name: str, runtime: str, state_root: str | None) -> None:
+    """A user who names a deployment without cluster mode hardly wants the file of a cluster."""
+    from valkey_bootstrap.runtimes import list_clusters
+
+    try:
+        inventory = await list_clusters(runtime, state_root=state_root, name=name)
+    except (RuntimeUnavailable, Conflict):
+        # The file needs neither an engine nor a record.
+        return
+    for each in inventory.found:
+        mode = each.record.discovery.mode
+        if mode != "cluster":
+            hint = f"add --mode {mode} and the other flags that it was created with; or --mode cluster"
+            raise UsageError(f'"{name}" exists with --mode {mode}, but only flags count for a file', hint=hint)
+
+
+def _kubernetes_file(flags: dict[str, Any], frame: Frame) -> tuple[str, str]:
     """Return the name of the new cluster, and its manifests."""
     from valkey_bootstrap.exports.kubernetes import Hosting, kubernetes_file
     from valkey_bootstrap.planning.build import build_plan
     from valkey_bootstrap.planning.site import Site
 
-    spec = _new_cluster(flags, output, *_OF_FILES, *_OF_SERVERS, "tls")
+    spec = _new_cluster(flags, frame, *_OF_FILES, *_OF_SERVERS, "tls")
     given = {name: flags[name] for name in _OF_HOSTING if flags[name] is not None}
     text = kubernetes_file(spec, Hosting(tuple(_same_flags(spec)), **given))
     for warning in build_plan(spec, replace(Site.assumed(spec), engine=None)).warnings:
-        show_warning(output, warning)
+        show_warning(frame.output, warning)
     for key in filter(is_secret_name, spec.settings):
-        show_warning(output, f"the file contains the value of {key}: keep it secret")
+        show_warning(frame.output, f"the file contains the value of {key}: keep it secret")
     return spec.name, text
 
 
