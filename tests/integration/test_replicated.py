@@ -287,3 +287,27 @@ def test_an_election_outlasts_the_files_of_the_sentinels(processes, noted_by):
     shutil.rmtree(processes.folder / sentinel)
     cluster.start()
     assert keys_everywhere(cluster) == {"late"}
+
+
+def test_users_with_which_sentinels_cannot_work_are_refused(processes, tmp_path):
+    (users := tmp_path / "users.acl").write_text("user default on >secret ~* resetchannels +@all\n")
+    (password := tmp_path / "password").write_text("secret")
+    creating = ("create", "--mode", "sentinel", "--replicas", 0, "--sentinels", 1, "--password-file", password)
+    assert "may not run SUBSCRIBE, PUBLISH" in processes.error(2, "locks-out", *creating, "--acl-file", users)
+    processes.ok(*creating)
+    assert "may not run SUBSCRIBE, PUBLISH" in processes.error(2, "locks-out", "set", "--acl-file", users)
+    processes.ok("status", "--exit-code")
+
+
+def test_hints_fit_the_mode(processes):
+    creating = ("create", "--mode", "sentinel", "--sentinels", 1)
+    assert "--sentinel-set" in processes.error(5, "server-bad-setting", *creating, "--sentinel-set", "foo=1")
+    assert "no automatic failover" in processes.stderr(*creating, "--set", "replica-priority=0")
+    assert "scale" not in processes.error(4, "spec-differs", *creating, "--replicas", 1)
+
+
+def test_export_does_not_pass_a_cluster_off_as_an_existing_deployment(command):
+    command.ok("create", "q", "--mode", "standalone", "--base-port", "auto")
+    for kind in ("compose", "kubernetes"):
+        assert '"q" exists with --mode standalone' in command.fails(2, "export", "q", "--format", kind)
+    assert "MODE: standalone" in command.ok("export", "q", "--format", "compose", "--mode", "standalone")

@@ -83,12 +83,14 @@ def refuse_differences(spec: ClusterSpec, record: Record, given: frozenset[str] 
 def _command_that_changes(spec: ClusterSpec, record: Record, differing: Mapping[str, tuple[Any, Any]]) -> str:
     """Return the command that gives an existing cluster the requested values, or "" if no single command does."""
     fields = set(differing)
+    if fields == {"settings"} and spec.settings:
+        return set_command(record.name, spec.settings)
+    if not record.discovery.has_slots:
+        return ""
     if fields <= {"nodes", "replicas"}:
         nodes = spec.nodes if "nodes" in fields else len(record.nodes)
         # `scale` alone would keep the number of replicas, which may be another one than a new cluster would have.
         return f"valkey-bootstrap scale {record.name} --nodes {nodes} --replicas {spec.replicas_each}"
-    if fields == {"settings"} and spec.settings:
-        return set_command(record.name, spec.settings)
     if fields in ({"image"}, {"server"}):
         (field,) = fields
         _, requested = differing[field]

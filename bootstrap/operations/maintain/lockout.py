@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from valkey_bootstrap.errors import UsageError
+from valkey_bootstrap.operations.replicated.permissions import SENTINEL_COMMANDS
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.deployment import Managed
 from valkey_bootstrap.reconcile.proof import PROOF_KEY
@@ -17,19 +18,26 @@ _TO_CHANGE = (
     "CLUSTER MEET host 1", "CLUSTER REPLICATE id", "CLUSTER FAILOVER", "CLUSTER FORGET id", "CLUSTER SETSLOT 0 STABLE",
     f"SET {PROOF_KEY} 1", f"MIGRATE host 1 {PROOF_KEY} 0 1", f"RESTORE-ASKING {PROOF_KEY} 0 value",
 )  # fmt: skip
-NEEDED_COMMANDS: tuple[Command, ...] = tuple(tuple(text.split()) for text in (*_OF_REPLICAS, *_TO_LOOK, *_TO_CHANGE))
-"""Examples of the commands that the cluster's own user runs. They are only checked, with `ACL DRYRUN`."""
+
+
+def needed_commands(cluster: Managed) -> list[Command]:
+    """Return examples of the commands that the cluster's own user runs. They are only checked, with `ACL DRYRUN`."""
+    commands: list[Command] = [tuple(text.split()) for text in (*_OF_REPLICAS, *_TO_LOOK, *_TO_CHANGE)]
+    if cluster.sentinels:
+        commands += SENTINEL_COMMANDS
+    return commands
 
 
 def refuse_lockout(cluster: Managed, user: str, trial: Trial, cause: str) -> None:
-    """Raise `UsageError` unless `user` can be the cluster's own one, with the rules of a trial of `NEEDED_COMMANDS`."""
+    """Raise `UsageError` unless `user` can be the cluster's own one, with the rules of a trial of `needed_commands`."""
     reason, hint = _login_fault(cluster, user, trial.users[user])
     if not reason and user in trial.forbidden:
         commands = list(dict.fromkeys(command[0] for command in trial.forbidden[user]))
         reason = f"may not run {listing(commands)}"
         hint = f"give it `{' '.join(ALL_PERMISSIONS)}`; {_other_user(cluster)}"
     if reason:
-        message = f"{cause} would lock out this tool and the replicas: their user {user} {reason}; nothing was changed"
+        victims = "this tool, the replicas or the Sentinels" if cluster.sentinels else "this tool and the replicas"
+        message = f"{cause} would lock out {victims}: their user {user} {reason}; nothing was changed"
         raise UsageError(message, code="locks-out", hint=hint)
 
 

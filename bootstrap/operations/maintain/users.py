@@ -17,7 +17,7 @@ from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.forming.plans import plan_again, plan_with, prepared
 from valkey_bootstrap.operations.lookup.find import find_node
 from valkey_bootstrap.operations.maintain.configure import warn_if_served
-from valkey_bootstrap.operations.maintain.lockout import NEEDED_COMMANDS, refuse_lockout
+from valkey_bootstrap.operations.maintain.lockout import needed_commands, refuse_lockout
 from valkey_bootstrap.operations.maintain.restart import RollingRestart
 from valkey_bootstrap.operations.observe.status import require_answers
 from valkey_bootstrap.operations.security.acl_file import bad_line, file_with, line_numbers, missing_users, named_users
@@ -195,7 +195,7 @@ async def _tried_users(
 ) -> Users:
     """Return users as servers list them. Raises `UsageError` if they cannot be used, with the `numbers` of lines."""
     node = running.names[0]
-    trial = await try_rules(node, running, written, {user: NEEDED_COMMANDS})
+    trial = await try_rules(node, running, written, {user: needed_commands(cluster)})
     for name, reason in trial.refused.items():
         if name not in numbers:
             raise UsageError(f"{node} refuses to try the users: {reason}", code="bad-acl-file")
@@ -315,5 +315,5 @@ async def _check_own_user(cluster: Managed, running: Clients, users: NodeUsers) 
     """Raise `UsageError` if the cluster's own user was changed by hand so that it must not last."""
     own = cluster.spec.user or DEFAULT_USER
     if own in users.changed:
-        trial = await try_rules(running.names[0], running, {own: users.present[own]}, {own: NEEDED_COMMANDS})
+        trial = await try_rules(running.names[0], running, {own: users.present[own]}, {own: needed_commands(cluster)})
         refuse_lockout(cluster, own, trial, "keeping the users")

@@ -14,6 +14,7 @@ from valkey_bootstrap.errors import Conflict, NodeFailed, UsageError
 from valkey_bootstrap.operations.replicated.freezes import end_freezes, frozen_nodes
 from valkey_bootstrap.operations.replicated.group import Group
 from valkey_bootstrap.operations.replicated.notes import Memory, find_candidates, recall, remember
+from valkey_bootstrap.operations.replicated.permissions import refuse_missing_permissions
 from valkey_bootstrap.operations.replicated.readiness import await_links
 from valkey_bootstrap.operations.replicated.roles import give_roles, start_sentinels
 from valkey_bootstrap.operations.servers.keeping_keys import refuse_deleted_files
@@ -234,6 +235,7 @@ async def _start_watching(group: Group, names: Sequence[str], lead: Lead, views:
         servers = servers_of(views)
         if lead.primary in servers:
             await _refuse_unreachable(group, lead.primary)
+            await refuse_missing_permissions(group, lead.primary)
             # A Sentinel would promote a replica that has no copy yet.
             await await_links(group, lead.primary, servers, tell)
         await start_sentinels(group, names, lead, tell)

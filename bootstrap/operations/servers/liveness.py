@@ -85,9 +85,10 @@ async def _death_error(
     message = f"{first.name} stopped unexpectedly"
     if cause != "died":
         message += f": {explanation}"
-    return NodeFailed(
-        message + about_others, code=f"server-{cause}", nodes=logs, hint=_death_hint(cause, plan, fresh=fresh)
-    )
+    hint = _death_hint(cause, plan, fresh=fresh)
+    if first.sentinel and cause == "bad-setting":
+        hint = "correct the setting that --sentinel-set gives"
+    return NodeFailed(message + about_others, code=f"server-{cause}", nodes=logs, hint=hint)
 
 
 def _death_hint(cause: str, plan: Plan, *, fresh: bool) -> str:
