@@ -59,7 +59,9 @@ ORPHANS = [replica("b", link="down", offset=9), replica("c", link="down", offset
         pytest.param("b", ORPHANS, {"written": WITHOUT_A}, id="only replicas have the keys"),
         pytest.param("b", ORPHANS, {"saves_every_write": False}, id="its snapshot is old"),
         pytest.param("a", [replica("b", link="down", synced=False)], {"saves_every_write": False}, id="never in sync"),
-        pytest.param("b", [], {"silent": ["b"], "written": WITHOUT_A}, id="a frozen replica has the keys"),
+        pytest.param("b", [], {"silent": ["b"], "saves_every_write": False}, id="a frozen replica has the keys"),
+        pytest.param("b", [], {"silent": ["b"], "written": {"c": 2.0}}, id="a frozen replica has no files"),
+        pytest.param("c", [], {"silent": ["b"], "written": WITHOUT_A}, id="a frozen replica is behind"),
     ],
 )
 def test_who_leads_if_a_is_noted(leader, answering, facts):

@@ -64,11 +64,12 @@ def choose_primary(candidates: Candidates) -> str:  # noqa: PLR0911 - one for ea
     if in_sync:
         return best_copy(in_sync, answering)
 
-    # Case 6: a frozen replica is as good, although it cannot say so.
-    if candidates.silent:
-        return candidates.silent[0]
+    # Case 6: a frozen replica has keys that its files lack.
+    for name in candidates.silent:
+        if not (candidates.saves_every_write and name in candidates.written):
+            return name
 
-    # Case 7: only files are left. Those of the noted primary count, or else those that were written last.
+    # Case 7: the files decide. Those of the noted primary count, or else those that were written last.
     if noted in candidates.written or not candidates.written:
         return noted
     return max(candidates.written, key=lambda name: candidates.written[name])
