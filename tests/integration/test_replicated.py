@@ -311,3 +311,22 @@ def test_export_does_not_pass_a_cluster_off_as_an_existing_deployment(command):
     for kind in ("compose", "kubernetes"):
         assert '"q" exists with --mode standalone' in command.fails(2, "export", "q", "--format", kind)
     assert "MODE: standalone" in command.ok("export", "q", "--format", "compose", "--mode", "standalone")
+
+
+def test_a_connected_client_fails_once_at_a_frozen_primary(processes):
+    cluster = blocking.create(**processes.spec(mode="standalone", replicas=1))
+    write(cluster, "kept")
+    with cluster.client(socket_timeout=3) as client:
+        assert client.get("kept") == b"1"
+        with cluster.frozen(key="kept"):
+            with pytest.raises(redis.TimeoutError):
+                client.get("kept")
+            assert client.get("kept") == b"1"
+
+
+async def test_a_closed_connection_is_no_silence(processes):
+    spec = processes.spec(mode="standalone")
+    async with valkey_bootstrap.cluster(**spec) as cluster, cluster._deployment.clients() as clients:
+        before = await clients.poll()
+        await cluster.call("CLIENT", "KILL", "TYPE", "normal")
+        assert await clients.poll() == before

@@ -49,6 +49,13 @@ class ReplicatedTopology:
         return [node.name for node in self.nodes if node.sentinel]
 
     async def poll(self, name: str, client: NodeClient) -> View:
+        view = await self._poll_once(name, client)
+        if isinstance(view, Silent) and view.code == "unreachable":
+            # With every change of a server's role, its connections are closed. A new one shows whether it is gone.
+            return await self._poll_once(name, client)
+        return view
+
+    async def _poll_once(self, name: str, client: NodeClient) -> View:
         try:
             if name in self._sentinels:
                 return await self._poll_sentinel(name, client)
