@@ -330,3 +330,13 @@ async def test_a_closed_connection_is_no_silence(processes):
         before = await clients.poll()
         await cluster.call("CLIENT", "KILL", "TYPE", "normal")
         assert await clients.poll() == before
+
+
+def test_a_promotion_by_hand_outlasts_a_kill(processes):
+    cluster = blocking.create(**processes.spec(mode="standalone", replicas=1))
+    cluster.kill(0, wait=False)
+    cluster.call("REPLICAOF", "NO", "ONE", which=1)
+    write(cluster, "late")
+    cluster.kill(1, wait=False)
+    cluster.heal()
+    assert keys_everywhere(cluster) == {"late"}

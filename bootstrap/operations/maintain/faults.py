@@ -103,6 +103,7 @@ async def cause(deployment: Deployment, request: FaultRequest, reporter: Reporte
             steering.refuse_without_successor(cluster, victims)
         if kind.loses_nodes:
             await _warn_of_settings(victims, lost_primaries, clients, reporter)
+            await steering.note_roles(cluster)
 
         names = listing(victims.names)
         successors: Mapping[str, str] = {}

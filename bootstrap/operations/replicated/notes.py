@@ -18,7 +18,7 @@ from valkey_bootstrap.operations.servers.lost_files import without_base
 from valkey_bootstrap.planning.configuration import SENTINEL_FILE, append_only_index, saves_every_write, snapshot_file
 from valkey_bootstrap.planning.sentinel_file import Lead, read_current_epoch, read_lead
 from valkey_bootstrap.reconcile.deployment import Managed
-from valkey_bootstrap.reconcile.rules.lead import Candidates
+from valkey_bootstrap.reconcile.rules.lead import Candidates, choose_primary
 from valkey_bootstrap.reconcile.rules.replicated_views import servers_of
 from valkey_bootstrap.reconcile.rules.views import Views
 from valkey_bootstrap.runtimes.json_types import check_types
@@ -74,6 +74,22 @@ def note_file(lead: Lead) -> dict[str, bytes]:
 async def remember(lead: Lead, cluster: Managed, servers: Iterable[str]) -> None:
     """Write the note into the folders of these servers, which have to exist."""
     await together(partial(cluster.runtime.put, cluster.name, name, note_file(lead)) for name in servers)
+
+
+async def note_primary(cluster: Managed, frozen: Collection[str], *, watched: bool) -> str:
+    """Return the server that leads, and note it if that is new. If it is `watched`, only Sentinels raise the epoch."""
+    running = cluster.running_servers
+    async with cluster.clients() as clients:
+        views = await clients.only(running.difference(frozen)).poll_patiently()
+    memory = await recall(cluster)
+    primary = choose_primary(await find_candidates(cluster, memory.lead.primary, views, running))
+    lead = memory.lead
+    if primary != lead.primary and not watched:
+        # A user has promoted it.
+        lead = memory.next_lead(primary)
+    if lead != memory.noted:
+        await remember(lead, cluster, running)
+    return primary
 
 
 async def find_candidates(cluster: Managed, noted: str, views: Views, running: Collection[str]) -> Candidates:

@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from functools import partial
 
 from valkey_bootstrap.concurrency import together
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.replicated.freezes import end_freezes, frozen_nodes
-from valkey_bootstrap.operations.replicated.notes import find_candidates, recall, remember
+from valkey_bootstrap.operations.replicated.notes import note_primary
 from valkey_bootstrap.operations.servers.stopping import stop_servers
 from valkey_bootstrap.reconcile.deployment import Managed
-from valkey_bootstrap.reconcile.rules.lead import choose_primary
 
 
 async def stop_group(cluster: Managed, running: Sequence[str], reporter: Reporter) -> tuple[str, ...]:
@@ -23,7 +22,7 @@ async def stop_group(cluster: Managed, running: Sequence[str], reporter: Reporte
 
     servers = [name for name in running if name in cluster.addresses]
     if servers:
-        primary = await _note_primary(cluster, frozen, watched=not set(sentinels) >= _running_sentinels(cluster))
+        primary = await note_primary(cluster, frozen, watched=not set(sentinels) >= _running_sentinels(cluster))
         # A primary waits until its replicas have all writes, and for ten seconds if one of them is frozen.
         killed = await end_freezes(cluster, frozen.intersection(servers), primary)
         await stop_servers(cluster, [name for name in servers if name == primary], reporter)
@@ -33,19 +32,3 @@ async def stop_group(cluster: Managed, running: Sequence[str], reporter: Reporte
 
 def _running_sentinels(cluster: Managed) -> frozenset[str]:
     return cluster.record.running.intersection(cluster.sentinels)
-
-
-async def _note_primary(cluster: Managed, frozen: Collection[str], *, watched: bool) -> str:
-    """Return the server that leads, and note it if that is new. If it is `watched`, only Sentinels raise the epoch."""
-    running = cluster.running_servers
-    async with cluster.clients() as clients:
-        views = await clients.only(running.difference(frozen)).poll_patiently()
-    memory = await recall(cluster)
-    primary = choose_primary(await find_candidates(cluster, memory.lead.primary, views, running))
-    lead = memory.lead
-    if primary != lead.primary and not watched:
-        # A user has promoted it.
-        lead = memory.next_lead(primary)
-    if lead != memory.noted:
-        await remember(lead, cluster, running)
-    return primary

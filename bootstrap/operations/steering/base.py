@@ -81,6 +81,9 @@ class Steering(Protocol):
     def refuse_without_successor(self, cluster: Managed, victims: Victims) -> None:
         """Raise `Conflict` unless a replica can take over from each primary among the victims of a fault."""
 
+    async def note_roles(self, cluster: Managed) -> None:
+        """Make sure that the present roles outlast a fault, whatever has changed them."""
+
     async def await_loss(
         self, kind: FaultKind, victims: Victims, phase: PhaseReporter, timeout: float
     ) -> Mapping[str, str]:

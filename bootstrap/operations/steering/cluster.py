@@ -101,6 +101,9 @@ class ClusterSteering:
         del cluster
         refuse_without_successor(victims.names, victims.all_views)
 
+    async def note_roles(self, cluster: Managed) -> None:
+        """Do nothing, since every node of a cluster keeps them in its `nodes.conf`."""
+
     async def await_loss(
         self, kind: FaultKind, victims: Victims, phase: PhaseReporter, timeout: float
     ) -> Mapping[str, str]:
