@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import json
 import os
-import shutil
 import signal
 import subprocess
 from collections.abc import Iterator
@@ -18,7 +18,20 @@ from tests.support.commands.real import Command
 from tests.support.commands.rigs import port_of
 from tests.support.engine.containers import Containers, ready_engine, remove
 from tests.support.needs import THOROUGH, find_server
-from tests.support.stored_clusters import FOLDER, KEYS, NAME, NEW_PASSWORD, PASSWORD, READER, SAVED, UPGRADE, restore
+from tests.support.stored_clusters import (
+    FOLDER,
+    KEYS,
+    MADE_IN,
+    NAME,
+    NEW_PASSWORD,
+    PASSWORD,
+    READER,
+    SAVED,
+    UPGRADE,
+    has_containers,
+    restore,
+    unpack,
+)
 from valkey_bootstrap import blocking
 from valkey_bootstrap.planning.configuration import CA_FILE, CERTIFICATE_FILE, KEY_FILE
 
@@ -30,8 +43,8 @@ def stored(*patterns: str, record_format: int = 1) -> pytest.MarkDecorator:
     found = []
     for archive in sorted(archive for pattern in patterns for archive in FOLDER.glob(f"{pattern}.*")):
         name = archive.name.partition(".")[0]
-        kind = name.partition("-")[2]
-        # Clusters of one kind use the same ports.
+        # Clusters of one kind use the same ports, and all containers the same names.
+        kind = "containers" if has_containers(archive) else name.partition("-")[2]
         marks = [pytest.mark.docker, pytest.mark.slow] if kind == "containers" else []
         marks.append(pytest.mark.xdist_group(f"stored-{kind}"))
         found.append(pytest.param((archive, record_format), id=name, marks=marks))
@@ -45,7 +58,7 @@ def cluster(request: pytest.FixtureRequest, command: Command) -> Iterator[Comman
     archive, record_format = request.param
     path = f"{Path(find_server('valkey-9.1')).parent}{os.pathsep}{os.environ['PATH']}"
     environment = {"VALKEY_BOOTSTRAP_NAME": NAME, "PATH": path}
-    if "containers" not in archive.name:
+    if not has_containers(archive):
         restore(archive, command.root, record_format=record_format)
         yield replace(command, environment=environment)
         return
@@ -67,11 +80,11 @@ def keys_of(cluster: Command | Containers, **login: str) -> dict[str, bytes]:
 
 
 def unpack_saved(release: str, folder: Path) -> Path:
-    shutil.unpack_archive(SAVED / f"{release}.tar.xz", folder, filter="data")
+    unpack(SAVED / f"{release}.tar.xz", folder)
     return folder
 
 
-@pytest.mark.sampled("6cdf782-plain", "f1dcc97-protected", "e9f1d8c-containers", "e9f1d8c-tls")
+@pytest.mark.sampled("6cdf782-plain", "f1dcc97-protected", "e9f1d8c-containers", "e9f1d8c-tls", "a099fa3-protected")
 @stored("*-plain", "*-protected", "*-containers", "*-tls", "*-acl-file")
 def test_a_cluster_of_an_earlier_version_opens_whole(cluster: Command | Containers) -> None:
     (listed,) = [each for each in cluster.json("list")["clusters"] if each["name"] == NAME]
@@ -118,7 +131,7 @@ def test_a_password_file_with_a_byte_order_mark_stays_right(cluster: Command, tm
     assert keys_of(cluster, password=f"\N{BYTE ORDER MARK}{PASSWORD}") == KEYS
 
 
-@stored("*-acl-file")
+@stored("*-acl-file", "*-seeded")
 def test_the_users_of_an_acl_file_stay(cluster: Command) -> None:
     cluster.ok("start")
     cluster.ok("add-node")
@@ -167,6 +180,7 @@ def test_an_interrupted_upgrade_is_finished_by_the_printed_command(cluster: Comm
     assert keys_of(cluster) == KEYS
 
 
+@pytest.mark.sampled("e9f1d8c")
 @stored("*-interrupted-upgrade")
 def test_serve_finishes_an_interrupted_upgrade(cluster: Command) -> None:
     with cluster.start("serve", NAME) as process:
@@ -180,13 +194,69 @@ def test_serve_finishes_an_interrupted_upgrade(cluster: Command) -> None:
             process.communicate(timeout=60)
 
 
-@stored("*-half-loaded")
+@stored("e9f1d8c-half-loaded")
 def test_half_loaded_data_is_known_and_completed(cluster: Command, tmp_path: Path) -> None:
     assert "not loaded completely" in cluster.json("status")["unfinished"]
     cluster.ok("create", "--from", unpack_saved("e9f1d8c", tmp_path / "saved"))
     assert cluster.json("wait")["unfinished"] is None
     assert cluster.json("status")["unfinished"] is None
     assert keys_of(cluster) == KEYS
+
+
+@stored("a099fa3-half-loaded")
+def test_half_loaded_commands_are_known_by_their_source_and_reset(cluster: Command, tmp_path: Path) -> None:
+    assert f"--from={MADE_IN / 'commands'}" in cluster.json("status")["unfinished"]
+    cluster.ok("reset", NAME, "--from", unpack_saved("a099fa3", tmp_path / "saved"))
+    assert cluster.json("status")["unfinished"] is None
+    assert keys_of(cluster) == KEYS
+
+
+@stored("*-seeded")
+def test_reset_loads_the_recorded_seed_data(cluster: Command) -> None:
+    cluster.ok("start")
+    cluster.ok("call", "SET", "key0", "other")
+    cluster.ok("reset", NAME)
+    assert keys_of(cluster) == KEYS
+
+
+def assert_whole_under(primary: str, status: dict, cluster: Command | Containers) -> None:
+    """Check a deployment without cluster mode: it has this primary, and both servers have all keys."""
+    assert (status["health"], status["faults"]) == ("ok", [])
+    assert [node["name"] for node in status["nodes"] if node["role"] == "primary"] == [primary]
+    assert keys_of(cluster) == KEYS
+    sizes = json.loads(cluster.ok("call", "--json", "DBSIZE"))
+    assert [node["reply"] for node in sizes["nodes"]] == [len(KEYS)] * 2
+
+
+@stored("*-standalone", "*-sentinel-failover")
+def test_the_promoted_replica_is_still_the_primary(cluster: Command) -> None:
+    """The files of the old primary have only half of the keys. They look newer, as they may in a copy."""
+    for file in (cluster.root / NAME / "stored0").rglob("*"):
+        file.touch()
+    assert_whole_under("stored1", cluster.json("start"), cluster)
+    assert_whole_under("stored0", cluster.json("failover", 0), cluster)
+    cluster.ok("delete")
+    cluster.assert_nothing_left()
+
+
+@stored("*-sentinel-auth")
+def test_sentinels_keep_their_credentials_certificates_and_primary_name(cluster: Command) -> None:
+    status = cluster.json("start")
+    assert_whole_under("stored0", status, cluster)
+    address = {"port": port_of(status["nodes"][-1]), "ssl": True, "ssl_ca_certs": status["tls"]["ca_file"]}
+    with redis.Redis(**address, password=PASSWORD) as sentinel:
+        assert sentinel.sentinel_master("jobs")["num-other-sentinels"] == 2
+    with redis.Redis(**address, retry=None) as sentinel, pytest.raises(redis.AuthenticationError):
+        sentinel.sentinel_master("jobs")
+
+
+@stored("*-sentinel-docker")
+def test_a_killed_primary_in_a_container_is_known_and_healed(cluster: Containers) -> None:
+    (fault,) = cluster.json("status")["faults"]
+    assert fault.startswith("stored0: stopped by `kill`")
+    assert_whole_under("stored0", cluster.json("heal"), cluster)
+    cluster.ok("delete")
+    cluster.assert_nothing_left()
 
 
 @pytest.mark.parametrize("release", sorted(path.name.partition(".")[0] for path in SAVED.iterdir()))

@@ -81,8 +81,9 @@ def test_the_flag_for_openshift_leaves_out_all_user_ids(command: Memory) -> None
     assert "--openshift" in text.splitlines()[1]
 
 
-def test_what_kubernetes_cannot_change_is_as_in_the_file_of_an_earlier_version(command: Memory) -> None:
-    old = (PROJECT / "tests/released/kubernetes/e9f1d8c.yaml").read_text()
+@pytest.mark.parametrize("file", sorted(PROJECT.glob("tests/released/kubernetes/*")), ids=lambda file: file.stem)
+def test_what_kubernetes_cannot_change_is_as_in_the_file_of_an_earlier_version(command: Memory, file) -> None:
+    old = file.read_text()
     _, _, *words, _, _ = shlex.split(old.splitlines()[1])
     new = command.ok(*words)
     assert objects(new, "Job") == objects(old, "Job")

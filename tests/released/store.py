@@ -30,7 +30,18 @@ from tests.support.certificates import CLIENT, SERVER, Owner
 from tests.support.commands.real import Command
 from tests.support.needs import find_server
 from tests.support.server_module import build_module
-from tests.support.stored_clusters import FOLDER, KEYS, MADE_IN, NAME, NEW_PASSWORD, PASSWORD, READER, SAVED, UPGRADE
+from tests.support.stored_clusters import (
+    FOLDER,
+    KEYS,
+    MADE_IN,
+    NAME,
+    NEW_PASSWORD,
+    PASSWORD,
+    READER,
+    SAVED,
+    SEED,
+    UPGRADE,
+)
 from tests.support.waiting import await_end, until
 
 ROOT = MADE_IN / "state"
@@ -40,6 +51,8 @@ MODULE = "/proc/self/cwd/../../../tiny.so"
 
 CENTURY = 36500
 """The days for which certificates of users are valid."""
+
+FIRST_HALF = dict(list(KEYS.items())[: len(KEYS) // 2])
 
 
 class Release:
@@ -78,6 +91,16 @@ class Release:
         with self.client(**login) as client:
             for key, value in KEYS.items():
                 client.set(key, value)
+
+    def write_to_primary(self, index: int, keys: dict[str, bytes], **login: Any) -> None:
+        """Write keys to a server without cluster mode, and wait for its connected replicas."""
+        with redis.Redis("127.0.0.1", self._port + index, **login) as client:
+            client.mset(keys)
+            client.wait(client.info("replication")["connected_slaves"], 20_000)
+
+    @property
+    def sentinel_port(self) -> int:
+        return self._port + 2
 
 
 def give(**files: str | bytes) -> None:
@@ -142,13 +165,12 @@ def interrupted_upgrade(release: Release) -> None:
 
 def half_loaded(release: Release) -> None:
     """The command is killed while it waits for a list that never comes."""
-    first_half = dict(list(KEYS.items())[: len(KEYS) // 2])
-    lines = [f"SET {key} {value.decode()}" for key, value in first_half.items()]
+    lines = [f"SET {key} {value.decode()}" for key, value in FIRST_HALF.items()]
     give(commands="\n".join([*lines, "BLPOP never 0", "SET late value"]))
     with release.killed_afterwards("create --nodes 2 --replicas 0 --from commands") as events:
         next(event for event in events if event.get("phase") == "run")
         with release.client() as client:
-            until(lambda: all(map(client.exists, first_half)))
+            until(lambda: all(map(client.exists, FIRST_HALF)))
 
 
 def _with_certificate(
@@ -185,6 +207,54 @@ def password_with_mark(release: Release) -> None:
     release.write_keys(password=f"\N{BYTE ORDER MARK}{PASSWORD}")
 
 
+def seeded(release: Release) -> None:
+    """The record names its seed data, and the users come from `set`."""
+    reader, password = READER
+    give(seed=SEED, users=f"user {reader} on >{password} ~* +@read\n")
+    release.run("create --nodes 2 --replicas 1 --generate-password --from seed")
+    release.run("set --acl-file users")
+
+
+def standalone(release: Release) -> None:
+    """Node 1 is the primary after a manual failover. Node 0 was stopped before the last writes."""
+    release.run("create --mode standalone --replicas 1")
+    release.write_to_primary(0, FIRST_HALF)
+    release.run("failover 1")
+    release.run("stop --node 0")
+    release.write_to_primary(1, KEYS)
+
+
+def _create_sentinels(release: Release, flags: str = "") -> None:
+    release.run(f"create --mode sentinel --replicas 1 --sentinel-port {release.sentinel_port} {flags}")
+
+
+def sentinel_auth(release: Release) -> None:
+    """See `tls` for how long the certificates are valid."""
+    give(password=PASSWORD)
+    _create_sentinels(release, "--tls --user app --password-file password --sentinel-auth --primary-name jobs")
+    tls = {"ssl": True, "ssl_ca_certs": ROOT / NAME / "secrets" / "ca.crt"}
+    release.write_to_primary(0, KEYS, username="app", password=PASSWORD, **tls)
+
+
+def sentinel_failover(release: Release) -> None:
+    """Node 0 has crashed. No command has run since, so only the Sentinels' files say that node 1 is the primary."""
+    _create_sentinels(release)
+    release.write_to_primary(0, FIRST_HALF)
+    with redis.Redis("127.0.0.1", release.sentinel_port) as sentinel:
+        old_port = sentinel.sentinel_master("mymaster")["port"]
+        Command(ROOT).server(f"{NAME}0").kill()
+        until(lambda: sentinel.sentinel_master("mymaster")["port"] != old_port)
+    release.write_to_primary(1, KEYS)
+
+
+def sentinel_docker(release: Release) -> None:
+    """Node 1 is the primary after `kill`, and that fault is still active."""
+    _create_sentinels(release, "--runtime docker --sentinels 1")
+    release.write_to_primary(0, FIRST_HALF)
+    release.run("kill 0 --runtime docker")
+    release.write_to_primary(1, KEYS)
+
+
 def saved(release: Release) -> None:
     """A folder of `save`, instead of a cluster."""
     release.run("create --nodes 3 --replicas 0")
@@ -209,6 +279,11 @@ KINDS: dict[str, tuple[Callable[[Release], None], int]] = {
     "saved": (saved, 19895),
     "lasting-fault": (lasting_fault, 19900),
     "tls-marked-key": (tls_marked_key, 19910),
+    "seeded": (seeded, 19912),
+    "standalone": (standalone, 19917),
+    "sentinel-auth": (sentinel_auth, 19920),
+    "sentinel-failover": (sentinel_failover, 19925),
+    "sentinel-docker": (sentinel_docker, 19930),
 }
 
 
@@ -221,7 +296,7 @@ def store(checkout: Path, kind: str) -> None:
             make(release)
             if kind == "saved":
                 shutil.make_archive(str(SAVED / release.commit), "xztar", MADE_IN / "saved")
-            elif kind == "containers":
+            elif kind in ("containers", "sentinel-docker"):
                 (FOLDER / f"{name}.json.xz").write_bytes(lzma.compress(json.dumps(_stopped_containers()).encode()))
             else:
                 _stop_processes()

@@ -21,7 +21,9 @@ ACCEPTED = tomllib.loads((HERE / "accepted.toml").read_text())
 
 
 def offered(release: str, part: str) -> Surface:
-    return parse((HERE / "offered" / release / f"{part}.txt").read_text())
+    """Return a part of a release's surface. It is empty if the release is older than that part."""
+    file = HERE / "offered" / release / f"{part}.txt"
+    return parse(file.read_text()) if file.exists() else {}
 
 
 def accepted(release: str, part: str, subject: str) -> set[str]:
@@ -31,6 +33,7 @@ def accepted(release: str, part: str, subject: str) -> set[str]:
 
 def broken(part: str) -> dict[str, list[str]]:
     """Return what no longer works as it did, by release and subject."""
+    assert any(offered(release, part) for release in RELEASES), f"no release has the part {part}"
     today = collect(PARTS[part](HERE.parents[1]))
     found = {}
     for release in RELEASES:
@@ -50,7 +53,7 @@ def server_on_the_path(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", str(Path(find_server("valkey-9.1")).parent), prepend=os.pathsep)
 
 
-@pytest.mark.parametrize("part", ["names", "flags", "plugin", "codes"])
+@pytest.mark.parametrize("part", ["names", "flags", "plugin", "action", "codes"])
 def test_what_the_source_offers(part):
     assert broken(part) == {}
 
@@ -64,6 +67,14 @@ def test_values_of_the_api(server_on_the_path):
 @pytest.mark.slow
 def test_results_of_commands(server_on_the_path):
     assert broken("results") == {}
+
+
+@pytest.mark.servers
+@pytest.mark.slow
+@pytest.mark.xdist_group("surface-modes")
+@pytest.mark.parametrize("mode", ["standalone", "sentinel"])
+def test_results_of_commands_without_cluster_mode(server_on_the_path, mode):
+    assert broken(mode) == {}
 
 
 @pytest.mark.servers

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import lzma
-import shutil
+import tarfile
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -26,6 +26,8 @@ MADE_IN = Path("/tmp/valkey-bootstrap")
 
 NAME = "stored"
 KEYS = {f"key{number}": b"%d" % number for number in range(20)}
+SEED = "".join(f"SET {key} {value.decode()}\n" for key, value in KEYS.items())
+"""The seed data that was at MADE_IN/seed."""
 
 PASSWORD = "first"
 NEW_PASSWORD = "second"
@@ -40,22 +42,35 @@ def restore(stored: Path, root: Path, *, record_format: int = 1) -> None:
     """Put a stored cluster back: below a state root, or into the engine.
 
     Args:
-        record_format: the number that its record gets.
+        record_format: the number that a record of format 1 gets.
     """
-    if ".tar" in stored.name:
-        _restore_folder(stored, root, record_format)
-    else:
+    if has_containers(stored):
         _restore_containers(stored, record_format)
+    else:
+        _restore_folder(stored, root, record_format)
+
+
+def has_containers(stored: Path) -> bool:
+    return ".tar" not in stored.suffixes
+
+
+def unpack(archive: Path, directory: Path) -> None:
+    with tarfile.open(archive) as opened:
+        # Python has extraction filters since 3.11.4, and warns without one since 3.12. Debian 12 has 3.11.2.
+        opened.extraction_filter = getattr(tarfile, "data_filter", None)
+        opened.extractall(directory)
 
 
 def _restore_folder(stored: Path, root: Path, record_format: int) -> None:
-    shutil.unpack_archive(stored, root, filter="data")
+    unpack(stored, root)
     record = root / NAME / "cluster.json"
     text = record.read_text().replace('version": 1', f'version": {record_format}')
     for version in UPGRADE:
         if (path := str(MADE_IN / version / "valkey-server")) in text:
             text = text.replace(path, find_server(version))
-    record.write_text(text)
+    seed = root.parent / "seed"
+    seed.write_text(SEED)
+    record.write_text(text.replace(str(MADE_IN / "seed"), str(seed)))
     build_module(root.parent)
 
 

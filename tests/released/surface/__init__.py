@@ -10,16 +10,19 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from . import codes, flags, names, plugin, results, values
+from . import action, codes, flags, modes, names, plugin, results, values
 from .words import Item
 
 PARTS: dict[str, Callable[[Path], Iterator[Item]]] = {
     "names": lambda _: names.describe(),
     "flags": lambda _: flags.describe(),
     "plugin": lambda _: plugin.describe(),
+    "action": action.describe,
     "codes": codes.describe,
     "values": lambda _: values.describe(),
     "results": lambda _: results.describe_processes(),
     "containers": lambda _: results.describe_containers(),
+    "standalone": lambda _: modes.describe("standalone"),
+    "sentinel": lambda _: modes.describe("sentinel"),
 }
 """Part of a surface -> the function that describes it. It gets the checkout of the version."""

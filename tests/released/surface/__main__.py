@@ -1,4 +1,4 @@
-"""Stores the surface of the installed version, one file for each part: python -m surface CHECKOUT FOLDER."""
+"""Stores the surface of the installed version, one file for each of its parts: python -m surface CHECKOUT FOLDER."""
 
 import sys
 from pathlib import Path
@@ -9,4 +9,6 @@ from .words import collect, render
 checkout, folder = map(Path, sys.argv[1:])
 folder.mkdir(exist_ok=True)
 for part, describe in PARTS.items():
-    (folder / f"{part}.txt").write_text(render(collect(describe(checkout))))
+    surface = collect(describe(checkout))
+    if surface:
+        (folder / f"{part}.txt").write_text(render(surface))

@@ -2,24 +2,26 @@
 
 from __future__ import annotations
 
+import gzip
 import shutil
 import socket
 import subprocess
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
 from .session import Session
 from .words import Item, literal
 
-# No other test uses the ports from 19950 to 19999.
+# No other test uses the ports from 19950 to 19959, and from 19970 to 19999.
 PORT = 19950
 RUN_PORT = 19970
 EXTERNAL_PORTS = (19980, 19981, 19982)
 UNUSED_PORT = 19989
 CONTAINER_PORT = 19990
+CONTAINER_SENTINEL_PORT = 19995
 
 NAME = "--name surface"
 CREATE = f"create {NAME} --nodes 6 --replicas 1 --base-port {PORT}"
@@ -29,15 +31,22 @@ def describe_processes() -> Iterator[Item]:
     with tempfile.TemporaryDirectory() as folder:
         session = Session(Path(folder), VALKEY_BOOTSTRAP_RUNTIME="process")
         try:
-            for story in (_create, _look, _configure, _move_data, _cause_faults, _stop_and_start, _reshape):
-                story(session)
+            _create(session)
+            _look(session)
+            _configure(session)
+            _move_data(session)
+            _cause_faults(session)
+            _stop_and_start(session)
+            _reshape(session)
+            _load_and_reset(session)
+            _set_users(session)
         finally:
             session.note_json(f"delete {NAME}")
         _form(session)
         _run(session)
         yield from session.results
         yield from session.events
-        yield from _default_plan(session)
+        yield from default_plan(session)
 
 
 def describe_containers() -> Iterator[Item]:
@@ -52,12 +61,17 @@ def describe_containers() -> Iterator[Item]:
                 session.note_json(f"heal {name}")
         finally:
             session.note_json(f"delete {name}")
+        ports = f"--base-port {CONTAINER_PORT} --sentinel-port {CONTAINER_SENTINEL_PORT}"
+        try:
+            session.note_json(f"create {name} --mode sentinel --replicas 0 --sentinels 1 {ports}", case="Sentinel")
+        finally:
+            session.run(f"delete {name}")
         yield from session.results
 
 
-def _default_plan(session: Session) -> Iterator[Item]:
-    """Describe the cluster that a user gets without any flag. Its values are defaults that no signature shows."""
-    plan = Session(session.folder).note_json("create --dry-run")
+def default_plan(session: Session, flags: str = "") -> Iterator[Item]:
+    """Describe the cluster that a user gets without further flags: defaults that no signature shows."""
+    plan = Session(session.folder).note_json(f"create --dry-run {flags}")
     yield "default plan", f"name={plan['name']} runtime={plan['runtime']}"
     for node in plan["nodes"]:
         subject = f"default plan, {node['name']}"
@@ -88,6 +102,7 @@ def _look(session: Session) -> None:
     session.note_json(f"doctor {NAME}")
     session.note_json(f"call {NAME} PING")
     session.note_json(f"call {NAME} NONSENSE", case="refused")
+    session.note_json(f"delete {NAME} --dry-run", case="dry run")
     session.note_json(f"export {NAME}")
     session.note_json("export --format compose", case="compose")
     session.note_json("export --format kubernetes --single-machine", case="kubernetes")
@@ -102,6 +117,7 @@ def _configure(session: Session) -> None:
     rebuilt.chmod(0o755)
     session.note_json(f"upgrade {NAME} --server {rebuilt} --dry-run", case="dry run")
     session.note_json(f"upgrade {NAME} --server {server}")
+    session.note_json(f"set {NAME} maxmemory=64mb tcp-backlog=400 --dry-run", case="dry run")
     session.note_json(f"set {NAME} maxmemory=64mb")
     session.note_json(f"set {NAME} nonsense=1", case="refused")
     session.run(f"call {NAME} --node 0 CONFIG SET slowlog-max-len 7")
@@ -116,6 +132,38 @@ def _move_data(session: Session) -> None:
     session.note_json(f"save {NAME} saved", case="folder has files")
     session.note_json(f"load {NAME} saved")
     session.note_json(f"load {NAME} missing.rdb", case="no source")
+
+
+def _load_and_reset(session: Session) -> None:
+    if not session.knows("reset"):
+        return  # these forms of `load` came with it
+    (session.folder / "failing.txt").write_text("SET key value\nINCR key\n")
+    (session.folder / "packed.gz").write_bytes(gzip.compress(b"SET key value\n"))
+    session.note_json("load surface packed.gz", case="cluster as a word, and gzip")
+    session.note_json(f"load {NAME} saved commands.txt --dry-run", case="dry run")
+    session.note_json(f"load {NAME} failing.txt --keep-going", case="keep going")
+    with _external_servers(session.folder, EXTERNAL_PORTS[:1], "--repl-diskless-sync-delay 0"):
+        session.note_json(f"load {NAME} redis://127.0.0.1:{EXTERNAL_PORTS[0]}/0", case="URL")
+    session.note_json("reset", case="no name")
+    session.note_json("reset surface --from missing.rdb", case="no source")
+    session.note_json("reset surface --from saved --dry-run", case="dry run")
+    session.note_json("reset surface --from saved", case="other data")
+    session.note_json("reset surface --empty", case="empty")
+    session.note_json("reset surface")
+
+
+def _set_users(session: Session) -> None:
+    if not session.knows("set --keep-users"):
+        return
+    (session.folder / "users.acl").write_text("user reader on >secret ~* +@read\n")
+    (session.folder / "off.acl").write_text("user default off\n")
+    session.note_json("set surface --acl-file users.acl --dry-run", case="users in a dry run")
+    session.note_json("set surface --acl-file users.acl", case="users")
+    session.note_json("set surface --acl-file off.acl", case="own user disabled")
+    session.run(f"call {NAME} --node 0 ACL SETUSER manual on nopass")
+    session.note_json("set surface", case="list of users")
+    session.note_json("set surface --keep-users --node 0", case="keep users")
+    session.note_json("set surface --unset maxmemory", case="unset")
 
 
 def _cause_faults(session: Session) -> None:
@@ -149,6 +197,7 @@ def _reshape(session: Session) -> None:
 def _stop_and_start(session: Session) -> None:
     if not session.knows("stop"):
         return
+    session.note_json(f"restart {NAME} --dry-run", case="dry run")
     session.note_json(f"restart {NAME} --node 4")
     session.note_json(f"stop {NAME} --node 4", case="one node")
     session.note_json(f"doctor {NAME}", case="stopped node")
@@ -162,19 +211,19 @@ def _stop_and_start(session: Session) -> None:
 def _form(session: Session) -> None:
     servers = " ".join(f"127.0.0.1:{port}" for port in EXTERNAL_PORTS)
     session.note_json(f"form {servers} --replicas 0 --dry-run", case="dry run")
-    with _external_servers(session.folder):
+    with _external_servers(session.folder, EXTERNAL_PORTS, "--cluster-enabled yes"):
         session.note_json(f"form {servers} --replicas 0")
         session.note_json(f"status {servers}", case="external servers")
 
 
 @contextmanager
-def _external_servers(folder: Path) -> Iterator[None]:
+def _external_servers(folder: Path, ports: Sequence[int], flags: str) -> Iterator[None]:
     servers = []
-    for port in EXTERNAL_PORTS:
-        settings = f"--port {port} --bind 127.0.0.1 --cluster-enabled yes --cluster-config-file {port}.conf"
+    for port in ports:
+        settings = f"--port {port} --bind 127.0.0.1 --cluster-config-file {port}.conf {flags}"
         servers.append(subprocess.Popen(["valkey-server", *settings.split()], cwd=folder, stdout=subprocess.DEVNULL))
     try:
-        for port in EXTERNAL_PORTS:
+        for port in ports:
             _await_port(port)
         yield
     finally:

@@ -18,12 +18,16 @@ from .words import PACKAGE, Item
 
 COMPARED_BY_VALUE = {
     "format_version", "code", "exit_code", "health", "serving", "runtime", "created", "changed", "kind",
-    "nodes[].role", "changes[].action", "findings[].cause", "findings[].level",
+    "nodes[].role", "changes[].action", "findings[].cause", "findings[].level", "mode", "clusters[].mode",
+    "primary_name", "dry_run",
 }  # fmt: skip
 """The fields whose values scripts compare. Of the others, the type counts."""
 
 BY_CHANCE = {"phases[].waited_for"}
 """The fields that are null if the servers are fast."""
+
+UNSTABLE_VALUE = re.compile(r"(?m)(?<=^VALKEY_BOOTSTRAP_RUN=).*")
+"""The manual promises only that `run` sets this environment variable."""
 
 
 def run_command(argv: list[str], *, env: dict[str, str], timeout: float) -> subprocess.CompletedProcess[str]:
@@ -70,10 +74,10 @@ class Session:
         done = self.run(f"{verb} --output json --progress json {rest}")
         subject = f"{verb}, {case}" if case else verb
         document = json.loads(done.stdout or "{}")
-        self._note(subject, f"exit={done.returncode}", *_fields(document))
+        self.note(subject, f"exit={done.returncode}", *_fields(document))
         for event in map(json.loads, done.stderr.splitlines()):
             if event["event"] == "error":
-                self._note(subject, f"error={event['code']}")
+                self.note(subject, f"error={event['code']}")
             self.events += [(f"event {event['event']}", field) for field in _fields(event) if "=" not in field]
         return document
 
@@ -82,12 +86,12 @@ class Session:
         if not self.knows(line):
             return
         done = self.run(line)
-        output = done.stdout.replace(str(self.folder), "FOLDER")
+        output = UNSTABLE_VALUE.sub("...", done.stdout).replace(str(self.folder), "FOLDER")
         lines = [each for each in output.splitlines() if each.partition("=")[0] not in self._environment]
         words = [each for each in lines if re.match(r"VALKEY_|[^=]*$", each)]
-        self._note(f"{line.split(maxsplit=1)[0]}, {case}", f"exit={done.returncode}", *words)
+        self.note(f"{line.split(maxsplit=1)[0]}, {case}", f"exit={done.returncode}", *words)
 
-    def _note(self, subject: str, *words: str) -> None:
+    def note(self, subject: str, *words: str) -> None:
         self.results += [(subject, word) for word in words]
 
 

@@ -12,10 +12,14 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
+import redis
+
 from .words import PACKAGE, Item, literal, succeeds
 
 BASE_PORT = 19940
 """No other test uses the ports from here to 19949."""
+
+SENTINEL_PORT = 19946
 
 ABILITIES: Mapping[str, Callable[[Any], bool]] = {
     "hash": lambda value: hash(value) == hash(copy.deepcopy(value)),
@@ -28,18 +32,49 @@ ABILITIES: Mapping[str, Callable[[Any], bool]] = {
 
 KINDS = (bool, int, float, str, tuple, list, frozenset, Mapping)
 
-OPAQUE = {"deployment", "evidence", "kept", "sources", "told", "views"}
+OPAQUE = {
+    "deployment", "discovery", "evidence", "kept", "needs", "program", "sources", "state", "told", "views",
+}  # fmt: skip
 """Members that belong to the inside of the package. That they exist is all that is compared."""
+
+PRIVATE = {
+    "build", "handed_out", "is_same", "loading", "named", "optional_settings", "snapshot_format", "state", "stopped",
+    "unprotected",
+}  # fmt: skip
+"""Undocumented members of classes that are not exported. They are not compared at all."""
 
 
 def describe() -> Iterator[Item]:
     with tempfile.TemporaryDirectory() as folder:
         for name, value in _examples(Path(folder)).items():
             yield from _describe(value, name)
+        if hasattr(import_module(PACKAGE).ClusterSpec(), "mode"):  # since a099fa3
+            yield from _describe_mode(Path(folder), "standalone")
+            yield from _describe_mode(Path(folder), "sentinel", sentinel_port=SENTINEL_PORT)
     # These are defaults that no signature shows.
     node = import_module(PACKAGE).plan().nodes[0]
     yield "default server", f"image={node.container.image}"
     yield from (("default server", f"{name}={literal(value)}") for name, value in node.settings)
+
+
+def _describe_mode(directory: Path, mode: str, **fields: Any) -> Iterator[Item]:
+    """Describe what the handle tells clients in a mode, and the mode's default number of servers."""
+    package = import_module(PACKAGE)
+    subject = f"mode {mode}"
+    yield subject, f"nodes={dataclasses.replace(package.ClusterSpec(), mode=mode).nodes}"
+    where = {"runtime": "process", "state_root": str(directory / "state"), "base_port": BASE_PORT}
+    with package.blocking.cluster(name="shop", mode=mode, replicas=1, login="secret", **where, **fields) as cluster:
+        yield subject, f"mode={cluster.mode} primary_name={cluster.primary_name}"
+        yield subject, f"names={','.join(node.name for node in cluster.nodes)}"
+        yield subject, f"endpoints={','.join(map(str, cluster.endpoints()))}"
+        yield subject, f"primary={cluster.status().primary.name}"
+        for name, value in cluster.connection_kwargs().items():
+            if isinstance(value, dict):
+                yield subject, f"kwargs.{name}:dict"
+            else:
+                yield subject, f"kwargs.{name}={literal(value)}"
+        with cluster.client() as client:
+            yield subject, f"client.is_Redis={isinstance(client, redis.Redis)} client.ping={client.ping()}"
 
 
 def _examples(folder: Path) -> dict[str, object]:
@@ -80,13 +115,14 @@ def _describe(value: Any, path: str) -> Iterator[Item]:
         for item in value:
             yield from _describe(item, f"{path}[]")
         return
-    if not type(value).__module__.startswith(PACKAGE) or isinstance(value, Enum | frozenset | Mapping):
+    if not type(value).__module__.startswith(PACKAGE) or isinstance(value, Enum | int | frozenset | Mapping):
         return
     # Classes that are not public may get other names, so the way to them names them.
-    subject = _public_name(type(value)) or path
+    public_name = _public_name(type(value))
+    subject = public_name or path
     yield from ((subject, name) for name, ability in ABILITIES.items() if succeeds(ability, value))
     for name in dir(value):
-        if name.startswith("_"):
+        if name.startswith("_") or (name in PRIVATE and not public_name):
             continue
         member = getattr(value, name)
         yield subject, f".{name}"
