@@ -1,0 +1,56 @@
+"""`scripts/test` succeeds only if pytest has run and passed. The programs that it calls are stand-ins here."""
+
+import shutil
+import subprocess
+
+import pytest
+
+from tests.support.paths import PROJECT
+
+MISSING = "exit 127"
+
+
+@pytest.fixture
+def run_script(tmp_path):
+    """Run `scripts/test quick`. The arguments are programs, each with its shell code."""
+    scripts = tmp_path / "scripts"
+    programs = tmp_path / "venv" / "bin"
+    scripts.mkdir()
+    programs.mkdir(parents=True)
+    shutil.copy(PROJECT / "scripts" / "test", scripts)
+    (scripts / "_venv").write_text("root=$PWD venv=$PWD/venv; ensure_venv() { :; }")
+    (scripts / "lint").symlink_to(programs / "lint")
+
+    def run(**codes):
+        for name, code in {"lint": "true", "pytest": 'echo pytest "$@"', **codes}.items():
+            (programs / name).write_text(f"#!/bin/sh\n{code}\n")
+            (programs / name).chmod(0o755)
+        command = ["bash", "scripts/test", "quick"]
+        return subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=60, check=False)
+
+    return run
+
+
+def test_cores_are_counted_without_nproc(run_script):
+    done = run_script(nproc=MISSING, getconf="echo 4")
+    assert (done.returncode, done.stderr) == (0, "")
+    assert done.stdout.startswith("pytest --numprocesses 10 ")
+
+
+@pytest.mark.parametrize("codes", [{"nproc": MISSING, "getconf": MISSING}, {"nproc": "echo 2 cores"}])
+def test_a_run_that_never_reaches_pytest_fails(run_script, codes):
+    done = run_script(**codes)
+    assert done.stdout == ""
+    assert done.returncode != 0
+
+
+@pytest.mark.parametrize("code", [pytest.ExitCode.TESTS_FAILED, pytest.ExitCode.NO_TESTS_COLLECTED])
+def test_the_exit_code_is_that_of_pytest(run_script, code):
+    assert run_script(pytest=f"exit {code.value}").returncode == code
+
+
+def test_findings_of_the_linters_fail_a_run_whose_tests_pass(run_script):
+    done = run_script(lint="echo line too long; exit 1")
+    assert done.returncode == 1
+    assert done.stdout.startswith("pytest ")
+    assert "line too long" in done.stderr
