@@ -233,7 +233,9 @@ def test_workflows_are_valid() -> None:
 
 def test_actions_have_a_version() -> None:
     used = {step["uses"] for job in WORKFLOW["jobs"].values() for step in job["steps"] if "uses" in step}
-    assert used == {"actions/checkout@v6", "actions/setup-python@v6", "OWNER/valkey-bootstrap@main"}
+    # `scripts/release.py names` writes the repository into both files.
+    (documented,) = set(re.findall(r"uses: (\S+@main)", (PROJECT / "docs" / "automation.md").read_text()))
+    assert used == {"actions/checkout@v6", "actions/setup-python@v6", documented}
 
 
 @pytest.mark.thorough
