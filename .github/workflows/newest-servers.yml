@@ -1,4 +1,4 @@
-# Runs the life of a cluster on the newest official images, which may be newer than any server of the other tests.
+# Runs the usual commands in all three modes on the newest official images, which the other tests may not know yet.
 name: newest servers
 on:
   workflow_dispatch:

@@ -5,6 +5,7 @@
 
 import os
 import re
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from itertools import permutations
@@ -80,13 +81,26 @@ def describe_keys(port):
     return found
 
 
+every_server = pytest.mark.parametrize("server", [*ALL_VERSIONS, *(["image"] if IMAGE else [])])
+
+
+@contextmanager
+def created(server, root, *flags):
+    """Provide a rig with a new deployment of this server."""
+    runtime, version = "process", server
+    if server == "image":
+        runtime, version = "docker", "valkey-9.1"
+        flags = (*flags, "--image", IMAGE)
+    with opened(runtime, root, version) as rig:
+        rig.ok(*flags)
+        yield rig
+
+
 @pytest.mark.slow
 @pytest.mark.thorough
-@pytest.mark.parametrize("server", [*ALL_VERSIONS, *(["image"] if IMAGE else [])])
+@every_server
 def test_a_life_of_a_cluster(tmp_path, server):
-    runtime, version = ("docker", "valkey-9.1") if server == "image" else ("process", server)
-    with opened(runtime, tmp_path / "state", version) as rig:
-        rig.ok("--nodes", 1, *(("--image", IMAGE) if server == "image" else ()))
+    with created(server, tmp_path / "state", "--nodes", 1) as rig:
         (port,) = rig.ports()
         keys = write_all_types(port)
         assert "warning" not in rig.stderr("save", tmp_path / "backup")
@@ -105,6 +119,39 @@ def test_a_life_of_a_cluster(tmp_path, server):
         rig.ok("scale", "--nodes", 1, "--replicas", 0)
         assert rig.kept()
         assert describe_keys(port).items() >= keys.items()
+
+
+@pytest.mark.slow
+@pytest.mark.thorough
+@every_server
+@pytest.mark.parametrize("mode", ["standalone", "sentinel"])
+def test_a_life_of_a_primary_with_a_replica(tmp_path, mode, server):
+    with created(server, tmp_path / "state", "--mode", mode, "--replicas", 1) as rig:
+        first, second, *_sentinels = rig.ports()
+        keys = write_all_types(first)
+
+        def assert_primary_with_all_keys(port):
+            assert ask(port, "INFO", "replication")["role"] == "master"
+            assert describe_keys(port) == keys
+
+        assert "warning" not in rig.stderr("save", tmp_path / "backup")
+        rig.ok("reset", rig.name)
+        assert ask(first, "DBSIZE") == 0
+        rig.ok("load", tmp_path / "backup")
+        assert rig.json("set", "tcp-backlog=400", "maxmemory=1gb")["by_hand"] == {}
+        assert_primary_with_all_keys(first)
+
+        for fault in ("kill", "freeze"):
+            rig.ok(fault, 0)
+            assert_primary_with_all_keys(second)
+            rig.ok("heal")
+            assert_primary_with_all_keys(first)
+
+        rig.ok("failover", 1)
+        rig.ok("stop")
+        rig.ok("start")
+        assert_primary_with_all_keys(second)
+        assert rig.json("doctor")["findings"] == []
 
 
 @pytest.mark.thorough
