@@ -13,17 +13,40 @@ from hatchling import build
 
 from tests.support.paths import PROJECT
 
+GENERATED = shutil.ignore_patterns("__pycache__", "node_modules")
 
-def test_a_wheel_from_the_source_distribution_has_the_whole_package(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.chdir(PROJECT)
-    source = build.build_sdist(str(tmp_path))
-    subprocess.run(["tar", "--extract", "--file", source], cwd=tmp_path, check=True)
-    monkeypatch.chdir(tmp_path / source.removesuffix(".tar.gz"))
+
+@pytest.fixture
+def windows_clone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """The working directory: what a wheel is built from, with a text file in the place of the symlink."""
+    clone = tmp_path / "clone"
+    for name in ("bootstrap", "scripts"):
+        shutil.copytree(PROJECT / name, clone / name, ignore=GENERATED)
+    for name in ("pyproject.toml", "README.md", "LICENSE"):
+        shutil.copy(PROJECT / name, clone)
+    (clone / "valkey_bootstrap").write_text("bootstrap")
+    monkeypatch.chdir(clone)
+    return clone
+
+
+def unpacked_sdist(directory: Path) -> Path:
+    """Build the source distribution of the working directory, and unpack it."""
+    name = build.build_sdist(str(directory))
+    subprocess.run(["tar", "--extract", "--file", name], cwd=directory, check=True)
+    return directory / name.removesuffix(".tar.gz")
+
+
+@pytest.mark.parametrize("through_sdist", [False, True], ids=["directly", "through the sdist"])
+@pytest.mark.parametrize("symlinks", [True, False], ids=["with symlinks", "without symlinks"])
+def test_a_wheel_has_the_whole_package(symlinks, through_sdist, windows_clone, tmp_path, monkeypatch) -> None:
+    if symlinks:
+        monkeypatch.chdir(PROJECT)
+    if through_sdist:
+        monkeypatch.chdir(unpacked_sdist(tmp_path))
     wheel = tmp_path / build.build_wheel(str(tmp_path))
-    package = {str(path.relative_to(PROJECT)) for path in (PROJECT / "valkey_bootstrap").rglob("*.py")}
-    packed = {name for name in ZipFile(wheel).namelist() if name.endswith(".py")}
+    source = windows_clone / "bootstrap"
+    package = {f"valkey_bootstrap/{path.relative_to(source)}" for path in source.rglob("*") if path.is_file()}
+    packed = {name for name in ZipFile(wheel).namelist() if ".dist-info/" not in name}
     assert packed == package | {"bootstrap/__init__.py", "bootstrap/__main__.py", "pytest_valkey_bootstrap.py"}
     # Python imports from a wheel, too.
     monkeypatch.setenv("PYTHONPATH", str(wheel))
@@ -32,13 +55,23 @@ def test_a_wheel_from_the_source_distribution_has_the_whole_package(
     assert done.stdout == f"valkey-bootstrap {wheel.name.split('-')[1]}\n"
 
 
-def test_scripts_refuse_a_checkout_without_links(tmp_path: Path) -> None:
-    (tmp_path / "scripts").mkdir()
-    script = shutil.copy(PROJECT / "scripts" / "_venv", tmp_path / "scripts")
-    # Git for Windows writes the target of a link into a text file.
-    (tmp_path / "valkey_bootstrap").write_text("bootstrap")
+def test_the_sdist_has_the_lock_files_and_the_manual_and_no_symlink(tmp_path, monkeypatch) -> None:
+    monkeypatch.chdir(PROJECT)
+    sdist = unpacked_sdist(tmp_path)
+    needed = [*PROJECT.glob("requirements*.lock"), *PROJECT.glob("docs/*.md")]
+    assert [path for path in needed if not (sdist / path.relative_to(PROJECT)).exists()] == []
+    assert [path for path in sdist.rglob("*") if path.is_symlink() or path.name == "node_modules"] == []
+
+
+def test_an_editable_install_without_the_symlink_is_refused(windows_clone: Path, tmp_path: Path) -> None:
+    with pytest.raises(SystemExit, match="hint: install without --editable"):
+        build.build_editable(str(tmp_path))
+
+
+def test_scripts_refuse_a_checkout_without_links(windows_clone: Path) -> None:
+    script = windows_clone / "scripts" / "_venv"
     command = ["bash", "-c", '. "$1" && install_venv', "bash", script]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 1
     assert "hint: on Windows, clone the repository inside WSL 2" in done.stderr
-    assert not (tmp_path / ".venv").exists()
+    assert not (windows_clone / ".venv").exists()
