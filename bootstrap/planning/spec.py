@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from copy import copy, deepcopy
 from dataclasses import dataclass, field, fields, replace
-from typing import Literal, NamedTuple, TypedDict, cast, get_args
+from typing import Literal, NamedTuple, Self, TypedDict, cast, get_args
 
 from valkey_bootstrap.errors import Problem, SpecError
 from valkey_bootstrap.planning.field_values import (
@@ -76,6 +77,10 @@ AudienceChoice = Literal["auto", "both", "host", "network"]
 
 class _Unstated(int):
     """A number of nodes that the user did not give. It follows from the mode, also after `dataclasses.replace`."""
+
+    def __deepcopy__(self, memo: dict[int, object]) -> int:
+        # `dataclasses.asdict` and `astuple` copy their values like this. Serializers such as PyYAML refuse a subclass.
+        return int(self)
 
 
 _CLUSTER_NODES = _Unstated(6)
@@ -233,6 +238,14 @@ class ClusterSpec:
             object.__setattr__(self, "sentinel_settings", {**self.sentinel_settings})
         if isinstance(self.nodes, _Unstated):
             object.__setattr__(self, "nodes", _unstated_nodes(self.mode, self.replicas))
+
+    def __deepcopy__(self, memo: dict[int, object]) -> Self:
+        # `nodes` is not copied, so that it still follows from the mode in the copy: see `_Unstated`.
+        copied = copy(self)
+        for each in fields(self):
+            if each.name != "nodes":
+                object.__setattr__(copied, each.name, deepcopy(getattr(self, each.name), memo))
+        return copied
 
     @property
     def discovery(self) -> Discovery:

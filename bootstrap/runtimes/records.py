@@ -72,7 +72,6 @@ def identity(spec: ClusterSpec) -> dict[str, Any]:
     fields = asdict(spec)
     for name in ("runtime", "pull", "state_root", "min_primaries", "insecure"):
         del fields[name]
-    fields["nodes"] = int(spec.nodes)
     fields["zones"] = list(spec.zones)
     fields["modules"] = list(spec.modules)
     fields["extra_replica_of"] = [str(ref) for ref in spec.extra_replica_of]

@@ -1,10 +1,12 @@
 """Specifications, plans and records of plain servers, replicas and Sentinels."""
 
+import copy
 import json
 import pickle
-from dataclasses import replace
+from dataclasses import asdict, astuple, replace
 
 import pytest
+import yaml
 
 from valkey_bootstrap import ClusterSpec, PortTaken, Site, SpecError, UsageError, plan
 from valkey_bootstrap.operations.state.table import ONLY_FOR_CLUSTERS, TABLE, refuse_in_mode
@@ -180,3 +182,25 @@ def test_each_row_of_the_table_works_in_every_mode_or_is_refused(row):
         else:
             refuse_in_mode(row, "shop", mode)
     assert TABLE.keys() >= ONLY_FOR_CLUSTERS
+
+
+@pytest.mark.parametrize(("mode", "nodes"), [("cluster", 6), ("standalone", 1), ("sentinel", 3)])
+def test_the_fields_of_a_specification_are_plain_values(mode, nodes):
+    spec = ClusterSpec(mode=mode)
+    stored = yaml.safe_load(yaml.safe_dump(asdict(spec)))
+    assert stored["nodes"] == nodes
+    assert ClusterSpec(**stored) == spec
+    assert yaml.safe_load(yaml.safe_dump(astuple(spec)))[1] == nodes
+
+
+@pytest.mark.parametrize("make_copy", [copy.copy, copy.deepcopy, replace])
+def test_the_default_number_of_nodes_follows_the_mode_in_a_copy(make_copy):
+    assert replace(make_copy(ClusterSpec()), mode="standalone").nodes == 1
+    assert replace(make_copy(ClusterSpec(nodes=6)), mode="standalone").nodes == 6
+
+
+def test_a_deep_copy_of_a_specification_has_its_own_settings():
+    spec = ClusterSpec(settings={"maxmemory": "8mb"})
+    copied = copy.deepcopy(spec)
+    assert copied == spec
+    assert copied.settings is not spec.settings
