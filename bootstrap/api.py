@@ -515,6 +515,7 @@ class Cluster(Handle):
         *,
         from_: Source | Sequence[Source] | None = None,
         from_login: Credentials | str | None = None,
+        allow_eviction: bool = False,
         timeout: float = 60.0,
         observer: Observer | None = None,
     ) -> None:
@@ -532,6 +533,7 @@ class Cluster(Handle):
         Args:
             from_: other data, for this call; ``()`` for none. It is read and checked before a key is deleted.
             from_login: the password of servers among `from_`, or `Credentials`.
+            allow_eviction: see `load`. A cluster that was created with it does not need it here.
             timeout: seconds until the cluster must be ready.
             observer: called with every event.
 
@@ -547,7 +549,9 @@ class Cluster(Handle):
         plan = self._first.plan if self._first else None
         sources = self._first_sources(from_login) if from_ is None else sources_of(from_, from_login)
         reporter = Reporter(self.name, observer)
-        self._deployment = await reset(self._deployment, plan, reporter, timeout=timeout, sources=sources)
+        self._deployment = await reset(
+            self._deployment, plan, reporter, timeout=timeout, sources=sources, allow_eviction=allow_eviction
+        )
         self.created = self._first
 
     def _first_sources(self, login: Credentials | str | None) -> Sources | None:
@@ -792,6 +796,7 @@ class Cluster(Handle):
         *sources: Source,
         replace: bool = False,
         keep_going: bool = False,
+        allow_eviction: bool = False,
         login: Credentials | str | None = None,
         timeout: float = 60.0,
         observer: Observer | None = None,
@@ -805,6 +810,7 @@ class Cluster(Handle):
                 clusters, or files of commands. Files may be packed with gzip.
             replace: overwrite keys and function libraries that exist.
             keep_going: run all commands, also after one has failed. Warnings name those lines; an error follows.
+            allow_eviction: let the servers evict keys if the data exceeds `maxmemory`. Otherwise that is an error.
             login: the password of the servers among the sources, or `Credentials`.
             timeout: seconds that a server may take to answer.
             observer: called with every event.
@@ -819,7 +825,7 @@ class Cluster(Handle):
         found = sources_of(sources, login)
         if found is None:
             raise UsageError("no source is given")
-        how = LoadOptions(timeout, replace=replace, keep_going=keep_going)
+        how = LoadOptions(timeout, replace=replace, keep_going=keep_going, allow_eviction=allow_eviction)
         return await load(self._deployment, found, Reporter(self.name, observer), how)
 
     async def kill(self, *nodes: str | int, **how: Unpack[FaultOptions]) -> Fault:

@@ -55,6 +55,10 @@ class ConfigFile:
             warnings = (*warnings, f"these fields of `{self.path}` have no effect here: {listing(others, 20)}")
         return ConfigFile(self.path, fields, None, warnings)
 
+    def allows_eviction(self) -> bool:
+        """Return the field `allow_eviction`. Raises `SpecError` if it is no boolean."""
+        return parse_spec({"allow_eviction": self.fields.get("allow_eviction", False)}).allow_eviction
+
     def whereabouts(self) -> ClusterSpec:
         """Return a specification with only the name and the runtime of the file.
 

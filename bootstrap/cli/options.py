@@ -179,6 +179,7 @@ def spec_options(
             help="Data for the new cluster: a folder of `save`, a dump.rdb, HOST:PORT or the URL of a running server"
             " or cluster, a file of commands, or - for standard input. Repeatable.",
         ),
+        eviction_option("Let the servers evict keys if the data of --from exceeds maxmemory, also at every `reset`."),
         source_login_options,
         sentinel_options,
         _option(
@@ -389,6 +390,11 @@ def source_login_options(function: F) -> F:
         _option("--from-tls-cert", field="from_tls_cert", help="Client certificate, if it asks for one.", **file),
         _option("--from-tls-key", field="from_tls_key", help="Private key of that certificate.", **file),
     )(function)
+
+
+def eviction_option(text: str = "Let the servers evict keys if the data exceeds maxmemory.") -> Callable[[F], F]:
+    """Add ``--allow-eviction`` to a command that loads data. `text` is its help."""
+    return _option("--allow-eviction", field="allow_eviction", is_flag=True, default=None, help=text)
 
 
 def timeout_option(text: str = "Give up after this many seconds.") -> Callable[[F], F]:

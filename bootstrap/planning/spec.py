@@ -85,7 +85,7 @@ class _Unstated(int):
 
 _CLUSTER_NODES = _Unstated(6)
 
-BOOLEAN_FIELDS = ("publish", "insecure", "ephemeral", "tls", "sentinel_auth")
+BOOLEAN_FIELDS = ("publish", "insecure", "ephemeral", "tls", "sentinel_auth", "allow_eviction")
 LIST_FIELDS = ("extra_replica_of", "zones", "modules")
 
 SENTINEL_FIELDS = ("sentinels", "quorum", "sentinel_port", "primary_name", "sentinel_settings", "sentinel_auth")
@@ -127,6 +127,7 @@ class SpecFields(TypedDict, total=False):
     primary_name: str | None
     sentinel_settings: Mapping[str, str]
     sentinel_auth: bool
+    allow_eviction: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -178,7 +179,7 @@ class ClusterSpec:
         settings: further server settings, as in the server's configuration file.
         state_root: the folder that holds the clusters of the process runtime; ``None`` takes the user's state folder.
         mode: ``cluster``; ``standalone`` for one plain primary, by default without replicas; or ``sentinel`` for such a
-            primary under Sentinels, by default with 2 replicas. The remaining fields are only for the last one.
+            primary under Sentinels, by default with 2 replicas. The next six fields are only for the last one.
         sentinels: the number of Sentinels; ``None`` takes 3.
         quorum: how many of them must miss the primary before a failover; ``None`` takes the majority.
         sentinel_port: the port of the first Sentinel, with the same meaning as `base_port`. ``None`` takes 26379 or the
@@ -186,6 +187,8 @@ class ClusterSpec:
         primary_name: the name by which clients ask the Sentinels for the primary; ``None`` takes ``mymaster``.
         sentinel_settings: further settings of the Sentinels, such as ``down-after-milliseconds``.
         sentinel_auth: let the Sentinels ask for the password, too. Usually only the servers do.
+        allow_eviction: let the servers evict keys while seed data is loaded, at the creation and at every reset.
+            Otherwise an eviction is an error.
     """
 
     name: str = "valkey"
@@ -220,6 +223,7 @@ class ClusterSpec:
     primary_name: str | None = None
     sentinel_settings: Mapping[str, str] = field(default_factory=dict)
     sentinel_auth: bool = False
+    allow_eviction: bool = False
 
     def __post_init__(self) -> None:
         # Copy lists and dicts, so that a caller cannot change the frozen specification through them. A value of a wrong

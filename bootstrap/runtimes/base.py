@@ -73,6 +73,7 @@ class Record:
         programs: node name -> the program that its server runs, or ran last. See `program_of` for the other nodes.
         sources: the full names of the sources that the cluster was created from. None if they are not known, since an
             older version wrote the record.
+        allow_eviction: see `ClusterSpec`. It is not in `spec`, where older versions would refuse it.
     """
 
     name: str
@@ -96,6 +97,7 @@ class Record:
     state: StoredState = field(default_factory=StoredState, repr=False)
     programs: Mapping[str, ServerInfo] = field(default_factory=dict, repr=False, compare=False)
     sources: tuple[str, ...] | None = field(default=None, repr=False)
+    allow_eviction: bool = field(default=False, repr=False)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "running", NodeNames(self.running))

@@ -67,10 +67,10 @@ OPEN: Mapping[str, tuple[Any, ...]] = {
 def identity(spec: ClusterSpec) -> dict[str, Any]:
     """Return the fields of a specification that describe the cluster itself, in the form in which they are recorded.
 
-    Fields that say where the cluster runs, or that matter only while it is created, are left out.
+    Fields that say where the cluster runs, or that matter only while it is created or seeded, are left out.
     """
     fields = asdict(spec)
-    for name in ("runtime", "pull", "state_root", "min_primaries", "insecure"):
+    for name in ("runtime", "pull", "state_root", "min_primaries", "insecure", "allow_eviction"):
         del fields[name]
     fields["zones"] = list(spec.zones)
     fields["modules"] = list(spec.modules)
@@ -94,7 +94,7 @@ def spec_of(record: Record) -> ClusterSpec:
     allows open ports without a password, and `base_port`. After nodes were added, there may be too few ports above the
     first one for all of them.
     """
-    return parse_spec({**record.spec, "insecure": True, "base_port": None})
+    return parse_spec({**record.spec, "insecure": True, "base_port": None, "allow_eviction": record.allow_eviction})
 
 
 def differences(spec: ClusterSpec, record: Record, given: Collection[str] | None = None) -> dict[str, tuple[Any, Any]]:
@@ -178,6 +178,7 @@ def dump_record(plan: Plan, *, created_at: str, owner: dict[str, Any], state: St
         underway=plan.underway,
         state=state or StoredState(),
         sources=plan.sources,
+        allow_eviction=plan.spec.allow_eviction,
     )
     return record_text(record)
 
@@ -237,6 +238,8 @@ def record_text(record: Record) -> str:
     }
     if record.sources is not None:
         document["sources"] = record.sources
+    if record.allow_eviction:
+        document["allow_eviction"] = True
     if record.state != StoredState():
         document["state"] = state_document(record.state)
     return json.dumps(document, indent=2) + "\n"
@@ -319,6 +322,7 @@ def _read_record(document: Mapping[str, Any], runtime: str, folder: str) -> Reco
         underway=_unfinished_change(underway),
         state=load_state(document["state"]) if "state" in document else StoredState(),
         sources=_sources(document.get("sources")),
+        allow_eviction=document.get("allow_eviction") is True,
     )
 
 

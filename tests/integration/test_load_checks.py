@@ -73,7 +73,7 @@ def library(answer):
 
 def test_a_key_that_is_evicted_during_a_load_is_an_error_and_an_earlier_one_is_not(cluster, port, source):
     source.write_bytes(snapshot(Entry("a")))
-    with pytest.raises(NodeFailed, match=r"arrived: 1 key had to give way to `maxmemory`$") as caught:
+    with pytest.raises(NodeFailed, match=r"arrived: the servers evicted 1 key to stay below `maxmemory`$") as caught:
         cluster.load(source, observer=after_the_keys(lambda: evict_a_key(port)))
     assert caught.value.code == "keys-missing"
     assert cluster.load(source, replace=True).keys == 1
@@ -89,13 +89,14 @@ def test_a_key_that_is_evicted_during_a_load_is_an_error_and_an_earlier_one_is_n
     ],
     ids=["number", "type", "new expiry", "lost expiry"],
 )
-def test_keys_are_compared_with_their_source(cluster, port, source, changes, reason):
+@pytest.mark.parametrize("allow_eviction", [False, True])
+def test_keys_are_compared_with_their_source(cluster, port, source, changes, reason, allow_eviction):
     def change():
         for line in changes:
             ask(port, *line.split())
 
     with pytest.raises(NodeFailed, match=reason) as caught:
-        cluster.load(source, observer=after_the_keys(change))
+        cluster.load(source, allow_eviction=allow_eviction, observer=after_the_keys(change))
     assert caught.value.code == "keys-missing"
 
 

@@ -203,6 +203,6 @@ def test_a_new_cluster_gets_commands_many_at_once_and_evictions_are_an_error(pro
     assert processes.ask("valkey0", "INFO", "stats")["total_reads_processed"] < 500
     processes.ok("set", "maxmemory=8mb", "maxmemory-policy=allkeys-lru", "appendonly=no")
     large = script(*(f"SET k{number} {'x' * 10_000}" for number in range(1000)))
-    assert "had to give way to `maxmemory`" in processes.error(5, "keys-missing", "load", large)
+    assert "keys to stay below `maxmemory`" in processes.error(5, "keys-missing", "load", large)
     large.write_text(large.read_text() + "SET s x\nINCR s\n")
-    assert "had to give way to `maxmemory`" in processes.error(5, "refused", "load", large)
+    assert "keys to stay below `maxmemory`" in processes.error(5, "refused", "load", large)

@@ -60,6 +60,7 @@ def _take_folder(flags: dict[str, Any]) -> str:
 @options.cluster_option
 @click.option("--replace", is_flag=True, help="Overwrite keys and function libraries that exist.")
 @click.option("--keep-going", is_flag=True, help="Run all commands, name those that failed, and then exit with 5.")
+@options.eviction_option()
 @click.option("--dry-run", is_flag=True, help="Only check the sources, and print what would be loaded.")
 @options.source_login_options
 @options.login_options
@@ -79,6 +80,7 @@ def load(sources: Sequence[str], replace: bool, keep_going: bool, dry_run: bool,
     The first word counts as CLUSTER only if it is the name of one, and of no file. Otherwise use -c.
     """
     login = options.take_source_login(flags)
+    allow_eviction = bool(flags.pop("allow_eviction"))
     if len(sources) > 1 and _is_cluster(sources[0], flags):
         flags["words"], sources = sources[:1], sources[1:]
     frame = ClusterFrame(flags)
@@ -94,7 +96,13 @@ def load(sources: Sequence[str], replace: bool, keep_going: bool, dry_run: bool,
         return
     done = frame.on_cluster(
         lambda cluster: cluster.load(
-            *sources, replace=replace, keep_going=keep_going, login=login, timeout=timeout, observer=frame.progress
+            *sources,
+            replace=replace,
+            keep_going=keep_going,
+            allow_eviction=allow_eviction,
+            login=login,
+            timeout=timeout,
+            observer=frame.progress,
         )
     )
     told = []

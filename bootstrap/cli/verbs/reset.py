@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     help="Load this data instead, this time. A SOURCE is the same as for `load`. Repeatable.",
 )  # fmt: skip
 @click.option("--empty", is_flag=True, help="Load no data.")
+@options.eviction_option()
 @click.option("--dry-run", is_flag=True, help="Only check the sources, and print what would be deleted and loaded.")
 @options.source_login_options
 @options.timeout_option()
@@ -46,6 +47,9 @@ def reset(given: tuple[str, ...], empty: bool, dry_run: bool, timeout: float, **
         raise UsageError("--from and --empty cannot be combined", hint="give only one of them")
     config: ConfigFile | None = flags["config"]
     login = options.take_source_login(flags)
+    allow_eviction = flags.pop("allow_eviction")
+    if allow_eviction is None:
+        allow_eviction = config is not None and config.allows_eviction()
     frame = ClusterFrame(flags)
     _require_name(frame.query.clusters, frame.query.name)
 
@@ -69,7 +73,14 @@ def reset(given: tuple[str, ...], empty: bool, dry_run: bool, timeout: float, **
 
     async def work(deployment: Deployment) -> tuple[str, Sequence[str]]:
         sources = await read_sources(deployment)
-        await operation.reset(deployment, None, frame.reporter(deployment), timeout=timeout, sources=sources)
+        await operation.reset(
+            deployment,
+            None,
+            frame.reporter(deployment),
+            timeout=timeout,
+            sources=sources,
+            allow_eviction=allow_eviction,
+        )
         return deployment.discovery.title, sources.places if sources else ()
 
     name = frame.query.name

@@ -261,6 +261,9 @@ class _Creation:
         data = await self._missing_data(plan, fresh=fresh, half_loaded=half_loaded)
         if data is not None:
             deadline.begin_again()  # the time for reading the data does not count
+            if spec.allow_eviction:
+                # The plan of an unfinished creation has the recorded value, which may be why it is unfinished.
+                plan = replace(plan, spec=replace(plan.spec, allow_eviction=True))
         return _Decided(plan, record, fresh, old_secrets, secrets, data)
 
     async def _missing_data(self, plan: Plan, *, fresh: bool, half_loaded: bool) -> Data | None:
@@ -298,7 +301,7 @@ class _Creation:
             return plan
         has_other_sources = plan.sources not in (None, record.sources)
         # An orphan loses its owner: the user wants to keep it, and `delete --orphans` must not delete it.
-        if record.orphan or has_other_sources:
+        if record.orphan or has_other_sources or plan.spec.allow_eviction != record.allow_eviction:
             await self.runtime.amend(plan)
         return plan
 
@@ -345,7 +348,12 @@ class _Creation:
             return
         from valkey_bootstrap.operations.transfer.load import LoadOptions, fill
 
-        how = LoadOptions(self.options.timeout, disposable=decided.new and not self.options.retain, first_data=True)
+        how = LoadOptions(
+            self.options.timeout,
+            allow_eviction=decided.plan.spec.allow_eviction,
+            disposable=decided.new and not self.options.retain,
+            first_data=True,
+        )
         await fill(change.cluster, decided.data, self.reporter, how)
         self.options.sources.was_loaded = True
         if decided.fresh:

@@ -45,7 +45,13 @@ FOLLOW_MILLISECONDS = 1500
 
 
 async def reset(
-    deployment: Deployment, plan: Plan | None, reporter: Reporter, *, timeout: float, sources: Sources | None = None
+    deployment: Deployment,
+    plan: Plan | None,
+    reporter: Reporter,
+    *,
+    timeout: float,
+    sources: Sources | None = None,
+    allow_eviction: bool = False,
 ) -> Deployment:
     """Make a cluster what its plan says: all servers run, all nodes have their planned roles, and no data is left.
 
@@ -53,7 +59,8 @@ async def reset(
     new cluster, and get new node ids. Nodes that were added are removed with their data, and removed ones are created
     again, also if that change was interrupted. Without `plan`, the record counts.
 
-    `sources` are read and checked before anything is deleted, and loaded at the end.
+    `sources` are read and checked before anything is deleted, and loaded at the end. The servers may evict their keys
+    with `allow_eviction`, or if the cluster was created with it.
     """
     cluster = managed(deployment, "delete their data")
     deadline = Deadline.after(timeout)
@@ -69,7 +76,7 @@ async def reset(
         async with cluster.all_clients() as clients:
             await _empty_and_repair(cluster, plan, clients, reporter, deadline)
         if sources is not None:
-            await _load(cluster, plan, sources, reporter, timeout)
+            await _load(cluster, plan, sources, reporter, timeout, allow_eviction=allow_eviction)
         if change.stored.loading is not None:
             await change.record(replace(change.stored, loading=None))
     return cluster
@@ -138,13 +145,18 @@ async def _check_sources(change: Change[Managed], sources: Sources, timeout: flo
             await finish_anyway(stop_again, reporter, until=f"{name} has stopped again")
 
 
-async def _load(cluster: Managed, plan: Plan, sources: Sources, reporter: Reporter, timeout: float) -> None:
+async def _load(
+    cluster: Managed, plan: Plan, sources: Sources, reporter: Reporter, timeout: float, *, allow_eviction: bool
+) -> None:
     from valkey_bootstrap.operations.transfer.load import LoadOptions, fill
 
     emptied = plan.layout if sources.was_loaded else None
     data = await sources.read(reporter, timeout)
+    options = LoadOptions(
+        timeout, allow_eviction=allow_eviction or cluster.record.allow_eviction, disposable=True, emptied=emptied
+    )
     try:
-        await fill(cluster, data, reporter, LoadOptions(timeout, disposable=True, emptied=emptied))
+        await fill(cluster, data, reporter, options)
     except NodeFailed as error:
         error.hint = f"the keys from before the reset are deleted; {error.hint}"
         raise

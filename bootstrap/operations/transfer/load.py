@@ -34,7 +34,7 @@ from valkey_bootstrap.operations.transfer.permissions import (
     not_permitted,
 )
 from valkey_bootstrap.operations.transfer.primaries import Primaries
-from valkey_bootstrap.operations.transfer.proof import Evictions
+from valkey_bootstrap.operations.transfer.proof import Evictions, describe_evictions
 from valkey_bootstrap.operations.transfer.restore import load_functions, restore_keys
 from valkey_bootstrap.operations.transfer.run_script import ScriptRun, spans_text
 from valkey_bootstrap.operations.transfer.save import slot_owners
@@ -63,6 +63,7 @@ class Loaded:
         expired: how many were not, because their time was over.
         functions: how many function libraries the snapshots have.
         commands: how many commands of text files were run.
+        evicted: how many keys the servers evicted meanwhile, with `allow_eviction`. That includes older keys.
     """
 
     keys: int = 0
@@ -70,6 +71,7 @@ class Loaded:
     expired: int = 0
     functions: int = 0
     commands: int = 0
+    evicted: int = 0
 
     def as_dict(self) -> dict[str, Any]:
         """Return the JSON form."""
@@ -84,6 +86,7 @@ class LoadOptions:
         timeout: seconds that a server may take to answer.
         replace: overwrite keys and function libraries that exist.
         keep_going: run all lines of scripts, also after one has failed.
+        allow_eviction: evicted keys cause a warning instead of an error.
         disposable: the cluster is removed or emptied if this fails. So it does not matter which lines have run.
         first_data: the data is that of a new cluster, which is only ready when all of it is loaded at once.
         emptied: the layout of a cluster that was just emptied, and has taken this data before. That needs no checks.
@@ -92,6 +95,7 @@ class LoadOptions:
     timeout: float
     replace: bool = False
     keep_going: bool = False
+    allow_eviction: bool = False
     disposable: bool = False
     first_data: bool = False
     emptied: Layout | None = None
@@ -102,6 +106,9 @@ async def load(deployment: Deployment, sources: Sources, reporter: Reporter, opt
     async with changing(deployment, await _intent(sources), reporter) as change:
         data = await _read_fitting(change.cluster, sources, reporter, options.timeout)
         result = await fill(change.cluster, data, reporter, options)
+        if result.evicted:
+            # `fill` has reported these. They may have emptied a shard, which the user has allowed.
+            change.key_proof = None
         await change.note_data_loaded()
     return result
 
@@ -169,6 +176,8 @@ async def fill(cluster: Deployment, data: Data, reporter: Reporter, options: Loa
         if has_large_values(data) and cluster.discovery.has_slots:
             await stack.enter_async_context(without_failovers(cluster, clients, reporter))
         await filling.load(data)
+        if filling.result.evicted:
+            reporter.warn(describe_evictions(filling.result.evicted))
         for name in await _wait_for_replicas(primaries, shards):
             reporter.warn(f"the replicas of {name} are still copying the data: {cluster.command('wait')}")
     if filling.failed_lines:
@@ -273,7 +282,7 @@ class _Filling:
             else:
                 await self._run_script(part, sequel)
                 if evictions is not None:
-                    await evictions.refuse_new_ones()
+                    await self._check_evictions(evictions)
         except NodeFailed as error:
             if evictions is not None and error.code == "refused":
                 await evictions.warn_of_new_ones(self.reporter)
@@ -282,6 +291,12 @@ class _Filling:
             if isinstance(part, Snapshots) and sequel.has_run_commands:
                 self._say_how_to_go_on("loading", sequel.load_again)
             raise
+
+    async def _check_evictions(self, evictions: Evictions) -> None:
+        if self.options.allow_eviction:
+            self.result.evicted += await evictions.count_new_ones()
+        else:
+            await evictions.refuse_new_ones()
 
     def _say_how_to_go_on(self, interrupted: str, advice: str) -> None:
         """A new cluster needs no such advice: it is removed, or `status` names the command that completes it."""
@@ -296,8 +311,8 @@ class _Filling:
             sent = await restore_keys(self.primaries, part.files, phase, replace=replace)
             self.result.functions += await load_functions(self.primaries, part.files, replace=replace)
             if evictions is not None:
-                await evictions.refuse_new_ones()
-                await sent.proof.check()
+                await sent.proof.check(evictions)
+                await self._check_evictions(evictions)
             phase.done_title = f"Loaded {plural(sent.written, 'key')}"
             if sent.expired:
                 phase.done_title += f"; {sent.expired} had expired"

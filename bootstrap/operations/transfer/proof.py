@@ -3,6 +3,8 @@
 1. No primary has evicted a key meanwhile. This also holds for files of commands.
 2. Each database has at least as many keys as were sent to it, and cannot have expired.
 3. A sample of the written keys has the types and the expiry times of the source.
+
+If the user allows evictions, they are only counted. Once a key was evicted, 2 and 3 cannot hold, and are not checked.
 """
 
 from __future__ import annotations
@@ -65,11 +67,14 @@ class Evictions:
         stats = {name: parse_info(reply.decode()) for name, (reply,) in replies.items() if isinstance(reply, bytes)}
         return cls(primaries, {name: int(each.get("evicted_keys", 0)) for name, each in stats.items()})
 
-    async def refuse_new_ones(self) -> None:
+    async def count_new_ones(self) -> int:
         now = (await self.count(self.primaries)).before
-        evicted = sum(max(0, count - self.before.get(name, count)) for name, count in now.items())
+        return sum(max(0, count - self.before.get(name, count)) for name, count in now.items())
+
+    async def refuse_new_ones(self) -> None:
+        evicted = await self.count_new_ones()
         if evicted:
-            raise _keys_missing([f"{plural(evicted, 'key')} had to give way to `maxmemory`"])
+            raise _keys_missing([describe_evictions(evicted)], hint="raise `maxmemory` or pass --allow-eviction")
 
     async def warn_of_new_ones(self, reporter: Reporter) -> None:
         """Do what `refuse_new_ones` does, after another error."""
@@ -79,9 +84,12 @@ class Evictions:
             reporter.warn(error.message)
 
 
-def _keys_missing(problems: Sequence[str]) -> NodeFailed:
+def describe_evictions(count: int) -> str:
+    return f"the servers evicted {plural(count, 'key')} to stay below `maxmemory`"
+
+
+def _keys_missing(problems: Sequence[str], *, hint: str) -> NodeFailed:
     message = f"not all data has arrived: {'; '.join(problems[:_SHOWN_PROBLEMS])}"
-    hint = "if clients changed keys meanwhile, that is the cause; otherwise give the cluster more memory"
     return NodeFailed(message, code="keys-missing", hint=hint)
 
 
@@ -119,14 +127,16 @@ class Proof:
     def add_samples(self, database: int, written: Sequence[Sent]) -> None:
         self._samples += (_Sample(database, *key) for key in written)
 
-    async def check(self) -> None:
-        """Raise `NodeFailed` unless the numbers of keys and the samples are right."""
+    async def check(self, evictions: Evictions) -> None:
+        """Raise `NodeFailed` unless the numbers of keys and the samples are right, or evictions explain them."""
         views = answering_nodes(await self._primaries.clients.poll_patiently())
         soon = (time.time() + _CLOCK_MARGIN_SECONDS) * 1000
         problems = self._check_key_counts(list(views.values()), soon)
         problems += await self._check_samples(soon)
-        if problems:
-            raise _keys_missing(problems)
+        # Evictions are counted last, since the commands of this check can cause some.
+        if problems and not await evictions.count_new_ones():
+            hint = "if clients changed keys meanwhile, that is the cause; otherwise give the cluster more memory"
+            raise _keys_missing(problems, hint=hint)
 
     def _check_key_counts(self, views: Sequence[NodeView], soon: float) -> list[str]:
         """Describe the databases that have too few keys. Keys that expire before `soon` may be missing."""
