@@ -102,6 +102,19 @@ def test_sources_run_in_the_order_typed(cluster, ports, script, tmp_path):
     assert key_count(ports) == 0
 
 
+def test_create_and_reset_report_the_keys_of_a_snapshot_that_they_skip(processes, script, tmp_path):
+    dump = tmp_path / "dump.rdb"
+    dump.write_bytes(snapshot(Entry("a"), Entry("b")))
+    commands = script("APPEND a !")
+    warning = f"warning: skipped 1 key of `{dump}` that already existed; sources are loaded in order, so pass snapshots"
+    assert warning in processes.stderr("--mode", "standalone", "--from", commands, "--from", dump, "--quiet")
+    assert warning in processes.stderr("reset", processes.name)
+    assert processes.ask("valkey0", "MGET", "a", "b") == ["!", "saved"]
+    assert "warning" not in processes.stderr("reset", processes.name, "--from", dump, "--from", commands)
+    assert processes.ask("valkey0", "GET", "a") == "saved!"
+    assert "warning" not in processes.stderr("load", dump)
+
+
 def test_keep_going_runs_all_lines_and_names_the_failed_ones(rig, cluster, ports, script):
     told = rig.error(5, "refused", "load", "--keep-going", script("SET a x", "INCR a", "NOTHING", "INCR a", "INCR b"))
     assert "lines 2,4 failed: value is not an integer" in told

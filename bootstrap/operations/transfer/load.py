@@ -100,6 +100,11 @@ class LoadOptions:
     first_data: bool = False
     emptied: Layout | None = None
 
+    @property
+    def is_seed_data(self) -> bool:
+        """Whether `create` or `reset` loads the data, and not `load`."""
+        return self.disposable or self.first_data
+
 
 async def load(deployment: Deployment, sources: Sources, reporter: Reporter, options: LoadOptions) -> Loaded:
     """Check all sources against every primary, and then load them."""
@@ -278,7 +283,7 @@ class _Filling:
         evictions = await Evictions.count(self.primaries) if self._first_time else None
         try:
             if isinstance(part, Snapshots):
-                await self._load_snapshots(part, evictions)
+                await self._load_snapshots(part, evictions, sequel)
             else:
                 await self._run_script(part, sequel)
                 if evictions is not None:
@@ -300,10 +305,10 @@ class _Filling:
 
     def _say_how_to_go_on(self, interrupted: str, advice: str) -> None:
         """A new cluster needs no such advice: it is removed, or `status` names the command that completes it."""
-        if not (self.options.disposable or self.options.first_data):
+        if not self.options.is_seed_data:
             self.reporter.mention("warning.raised", message=f"{interrupted} was interrupted; to go on, {advice}")
 
-    async def _load_snapshots(self, part: Snapshots, evictions: Evictions | None) -> None:
+    async def _load_snapshots(self, part: Snapshots, evictions: Evictions | None, sequel: Sequel) -> None:
         """Send the keys and the function libraries. With `evictions`, prove afterwards that the keys have arrived."""
         replace = self.options.replace
         total = sum(contents.keys.total() for contents in part.files.values())
@@ -316,6 +321,9 @@ class _Filling:
             phase.done_title = f"Loaded {plural(sent.written, 'key')}"
             if sent.expired:
                 phase.done_title += f"; {sent.expired} had expired"
+        # `load` has this number in its result. `create` and `reset` do not.
+        if sent.existing and self.options.is_seed_data and self._first_time:
+            self.reporter.warn(sequel.about_skipped_keys(sent.existing))
         self.result.keys += sent.written
         self.result.existing += sent.existing
         self.result.expired += sent.expired

@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.operations.transfer.survey import Commands, Snapshots
+from valkey_bootstrap.planning.text import plural
 
 
 class Sequel(NamedTuple):
@@ -32,6 +33,13 @@ class Sequel(NamedTuple):
     def load_again(self) -> str:
         """The advice for snapshots, whose keys can be sent a second time."""
         return f"load {_names([self.part])} again{self.about_others}"
+
+    def about_skipped_keys(self, count: int) -> str:
+        """Return the warning for keys of this part's snapshots that existed."""
+        text = f"skipped {plural(count, 'key')} of {_names([self.part])} that already existed"
+        if self.has_run_commands:
+            text += "; sources are loaded in order, so pass snapshots before files of commands"
+        return text
 
     def advice(self, error: NodeFailed, cause: str) -> str:
         """Return the hint for an error of this part. `cause` says how to remove its cause."""
