@@ -231,6 +231,29 @@ def test_a_replica_is_emptied_only_after_dead_nodes_are_removed() -> None:
     assert form.endswith("`valkey-bootstrap form --shard=valkey0 --shard=valkey1,valkey2`")
 
 
+@pytest.mark.parametrize(
+    ("its_keys", "keys_of_owner", "is_flushed"), [(90, 100, True), (200, 100, True), (201, 100, False), (1, 0, False)]
+)
+def test_a_server_with_far_more_keys_than_the_owner_of_their_slots_is_not_flushed(
+    its_keys: int, keys_of_owner: int, is_flushed: bool
+) -> None:
+    """The replica of valkey0 has restarted with its keys, but without its `nodes.conf`."""
+    views = without("valkey3")
+    old = view_of(healthy(), "valkey3")
+    key_counts = {"valkey0": keys_of_owner, "valkey1": 1000, "valkey2": 1000}
+    for name, count in key_counts.items():
+        view = view_of(views, name)
+        displaced = replace(view.peers[old.id], address=Address("", 0), flags=frozenset({"slave", "fail", "noaddr"}))
+        views[name] = replace(view, peers={**view.peers, old.id: displaced}, keys={"db0": count}, state="ok")
+    myself = replace(old.myself, id="f" * 40, flags=frozenset({"myself", "master"}), primary=None, slots=((0, 9),))
+    views["valkey3"] = replace(old, id=myself.id, peers={myself.id: myself}, keys={"db0": its_keys}, link="")
+
+    advice = " ".join(planned(Evidence(views, before=views, nodes=ADDRESSES)))
+    assert ("--node valkey3 FLUSHALL" in advice) == is_flushed
+    assert advice.count("FLUSHALL") == int(is_flushed)
+    assert ("decide which count" in advice) != is_flushed
+
+
 def test_a_renamed_container_still_runs() -> None:
     renamed = {"valkey3": Server("missing", container="valkey3")}
     assert causes(Evidence(healthy(), servers=renamed, cluster="valkey")) == [("valkey3", "container-renamed")]
