@@ -3,7 +3,13 @@
 import pytest
 
 from valkey_bootstrap.errors import UsageError
-from valkey_bootstrap.operations.security.acl_file import completed, line_numbers, named_users, users_at_start
+from valkey_bootstrap.operations.security.acl_file import (
+    completed,
+    file_with,
+    line_numbers,
+    named_users,
+    users_at_start,
+)
 from valkey_bootstrap.reconcile.rules.users import (
     OPEN,
     Rules,
@@ -84,3 +90,22 @@ def test_the_users_of_most_nodes_count():
     by_node = {"a": {"x": OPEN}, "b": {"x": OWN, "y": OWN}, "c": {"y": OWN, "x": OWN}}
     assert (typical_node(by_node), disputed_names(by_node)) == ("b", ["x", "y"])
     assert typical_node({"a": by_node["a"], "b": by_node["b"]}) == "a"
+
+
+def test_a_stored_file_has_digests_instead_of_passwords():
+    stored = file_with(named_users("user app on >new <old ~*"))
+    assert stored.decode() == f"user app on #{digest('new')} !{digest('old')} ~*\n"
+
+
+@pytest.mark.parametrize(
+    ("words", "enabled", "permissions"),
+    [
+        ("+get", False, ("+get",)),
+        ("off ON +get", True, ("+get",)),
+        ("on +@all reset", False, ()),
+        ("reset +@all RESET on +get", True, ("+get",)),
+    ],
+)
+def test_later_rules_override_earlier_ones(words, enabled, permissions):
+    rules = Rules(tuple(words.split()))
+    assert (rules.enabled, rules.permissions) == (enabled, permissions)

@@ -30,6 +30,9 @@ from valkey_bootstrap.guard import guarded, is_secret_name, shown_command, shown
         ("--set tls-key-file-pass=needle, not", "--set tls-key-file-pass=*** not"),
         (shlex.join(["ldap.bind_passwd=it's a needle", "hz=1"]), "'ldap.bind_passwd=***' hz=1"),
         (">>> 'tls-key-file-pass \"a needle\"'", ">>> 'tls-key-file-pass ***'"),
+        (repr("api-token=it's a needle"), '"api-token=***"'),
+        ("client_secret=needle key-passphrase=needle", "client_secret=*** key-passphrase=***"),
+        (b"not UTF-8: \x9b".decode(errors="surrogateescape"), "not UTF-8: \\x9b"),
         ("'requirepass needle' has no value", "'requirepass ***' has no value"),
         ("Error in ACL SETUSER modifier 'needle': Syntax", "Error in ACL SETUSER modifier '***': Syntax"),
         ("a\x1b[2J\rb\x9b\r\n", "a\\x1b[2J\\rb\\x9b\r\n"),
@@ -79,6 +82,8 @@ def test_no_control_character_is_left(text):
         ("CONFIG SET hz 1 MASTERAUTH needle", "CONFIG SET hz 1 MASTERAUTH ***"),
         ("HELLO 3 AUTH app needle", "HELLO 3 AUTH app ***"),
         ("MIGRATE h 1 k 0 1 AUTH needle", "MIGRATE h 1 k 0 1 AUTH ***"),
+        ("migrate h 1 k 0 1 auth2 app needle", "migrate h 1 k 0 1 auth2 app ***"),
+        ("ACL SETUSER app <needle !ab", "ACL SETUSER app <*** !***"),
         ("HGET token field", "HGET token field"),
     ],
 )
@@ -92,6 +97,23 @@ def test_command_lines():
         shown_command_line(typed.split())
         == typed.replace("one", "***").replace("two", "***").replace("three", "***").split()
     )
+
+
+@pytest.mark.parametrize(
+    ("typed", "shown"),
+    [
+        ("set hz=1 tls-key-file-pass=needle", "set hz=1 tls-key-file-pass=***"),
+        ("status --password=needle", "status --password=***"),
+        ("load redis://app:needle@host", "load redis://***@host"),
+        ("call acl setuser app >needle", "call acl setuser app >***"),
+        ("call CONFIG SET requirepass needle", "call CONFIG SET requirepass ***"),
+        ("call HELLO 3 AUTH app needle", "call HELLO 3 AUTH app ***"),
+        ("call MIGRATE h 1 k 0 1 AUTH2 app needle", "call MIGRATE h 1 k 0 1 AUTH2 app ***"),
+        ("call HGET token field", "call HGET token field"),
+    ],
+)
+def test_settings_urls_and_server_commands_in_command_lines(typed, shown):
+    assert shown_command_line(typed.split()) == shown.split()
 
 
 def test_names_of_secrets():
