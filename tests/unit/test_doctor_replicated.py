@@ -1,5 +1,6 @@
 """The doctor's rules for a primary with replicas and Sentinels, and the plans that follow from them."""
 
+import re
 from dataclasses import replace
 
 import pytest
@@ -14,6 +15,7 @@ from valkey_bootstrap.planning.addressing import local_addresses
 from valkey_bootstrap.reconcile.nodes import Credentials
 from valkey_bootstrap.reconcile.rules.replicated_agreement import judge_replicated
 from valkey_bootstrap.reconcile.rules.replicated_views import SentinelView, ServerView, Watched, make_sentinel_view
+from valkey_bootstrap.reconcile.rules.users import OPEN
 from valkey_bootstrap.reconcile.rules.views import STOPPED, Silent
 from valkey_bootstrap.runtimes.servers import Contact, Server
 
@@ -63,6 +65,15 @@ def plan(found):
     return [step.text for step in plan_replicated_repairs(diagnose_replicated(found), found)]
 
 
+def commands(found):
+    """Return the commands of the plan, without the words that all of them begin with."""
+    return re.findall(r"`(?:valkey-bootstrap|valkey-cli -h 127.0.0.1) (.*?)`", " ".join(plan(found)))
+
+
+def settings(**by_node):
+    return {name: NodeDetails(settings=values) for name, values in by_node.items()}
+
+
 FAULTS = [
     ({"b": server("b")}, [("b", "two-primaries")]),
     ({"b": server("b", "elsewhere", link="down")}, [("b", "wrong-primary")]),
@@ -76,6 +87,7 @@ FAULTS = [
     ({"s": sentinel("s", replicas={})}, [("s", "sentinel-not-ready")]),
     ({"s": sentinel("s", others={})}, [("s", "sentinel-not-ready")]),
     ({"s": sentinel("s", leader=watched("a", faults=("failover_in_progress",)))}, [("s", "sentinel-not-ready")]),
+    ({"s": sentinel("s", others={"t": watched("t", faults=DOWN)})}, [("s", "sentinel-no-link")]),
     ({"b": REFUSES}, [("b", "password-differs")]),
     (
         {"a": STOPPED, "b": server("b", "a", link="down"), **both(leader=watched("a", faults=DOWN))},
@@ -199,3 +211,250 @@ def test_an_error_reply_shows_in_the_ages_of_the_replies(last_pong, refused):
 def test_what_every_sentinel_logs_is_no_cause_of_death():
     line = "1:X # <lua> Unable to determine 'lua-enable-insecure-api' configuration value: ERR unknown command 'CONFIG'"
     assert cause_in_log(line).name == "died"
+
+
+# Advice that decides which keys survive.
+
+DAMAGED = Server("stopped", log="# Bad file format reading the append only file")
+ORPHAN = server("b", "a", link="down")
+PRIMARY_DOWN = {"a": STOPPED, "b": ORPHAN, **both(leader=watched("a", faults=DOWN))}
+NO_SENTINELS = {"s": STOPPED, "t": STOPPED}
+
+
+def test_the_second_primary_is_demoted_and_not_the_one_that_sentinels_name():
+    assert commands(evidence({"b": server("b")}, cluster="")) == ["-p 7001 REPLICAOF 127.0.0.1 7000"]
+
+
+@pytest.mark.parametrize(("sentinels", "port"), [(both(), 7000), (NO_SENTINELS, 7001)])
+def test_without_a_primary_the_sentinels_decide_and_then_the_offset(sentinels, port):
+    replicas = {"a": server("a", "b", link="down", offset=5), "b": replace(ORPHAN, offset=9)}
+    assert commands(evidence(replicas | sentinels, cluster="")) == [f"-p {port} REPLICAOF NO ONE"]
+
+
+def test_the_latest_election_counts_even_if_only_sentinels_reach_its_winner():
+    found = evidence({"b": UNREACHABLE, "t": sentinel("t", epoch=1, leader=watched("b"))}, cluster="")
+    assert {("a", "two-primaries"), ("s", "sentinel-misled")} <= set(causes(found))
+
+
+@pytest.mark.parametrize(
+    ("views", "facts", "expected"),
+    [
+        pytest.param({}, {"servers": {"a": Server("stopped")}}, ["failover -c q b", "start q"], id="not logged yet"),
+        pytest.param({"c": replace(ORPHAN, id="c", offset=9)}, {}, ["failover -c q c", "start q"], id="best replica"),
+        pytest.param({"b": server("b"), **NO_SENTINELS}, {}, ["start q"], id="already replaced"),
+        pytest.param({}, {"noted": "b"}, ["start q"], id="it was a replica"),
+        pytest.param(
+            {"b": STOPPED, **NO_SENTINELS}, {}, ["start q --node b", "failover -c q b", "start q"], id="all stopped"
+        ),
+        pytest.param(
+            {"b": STOPPED},
+            {},
+            ["stop q --node s --node t", "start q --node b", "failover -c q b", "start q"],
+            id="only Sentinels run",
+        ),
+    ],
+)
+def test_the_plan_for_damaged_files_keeps_the_best_copy(views, facts, expected):
+    usual = {"servers": {"a": DAMAGED}, "lost_files": {"a": "damaged"}, "noted": "a"}
+    logins = dict.fromkeys([*PORTS, *views], Credentials())
+    assert commands(evidence({"a": UNREACHABLE, "b": ORPHAN, **views}, logins=logins, **usual | facts)) == expected
+
+
+@pytest.mark.parametrize(("repairs", "resets"), [({"a": "`valkey-check-aof --fix`"}, False), ({}, True)])
+def test_reset_is_advised_only_if_the_last_copy_cannot_be_repaired(repairs, resets):
+    facts = {"servers": {"a": DAMAGED}, "lost_files": {"a": "damaged", "b": "all"}, "noted": "a"}
+    found = evidence({"a": UNREACHABLE, "b": STOPPED}, file_repairs=repairs, **facts)
+    assert ("reset q" in commands(found)) == resets
+
+
+@pytest.mark.parametrize(
+    ("lost", "words"), [("", "start it again:"), ("a", "fills it from a server"), ("ab", "give them up")]
+)
+def test_the_plan_says_whether_a_start_loses_data(lost, words):
+    stopped = dict.fromkeys("ab", Server("stopped"))
+    found = evidence({"a": STOPPED, "b": STOPPED}, servers=stopped, lost_files=dict.fromkeys(lost, "data"), noted="a")
+    assert commands(found) == ["start q"]
+    assert words in plan(found)[0]
+
+
+def test_a_replica_without_a_link_is_no_copy_of_a_primary_without_a_directory():
+    steps = commands(evidence({"b": ORPHAN}, servers={"a": Server("missing")}))
+    assert steps.index("save q q-rescued") < steps.index("call -c q --node a SHUTDOWN NOSAVE")
+    assert steps[-1] == "load q q-rescued"
+
+
+@pytest.mark.parametrize(
+    ("views", "expected"),
+    [({}, ["call -c q --node b SHUTDOWN NOSAVE", "start q"]), (PRIMARY_DOWN, ["start q"])],
+)
+def test_a_replica_without_a_directory_is_shut_down_only_if_the_primary_answers(views, expected):
+    assert commands(evidence(views, servers={"b": Server("missing")})) == expected
+
+
+def test_a_running_server_rewrites_its_deleted_files():
+    assert commands(evidence(lost_files={"a": "data"})) == ["call -c q --node a BGREWRITEAOF"]
+
+
+def test_a_lost_server_returns_as_a_replica_and_sentinels_are_reset_only_with_a_primary():
+    views = {"b": UNREACHABLE, **both(replicas={"b": watched("b", faults=DOWN)})}
+    [advice] = plan(evidence(views, cluster=""))
+    assert "`replicaof 127.0.0.1 7000`" in advice
+    assert "SENTINEL RESET" in advice
+    views = {"a": UNREACHABLE, "b": ORPHAN, **both(leader=watched("a", faults=DOWN))}
+    assert plan(evidence(views, cluster="")) == ["check its address, or start it again"]
+
+
+def test_no_role_is_changed_if_an_address_belongs_to_another_server():
+    details = dict.fromkeys("ab", NodeDetails(info={"uptime_in_seconds": "100"}))
+    found = evidence({"b": server("b", run="unrelated")}, cluster="", details=details)
+    assert causes(found) == [("b", "leads-elsewhere")]
+
+
+# Processes, settings and addresses.
+
+
+@pytest.mark.parametrize(
+    ("state", "view", "cause"),
+    [
+        (Server("paused"), UNREACHABLE, "server-paused"),
+        (Server("stopped"), UNREACHABLE, "server-stopped"),
+        (Server("stopped"), REFUSES, "server-port-taken"),
+        (Server("stopped"), server("b", "a"), "server-port-taken"),
+        (DAMAGED, UNREACHABLE, "server-append-only"),
+        (Server("missing"), UNREACHABLE, "server-missing"),
+        (Server("missing"), server("b", "a"), "folder-deleted"),
+        (Server("missing", container="b"), server("b", "a"), "container-renamed"),
+        (Server("running", container="b"), UNREACHABLE, "container-disconnected"),
+        (Server("running"), UNREACHABLE, "silent"),
+    ],
+)
+def test_the_runtime_and_the_reply_together_give_the_cause(state, view, cause):
+    assert causes(evidence({"b": view}, servers={"b": state})) == [("b", cause)]
+
+
+@pytest.mark.parametrize(
+    ("required", "views", "expected"),
+    [
+        ("1", {}, ["wait q"]),
+        ("1", {"b": STOPPED}, ["start q"]),
+        ("2", {}, ["set q min-replicas-to-write=0"]),
+        (
+            "2",
+            {"b": STOPPED},
+            ["call -c q --node a CONFIG SET min-replicas-to-write 0", "start q", "set q min-replicas-to-write=0"],
+        ),
+    ],
+)
+def test_min_replicas_to_write_is_lowered_only_if_it_cannot_be_met(required, views, expected):
+    details = settings(a={"min-replicas-to-write": required})
+    assert commands(evidence(views, refusals={"a": "NOREPLICAS"}, details=details)) == expected
+
+
+@pytest.mark.parametrize(
+    ("views", "expected"),
+    [
+        ({"s": sentinel("s", leader=None, quorum=0)}, ["-p 27000 SENTINEL MONITOR m 127.0.0.1 7000 2"]),
+        (
+            {"s": sentinel("s", leader=watched("b"))},
+            ["-p 27000 SENTINEL REMOVE m", "-p 27000 SENTINEL MONITOR m 127.0.0.1 7000 2"],
+        ),
+        (both(quorum=3), ["-p 27000 SENTINEL SET m quorum 2", "-p 27001 SENTINEL SET m quorum 2"]),
+        pytest.param({"s": sentinel("s", quorum=3)}, [], id="the other Sentinel can fail over"),
+        pytest.param({"t": STOPPED, "s": sentinel("s", others={"t": watched("t", faults=DOWN)})}, [], id="one is down"),
+    ],
+)
+def test_commands_for_external_sentinels(views, expected):
+    assert commands(evidence(views, cluster="")) == expected
+
+
+@pytest.mark.parametrize(
+    ("report", "votes"), [({}, True), ({"faults": DOWN}, False), ({"refused": True}, False), ({"ping_age": 2}, False)]
+)
+def test_an_unreachable_sentinel_votes_if_it_answers_its_peer(report, votes):
+    found = evidence({"t": UNREACHABLE, "s": sentinel("s", others={"t": watched("t", **report)})}, cluster="")
+    assert (("", "too-few-sentinels") not in causes(found)) == votes
+
+
+@pytest.mark.parametrize(("faults", "expected"), [(DOWN, [("s", "lost-node")]), ((), [])])
+def test_an_unknown_node_is_reported_if_it_is_down(faults, expected):
+    replicas = {"b": watched("b"), "other:1": watched("b", faults=faults)}
+    assert causes(evidence({"s": sentinel("s", replicas=replicas)})) == expected
+
+
+@pytest.mark.parametrize(
+    ("node", "outcome", "levels"), [("a", "open", []), ("a", "silent", ["error"]), ("s", "silent", ["warning"])]
+)
+def test_clients_need_the_announced_addresses_of_servers_but_not_of_sentinels(node, outcome, levels):
+    dial = Dial(node, "data", watched(node).address, "this machine", Contact(outcome))
+    assert [each.level for each in diagnose_replicated(evidence(cluster="", dials=(dial,)))] == levels
+
+
+@pytest.mark.parametrize(
+    ("host", "tilt", "log", "vanished"),
+    [
+        ("db", True, "", True),
+        ("db", False, "Failed to resolve hostname 'db'", True),
+        ("db", False, "", False),
+        ("localhost", True, "", False),
+        ("127.0.0.1", True, "", False),
+        ("::1", True, "", False),
+    ],
+)
+def test_a_host_name_is_blamed_only_if_sentinels_stall_or_log_it(host, tilt, log, vanished):
+    sentinels = both(tilt=tilt, replicas={"b": watched("b", address=Address(host, 6379), faults=DOWN)})
+    found = evidence({"b": UNREACHABLE, **sentinels}, cluster="", logs={"s": log})
+    assert (("b", "name-vanished") in causes(found)) == vanished
+
+
+@pytest.mark.parametrize(
+    ("port", "facts", "expected"),
+    [
+        ("7001", {}, []),
+        ("9", {}, [("b", "announced-other")]),
+        ("9", {"recorded": {"replica-announce-port": "9"}}, []),
+        ("9", {"cluster": ""}, []),
+    ],
+)
+def test_an_unplanned_announced_address_is_reported(port, facts, expected):
+    details = settings(b={"replica-announce-ip": "127.0.0.1", "replica-announce-port": port})
+    assert causes(evidence(details=details, **facts)) == expected
+
+
+# Credentials.
+
+
+def test_a_wrong_masterauth_explains_a_broken_link():
+    [finding] = diagnose_replicated(evidence({"b": ORPHAN}, wrong_logins={"b": "refused"}))
+    assert (finding.node, finding.cause, finding.level) == ("b", "replica-login", "error")
+
+
+def test_users_that_differ_between_servers_are_reported():
+    [finding] = diagnose_replicated(evidence(users={"a": {"default": OPEN, "app": OPEN}, "b": {"default": OPEN}}))
+    assert finding.cause == "users-differ"
+
+
+@pytest.mark.parametrize(("protected", "expected"), [("ab", []), ("a", [("b", "password-differs")])])
+def test_an_open_server_beside_one_with_a_password_is_reported(protected, expected):
+    logins = dict.fromkeys(PORTS, Credentials()) | dict.fromkeys(protected, Credentials("needle"))
+    assert causes(evidence(cluster="", logins=logins)) == expected
+
+
+@pytest.mark.parametrize(
+    ("report", "prefix"),
+    [
+        ({"leader": watched("a", refused=True)}, "SENTINEL SET m auth"),
+        ({"others": {"t": watched("t", refused=True)}}, "SENTINEL CONFIG SET sentinel"),
+    ],
+)
+def test_a_refused_sentinel_gets_the_credentials_but_the_plan_shows_no_password(report, prefix):
+    logins = dict.fromkeys(PORTS, Credentials("needle", user="app"))
+    found = evidence({"s": sentinel("s", **report)}, cluster="", logins=logins, locked=dict.fromkeys(PORTS, True))
+    advice, _wait = plan(found)
+    assert f"{prefix}-user app`" in advice
+    assert f'{prefix}-pass "$' in advice
+    assert "needle" not in advice
+
+
+@pytest.mark.parametrize("facts", [{"locked": {}}, {"refusals": {"a": "MISCONF Errors writing to the AOF file"}}])
+def test_not_every_error_reply_to_a_sentinel_is_about_credentials(facts):
+    assert ("s", "sentinel-login") not in causes(evidence(both(leader=watched("a", refused=True)), **facts))
