@@ -291,6 +291,11 @@ def test_a_replica_without_a_directory_is_shut_down_only_if_the_primary_answers(
     assert commands(evidence(views, servers={"b": Server("missing")})) == expected
 
 
+def test_the_last_copy_is_not_shut_down_with_a_sentinel_that_has_no_directory_either():
+    found = evidence(PRIMARY_DOWN, servers=dict.fromkeys("bs", Server("missing")))
+    assert [each for each in commands(found) if "SHUTDOWN" in each] == ["call -c q --node s SHUTDOWN NOSAVE"]
+
+
 def test_a_running_server_rewrites_its_deleted_files():
     assert commands(evidence(lost_files={"a": "data"})) == ["call -c q --node a BGREWRITEAOF"]
 

@@ -181,10 +181,15 @@ def _new_folder(evidence: ReplicatedEvidence, name: str, folderless: Collection[
     servers = evidence.answering_servers
     primary = evidence.primary
     copies = [each for each, view in servers.items() if each == primary or view.link == "up"]
+    has_other_copy = not set(copies).issubset(folderless)
+    ending = list(folderless)
+    if primary is None and not has_other_copy:
+        # Without a primary, the keys cannot be saved first. So the servers have to keep running.
+        ending = [each for each in folderless if each in evidence.sentinels]
     # A primary waits until its replicas have all writes before it ends.
-    end = Direct(f"end it: {evidence.call('SHUTDOWN NOSAVE', nodes=list(folderless))}", Turn.STOP)
+    end = Direct(f"end it: {evidence.call('SHUTDOWN NOSAVE', nodes=ending)}", Turn.STOP)
     again = Complete("start it again")
-    if name in evidence.sentinels or not set(copies).issubset(folderless):
+    if name in evidence.sentinels or has_other_copy:
         return end, again
     if primary is None:
         return (Direct("it may have the last copy of the keys; repair the rest, and run the doctor again"),)
