@@ -79,7 +79,7 @@ def shown_command(words: Sequence[str]) -> list[str]:
             return [words[0], *(HIDDEN for _ in words[1:])]
         case ["ACL", "SETUSER"]:
             return [*words[:3], *map(_shown_rule, words[3:])]
-        case ["CONFIG", "SET"]:
+        case ["CONFIG", "SET"] | ["SENTINEL", "SET" | "CONFIG"]:
             return [HIDDEN if is_secret_name(before) else word for before, word in pairwise(["", *words])]
         case ["HELLO", *_]:
             return _hidden_after(words, {"AUTH": 2})
@@ -103,9 +103,12 @@ def _hidden_after(words: Sequence[str], distances: dict[str, int]) -> list[str]:
 
 def shown_command_line(words: Sequence[str]) -> list[str]:
     """Return the words of a command line without the passwords of flags, and of a server command at its end."""
-    commands = ("AUTH", "ACL", "CONFIG", "HELLO", "MIGRATE")
-    at = next((at for at, word in enumerate(words) if word.upper() in commands), len(words))
-    shown = [*words[:at], *shown_command(words[at:])]
+    shown = list(words)
+    # The command may begin at any word. A cluster before it may have the name of a command, such as "sentinel".
+    for at in range(len(words)):
+        shown[at:] = shown_command(words[at:])
+        if shown != list(words):
+            break
     return [HIDDEN if _takes_secret(before) else _shown_setting(word) for before, word in pairwise(["", *shown])]
 
 

@@ -84,6 +84,8 @@ def test_no_control_character_is_left(text):
         ("MIGRATE h 1 k 0 1 AUTH needle", "MIGRATE h 1 k 0 1 AUTH ***"),
         ("migrate h 1 k 0 1 auth2 app needle", "migrate h 1 k 0 1 auth2 app ***"),
         ("ACL SETUSER app <needle !ab", "ACL SETUSER app <*** !***"),
+        ("SENTINEL SET m quorum 2 auth-pass needle", "SENTINEL SET m quorum 2 auth-pass ***"),
+        ("sentinel config set sentinel-pass needle", "sentinel config set sentinel-pass ***"),
         ("HGET token field", "HGET token field"),
     ],
 )
@@ -109,6 +111,9 @@ def test_command_lines():
         ("call CONFIG SET requirepass needle", "call CONFIG SET requirepass ***"),
         ("call HELLO 3 AUTH app needle", "call HELLO 3 AUTH app ***"),
         ("call MIGRATE h 1 k 0 1 AUTH2 app needle", "call MIGRATE h 1 k 0 1 AUTH2 app ***"),
+        ("call SENTINEL SET m auth-pass needle", "call SENTINEL SET m auth-pass ***"),
+        ("call -c sentinel AUTH needle", "call -c sentinel AUTH ***"),
+        ("call -c hello ACL SETUSER app >needle", "call -c hello ACL SETUSER app >***"),
         ("call HGET token field", "call HGET token field"),
     ],
 )
