@@ -114,7 +114,10 @@ def shown_command_line(words: Sequence[str]) -> list[str]:
 
 def _shown_setting(word: str) -> str:
     name, equals, _ = word.partition("=")
-    return f"{name}={HIDDEN}" if equals and is_secret_name(name) else without_logins(word)
+    if equals and is_secret_name(name):
+        return f"{name}={HIDDEN}"
+    # A module is one word with all its arguments. A secret among them may be quoted, so the rest is hidden, too.
+    return re.sub(rf"(?is)(\s\S*?{_TELLING_END}[=\s]).+", rf"\1{HIDDEN}", without_logins(word))
 
 
 def _takes_secret(word: str) -> bool:

@@ -141,3 +141,16 @@ def test_only_this_programs_colours_reach_a_terminal():
     text = "\x1b[31mred\x1b[0m \x1b[8mhidden \x1b[2J"
     assert for_terminal(text, color=True) == "\x1b[31mred\x1b[0m \\x1b[8mhidden \\x1b[2J"
     assert "\x1b" not in for_terminal(text, color=False)
+
+
+@pytest.mark.parametrize(
+    ("typed", "shown"),
+    [
+        ("/a.so password hunter2", "/a.so password ***"),
+        ("--module=/a.so port 1 BIND_PASSWORD 'two words'", "--module=/a.so port 1 BIND_PASSWORD ***"),
+        ("/a.so port=1 token=hunter2", "/a.so port=1 token=***"),
+        ("/token.so bypass yes", "/token.so bypass yes"),
+    ],
+)
+def test_a_hint_hides_the_secret_arguments_of_a_module(typed, shown):
+    assert shown_command_line([typed]) == [shown]
