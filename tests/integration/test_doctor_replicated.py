@@ -4,6 +4,7 @@ import json
 import subprocess
 
 import pytest
+import redis
 
 from tests.support.asking import ask
 from tests.support.commands.real import Command
@@ -13,6 +14,7 @@ from tests.support.needs import find_server
 from tests.support.network.free_ports import free_block
 from tests.support.waiting import until
 from valkey_bootstrap import blocking
+from valkey_bootstrap.reconcile.rules.replicated_views import _SAME_REPLY_MILLISECONDS
 
 pytestmark = pytest.mark.servers
 
@@ -54,6 +56,13 @@ def test_start_repairs_a_second_primary(processes):
     assert cluster.doctor().findings == ()
 
 
+def shows_refused_pings(port):
+    """A Sentinel counts its start as a valid reply. So a refusal only shows in its report after a later PING."""
+    with redis.Redis("127.0.0.1", port) as sentinel:
+        primary = sentinel.sentinel_master("queue")
+    return primary["last-ok-ping-reply"] - primary["last-ping-reply"] > _SAME_REPLY_MILLISECONDS
+
+
 @pytest.fixture
 def by_hand(tmp_path):
     """A primary and a replica with a password, and a Sentinel without one that has a wrong `auth-pass`."""
@@ -72,6 +81,7 @@ def by_hand(tmp_path):
             try:
                 log = tmp_path / "sentinel.log"
                 until(lambda: log.exists() and "+monitor" in log.read_text())
+                until(lambda: shows_refused_pings(port))
                 yield port, primary.port
             finally:
                 sentinel.kill()
