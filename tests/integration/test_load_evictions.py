@@ -43,7 +43,9 @@ def test_the_flag_of_create_also_counts_for_reset_but_not_for_load(rig, mode, co
     rig.ok("set", "maxmemory-samples=6")  # this writes the record again
     assert EVICTED in rig.stderr("reset", rig.name)
     assert 0 < size(rig) < KEYS
-    assert "pass --allow-eviction" in rig.error(5, "keys-missing", "load", dump)
+    refusal = rig.error(5, "keys-missing", "load", dump)
+    assert "pass --allow-eviction" in refusal
+    assert refusal.count("evicted") == 1
 
 
 def test_load_and_reset_allow_evictions_for_one_call(processes, commands, dump, tmp_path):
@@ -65,6 +67,20 @@ def test_the_flag_completes_a_creation_that_failed_without_it(processes, dump):
     assert "pass --allow-eviction" in processes.error(5, "keys-missing", *create, "--retain")
     assert processes.json(*create, "--allow-eviction")["unfinished"] is None
     assert EVICTED in processes.stderr("reset", processes.name)
+
+
+def test_an_existing_cluster_gains_the_flag(processes, commands):
+    processes.ok("--mode", "standalone", *CACHE_FLAGS)
+    processes.ok("create", "--allow-eviction")
+    assert EVICTED in processes.stderr("reset", processes.name, "--from", commands)
+
+
+def test_hints_say_what_helps_if_a_server_cannot_evict(processes, commands, dump):
+    create = ("create", "--mode", "standalone", "--set", "maxmemory=8mb", "--from", commands)
+    assert "hint: raise `maxmemory`" in processes.error(5, "refused", *create, "--retain")
+    assert f"--from={commands} --allow-eviction`" in processes.error(4, "unfinished", *create, "--allow-eviction")
+    for source in (commands, dump):
+        assert "hint: use a `maxmemory-policy`" in processes.error(5, "refused", "load", source, "--allow-eviction")
 
 
 def test_run_and_serve_take_the_flag(processes, commands):

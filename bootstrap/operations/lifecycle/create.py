@@ -253,6 +253,9 @@ class _Creation:
         plan = await plan_here(spec, self.runtime, record, given=options.given, busy=busy_ports)
         if fresh:
             plan = replace(plan, sources=await self._source_names())
+        if spec.allow_eviction:
+            # An existing cluster gains this, too: its seed data may have outgrown the memory.
+            plan = replace(plan, spec=replace(plan.spec, allow_eviction=True))
         known = replace(old_secrets, files={**old_secrets.files, **values.files})
         secrets = protect(plan.spec, options.login, options.certificates, known, exists=not fresh)
         if change is not None:
@@ -261,9 +264,6 @@ class _Creation:
         data = await self._missing_data(plan, fresh=fresh, half_loaded=half_loaded)
         if data is not None:
             deadline.begin_again()  # the time for reading the data does not count
-            if spec.allow_eviction:
-                # The plan of an unfinished creation has the recorded value, which may be why it is unfinished.
-                plan = replace(plan, spec=replace(plan.spec, allow_eviction=True))
         return _Decided(plan, record, fresh, old_secrets, secrets, data)
 
     async def _missing_data(self, plan: Plan, *, fresh: bool, half_loaded: bool) -> Data | None:
@@ -281,6 +281,8 @@ class _Creation:
         data = await read_for_plan(sources, plan, self.runtime, self.reporter, self.options.timeout)
         if data.scripts and not fresh:
             again = loading_command("reset", plan.name, await sources.full_names())
+            if self.spec.allow_eviction:
+                again += " --allow-eviction"
             raise Conflict(
                 f'some commands for the data of "{plan.name}" may have run, and must not be repeated',
                 code="unfinished",

@@ -38,7 +38,7 @@ from valkey_bootstrap.operations.transfer.proof import Evictions, describe_evict
 from valkey_bootstrap.operations.transfer.restore import load_functions, restore_keys
 from valkey_bootstrap.operations.transfer.run_script import ScriptRun, spans_text
 from valkey_bootstrap.operations.transfer.save import slot_owners
-from valkey_bootstrap.operations.transfer.sequel import Sequel
+from valkey_bootstrap.operations.transfer.sequel import ANY_REMEDY, Sequel
 from valkey_bootstrap.operations.transfer.sources import Sources
 from valkey_bootstrap.operations.transfer.survey import Commands, Data, Snapshots
 from valkey_bootstrap.planning.layout import Layout
@@ -110,7 +110,12 @@ async def load(deployment: Deployment, sources: Sources, reporter: Reporter, opt
     """Check all sources against every primary, and then load them."""
     async with changing(deployment, await _intent(sources), reporter) as change:
         data = await _read_fitting(change.cluster, sources, reporter, options.timeout)
-        result = await fill(change.cluster, data, reporter, options)
+        try:
+            result = await fill(change.cluster, data, reporter, options)
+        except NodeFailed as error:
+            if error.code == "keys-missing":
+                change.key_proof = None  # it would report the same loss again
+            raise
         if result.evicted:
             # `fill` has reported these. They may have emptied a shard, which the user has allowed.
             change.key_proof = None
@@ -272,7 +277,7 @@ class _Filling:
                 raise
 
     def _advice(self, error: NodeFailed, sequel: Sequel) -> str:
-        cause = error.hint if error.code == "keys-missing" else "correct the cause"
+        cause = _remedy(error, allow_eviction=self.options.allow_eviction)
         if self.options.disposable:
             return f"{cause}, and begin again"
         if self.options.first_data and sequel.has_run_commands:
@@ -355,6 +360,17 @@ class _Filling:
         if failed:
             self.failed_lines += len(failed)
             self.failures.append(f"`{part.name}`, {spans_text(failed)}")
+
+
+def _remedy(error: NodeFailed, *, allow_eviction: bool) -> str:
+    """Say how to remove the cause of a failed load."""
+    if error.code == "keys-missing":
+        return error.hint
+    if "OOM command not allowed" not in error.message:
+        return ANY_REMEDY
+    if allow_eviction:
+        return "use a `maxmemory-policy` such as allkeys-lru, with a `maxmemory` well above `repl-backlog-size`"
+    return "raise `maxmemory`"
 
 
 async def _wait_for_replicas(primaries: Primaries, shards: Mapping[str, _Shard]) -> list[str]:

@@ -14,6 +14,7 @@ from valkey_bootstrap.operations.transfer.command_table import CommandTable, Key
 from valkey_bootstrap.operations.transfer.dispatch import Dispatcher, Outcome
 from valkey_bootstrap.operations.transfer.groups import careful_groups, large_groups, lines_text
 from valkey_bootstrap.operations.transfer.node_lines import NodeLines
+from valkey_bootstrap.operations.transfer.sequel import ANY_REMEDY
 from valkey_bootstrap.planning.slots import key_slot
 from valkey_bootstrap.reconcile.nodes import Reply
 
@@ -129,7 +130,7 @@ class ScriptRun:
 
     def _error(self, reason: str, code: str, advice: str) -> NodeFailed:
         message = f"`{self.script.name}`: {reason}; the last confirmed line is {self._confirmed}"
-        return NodeFailed(message, code=code, hint=f"correct the cause; then {advice}")
+        return NodeFailed(message, code=code, hint=f"{ANY_REMEDY}; then {advice}")
 
 
 def _among(lines: Sequence[Line], numbers: Collection[int]) -> list[Line]:

@@ -9,6 +9,9 @@ from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.operations.transfer.survey import Commands, Snapshots
 from valkey_bootstrap.planning.text import plural
 
+ANY_REMEDY = "correct the cause"
+"""How a hint begins if no better remedy is known."""
+
 
 class Sequel(NamedTuple):
     """The part that is being loaded, between those before and after it."""
@@ -49,7 +52,7 @@ class Sequel(NamedTuple):
             return f"{cause}; then {self.load_again}"
         if error.code == "keys-missing":
             return f"{cause}; all lines of {_names([self.part])} have run{self.about_others}"
-        return f"{error.hint}{self.about_others}"
+        return f"{error.hint.replace(ANY_REMEDY, cause)}{self.about_others}"
 
 
 def _names(parts: Iterable[Snapshots | Commands]) -> str:
