@@ -23,8 +23,9 @@ jobs:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
       # The tests need root, micromamba, and packages that only Debian has. They start a Docker Engine in the container,
       # which needs the other flags. Even `quick` needs scripts/programs here: it installs Python, which the image lacks.
+      # Older engines give a container no ::1 without the sysctl.
       - run: >-
-          docker run --rm --privileged --cgroupns host --volume /var/lib/docker
+          docker run --rm --privileged --cgroupns host --volume /var/lib/docker --sysctl net.ipv6.conf.lo.disable_ipv6=0
           --volume "$PWD:$PWD" --workdir "$PWD" --user root mambaorg/micromamba:2-debian12
           bash -c 'scripts/programs; exec .ci/run ${{ matrix.part }}'
 

@@ -16,6 +16,8 @@ from tests.support.waiting import until
 Announce = Callable[[int], Iterable[str]]
 """Port of a server -> further settings for it: name, value, name, value."""
 
+PORT_TRIES = 5
+
 
 class Server:
     """One server on 127.0.0.1, in a folder of its own."""
@@ -80,7 +82,7 @@ class Servers:
     ) -> Server:
         """Start a server with settings given as words: name, value, name, value."""
         password = settings[settings.index("requirepass") + 1] if "requirepass" in settings else None
-        while True:
+        for _ in range(PORT_TRIES):
             port = free_block(1)
             folder = self.folder / f"server{port}"
             folder.mkdir(parents=True)
@@ -93,6 +95,7 @@ class Servers:
             # The server ends if another process has taken the port meanwhile. Then try another port.
             if server.await_start():
                 return server
+        raise AssertionError(f"the server does not start:\n{server.log.read_text()}")
 
     def close(self) -> None:
         """End all of them."""
