@@ -23,9 +23,11 @@ jobs:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
       # The tests need root, micromamba, and packages that only Debian has. They start a Docker Engine in the container,
       # which needs the other flags. Even `quick` needs scripts/programs here: it installs Python, which the image lacks.
-      # Older engines give a container no ::1 without the sysctl.
+      # The sysctls make its network like that of a new machine: it has ::1, and the engine enables forwarding itself.
+      # Only then does the engine set the FORWARD policy to DROP.
       - run: >-
-          docker run --rm --privileged --cgroupns host --volume /var/lib/docker --sysctl net.ipv6.conf.lo.disable_ipv6=0
+          docker run --rm --privileged --cgroupns host --volume /var/lib/docker
+          --sysctl net.ipv6.conf.lo.disable_ipv6=0 --sysctl net.ipv4.ip_forward=0
           --volume "$PWD:$PWD" --workdir "$PWD" --user root mambaorg/micromamba:2-debian12
           bash -c 'scripts/programs; exec .ci/run ${{ matrix.part }}'
 
