@@ -7,6 +7,7 @@ import select
 import shutil
 import signal
 import subprocess
+import tarfile
 import termios
 from contextlib import contextmanager
 from functools import partial
@@ -197,14 +198,19 @@ def test_clients_lose_nothing_also_if_the_command_is_killed(runtime, turn, tmp_p
 
 @contextmanager
 def broken_server(rig, folder):
-    """Flags for a Valkey 9.1 that cannot replicate, or for an image without a server."""
+    """Flags for a Valkey 9.1 that cannot replicate, or for an image whose server only root can start."""
     if rig.runtime == "process":
         (folder / "server").write_text(f'#!/bin/sh\nexec {find_server("valkey-9.1")} "$@" --masterauth wrong\n')
         (folder / "server").chmod(0o755)
         yield "--server", folder / "server", "--timeout", 10
         return
     container = rig.engine.containers.create(image_of("valkey-9.1"), ["nothing"])
-    image = container.commit(f"{rig.name}-broken", changes="ENV PATH=/nowhere VALKEY_VERSION=9.1.5")
+    # The trial run before an upgrade is root's, and passes. Nodes run as another user.
+    binaries = tarfile.TarInfo("usr/local/bin")
+    binaries.type = tarfile.DIRTYPE
+    binaries.mode = 0o700
+    container.put_archive("/", binaries.tobuf())
+    image = container.commit(f"{rig.name}-broken", changes="ENV VALKEY_VERSION=9.1.5")
     container.remove()
     try:
         yield "--image", f"{rig.name}-broken"
