@@ -118,8 +118,9 @@ def test_a_new_primary_gets_users_and_functions(four):
     assert sorted(map(slots, nodes.values())) == [0, 0, 5461, 5461, 5462]
     assert four.kept()
     assert "twice" in str(four.ask(new, "FUNCTION", "LIST"))
-    # Sorted, since Redis 7.0 changes the order of the commands in a selector.
-    rules = [sorted(str(four.ask(node, "ACL", "GETUSER", "app")).replace("'", " ").split()) for node in (first, new)]
+    # Redis 7.0 adds `sanitize-payload` to a user that is reset, and changes the order of the commands in a selector.
+    users = [str(four.ask(node, "ACL", "GETUSER", "app")).replace(", 'sanitize-payload'", "") for node in (first, new)]
+    rules = [sorted(user.replace("'", " ").split()) for user in users]
     assert rules[0] == rules[1]
     assert ask(port_of(nodes[new]), "AUTH", "app", "a password")
     # It has no replica, so its removal needs no `--fewer-replicas`.
