@@ -22,7 +22,7 @@ jobs:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
       # tests.yml explains the container and its flags.
       - run: >-
-          docker run --rm --privileged --cgroupns host --volume /var/lib/docker
+          docker run --rm --init --privileged --cgroupns host --volume /var/lib/docker
           --env VALKEY_BOOTSTRAP_TESTS_IMAGE --env VALKEY_BOOTSTRAP_TESTS_REQUIRE=docker,servers
           --volume "$PWD:$PWD" --workdir "$PWD" --user root mambaorg/micromamba:2-debian12
           bash -c 'scripts/programs && scripts/engine && docker pull "$VALKEY_BOOTSTRAP_TESTS_IMAGE" &&

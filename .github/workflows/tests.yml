@@ -24,9 +24,9 @@ jobs:
       # The tests need root, micromamba, and packages that only Debian has. They start a Docker Engine in the container,
       # which needs the other flags. Even `quick` needs scripts/programs here: it installs Python, which the image lacks.
       # The sysctls make its network like that of a new machine: it has ::1, and the engine enables forwarding itself.
-      # Only then does the engine set the FORWARD policy to DROP.
+      # Only then does the engine set the FORWARD policy to DROP. --init reaps the servers that tests kill.
       - run: >-
-          docker run --rm --privileged --cgroupns host --volume /var/lib/docker
+          docker run --rm --init --privileged --cgroupns host --volume /var/lib/docker
           --sysctl net.ipv6.conf.lo.disable_ipv6=0 --sysctl net.ipv4.ip_forward=0
           --volume "$PWD:$PWD" --workdir "$PWD" --user root mambaorg/micromamba:2-debian12
           bash -c 'scripts/programs; exec .ci/run ${{ matrix.part }}'
