@@ -70,8 +70,10 @@ def by_hand(tmp_path):
     login = ("requirepass", "secret", "masterauth", "secret", "repl-diskless-sync-delay", "0")
     port = free_block(1)
     try:
-        primary = servers.start(*login, cluster=False)
-        servers.start(*login, "replicaof", f"localhost {primary.port}", cluster=False)
+        # `localhost` may resolve to ::1, and a replica tries no second address.
+        primary = servers.start(*login, "bind", "127.0.0.1 -::1", cluster=False)
+        replication = ("replicaof", f"localhost {primary.port}", "replica-announce-ip", "127.0.0.1")
+        servers.start(*login, *replication, cluster=False)
         until(lambda: "online" in str(ask(primary.port, "INFO", "replication", password="secret")))
         file = tmp_path / "sentinel.conf"
         lines = [f"port {port}", "bind 127.0.0.1", f"dir {tmp_path}", "logfile sentinel.log"]
