@@ -196,6 +196,9 @@ def status_text(status: Status, style: Style, verbose: int = 0) -> Iterable[str]
     """
     if len(status.stopped) == len(status.nodes):
         yield stopped_text(status)
+        for doubt in status.agreement.doubts:
+            if doubt.port_taken:
+                yield from style.folded(f"{style.bullet} {doubt}")
         return
     if status.healthy:
         health = style.paint("healthy", fg="green")
@@ -311,7 +314,7 @@ def _problems(status: Status, style: Style) -> Iterable[str]:
     alike: dict[str, list[str]] = {}
     for doubt in status.agreement.doubts:
         # The table and the first line name the stopped nodes.
-        if doubt.node in status.stopped:
+        if doubt.node in status.stopped and not doubt.port_taken:
             continue
         nodes = alike.setdefault(doubt.text, [])
         if doubt.node:

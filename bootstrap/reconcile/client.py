@@ -157,6 +157,10 @@ class NodeConnection(NodeClient, StreamingClient):
 
     async def run_raw(self, *commands: RawCommand, within: float | None = None) -> Sequence[Reply]:
         seconds = self._timeout if within is None else within
+        if commands and self._stream is None and self.verify_peer is not None:
+            # The time that the runtime takes to verify the connection does not count against the server.
+            async with self._opened(seconds):
+                pass
         try:
             with anyio.fail_after(seconds):
                 return await self._exchange(commands, None, raw=True)
@@ -251,15 +255,25 @@ class NodeConnection(NodeClient, StreamingClient):
             raise
 
     async def _connect(self, seconds: float | None) -> _Stream:
-        with anyio.fail_after(self._timeout):
-            opened = await asyncio.open_connection(
-                self.address.host, self.address.port, ssl=self._context, limit=_BUFFER
-            )
-            stream = _Stream(*opened)
-            self._stream = stream
+        try:
+            with anyio.fail_after(self._timeout):
+                opened = await asyncio.open_connection(
+                    self.address.host, self.address.port, ssl=self._context, limit=_BUFFER
+                )
+                stream = _Stream(*opened)
+                self._stream = stream
+        except (ssl.SSLError, ConnectionResetError):
+            # The TLS handshake may have failed because another server has the port.
+            await self._verify_peer()
+            raise
+        await self._verify_peer()
         if self._credentials.username or self._credentials.password:
             await self._log_in(stream, seconds)
         return stream
+
+    async def _verify_peer(self) -> None:
+        if self.verify_peer is not None:
+            await self.verify_peer()
 
     async def _log_in(self, stream: _Stream, seconds: float | None) -> None:
         # Through a tunnel, an announced address may lead to another program, which must not get the password.
@@ -287,6 +301,8 @@ class NodeConnection(NodeClient, StreamingClient):
     async def _why_late(self, *, connected: bool) -> Unreachable:
         if self._credentials.tls:
             plain = await _try_plain_text(self.address)
+            if plain != "not connected":
+                await self._verify_peer()
             if plain == "answered":
                 return Unreachable(f"{self.address} answers in plain text, not in TLS", code="tls")
             # The system accepts connections for a frozen server, which then does not finish the handshake.

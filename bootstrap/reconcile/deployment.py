@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Self
 
 from valkey_bootstrap.concurrency import in_thread
@@ -20,6 +21,7 @@ from valkey_bootstrap.reconcile.clients import Clients, open_clients
 from valkey_bootstrap.reconcile.journal import left_by, read_entries
 from valkey_bootstrap.reconcile.login_fields import LoginFields
 from valkey_bootstrap.reconcile.nodes import Connect, Connector, Credentials
+from valkey_bootstrap.reconcile.ownership import verifying_connect
 from valkey_bootstrap.reconcile.topologies.base import Topology
 from valkey_bootstrap.reconcile.topologies.cluster import ClusterTopology
 from valkey_bootstrap.reconcile.tuning import DEFAULTS, run_ids
@@ -40,11 +42,14 @@ class Access:
 
     connector: Connector
     credentials: Credentials = field(default_factory=Credentials, repr=False)
+    verifying: Callable[[Connect], Connect] | None = field(default=None, repr=False, compare=False, kw_only=True)
+    """Adds the check that an address belongs to its managed node; see `ownership`. None for external servers."""
 
     @property
     def connect(self) -> Connect:
         """The function that connects to a node with these credentials."""
-        return self.connector(self.credentials)
+        connect = self.connector(self.credentials)
+        return self.verifying(connect) if self.verifying else connect
 
     def with_login(self, credentials: Credentials) -> Access:
         return replace(self, credentials=credentials)
@@ -160,7 +165,7 @@ class Deployment(LoginFields):
         addresses = {**self.addresses, **self.sentinels}
         logins = self.logins
         # Each connector makes a TLS context, which takes milliseconds.
-        by_login = {login: self.access.connector(login) for login in set(logins.values())}
+        by_login = {login: self.access.with_login(login).connect for login in set(logins.values())}
         connectors = {where: by_login[logins[name]] for name, where in addresses.items()}
         async with open_clients(lambda where: connectors[where](where), addresses, self.topology.poll) as clients:
             yield clients
@@ -183,6 +188,7 @@ class Managed(Deployment):
             Node(each.name, each.index, each.host, each.zone, each.addresses, sentinel=each.sentinel)
             for each in record.nodes
         )
+        access = replace(access, verifying=partial(verifying_connect, record, runtime))
         return cls(record.name, runtime, access, nodes, record)
 
     @property

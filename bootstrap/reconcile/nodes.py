@@ -68,6 +68,10 @@ class Unreachable(NodeFailed):
         return type(self)(message, code=self.code, hint=self.hint, nodes={name: self.message.removeprefix(f"{name} ")})
 
 
+class ForeignServer(Unreachable):
+    """A managed node is stopped, and another process accepts connections at its address."""
+
+
 class SnapshotRefused(Unreachable):
     """A server does not let this user replicate, or lacks the command, as those of managed services do."""
 
@@ -216,6 +220,9 @@ class StreamingClient(Protocol):
 class NodeClient(Protocol):
     """A connection to one node. The first command opens it. If it is lost, the next command opens it again."""
 
+    verify_peer: Callable[[], Awaitable[None]] | None = None
+    """Called for each new connection, before anything is sent. It raises `Unreachable` to refuse the connection."""
+
     async def run(self, *commands: Command) -> Sequence[Reply]:
         """Send commands in one round trip, and return their replies in order. Raises `Unreachable`."""
 
@@ -250,6 +257,8 @@ class NodeClient(Protocol):
 def silence(error: Unreachable) -> Silent:
     """Return the view of a node that could not be asked."""
     _address, _, reason = error.message.partition(" ")
+    if isinstance(error, ForeignServer):
+        return Silent(f"stopped, and {error.message}", stopped=True, port_taken=True)
     if error.code == "login-failed":
         return Silent(reason, "login")
     code: SilentCode = next((known for known in get_args(SilentCode) if known == error.code), "unreachable")

@@ -216,6 +216,16 @@ class Runtime(Protocol):
         A record that cannot be read is listed with its `error`. If it was asked for by name, that `Conflict` is raised.
         """
 
+    async def are_running(self, name: str, nodes: Collection[str]) -> Mapping[str, bool | None]:
+        """Return for each of these nodes whether its server runs, and so holds its port.
+
+        Unlike `Record.running`, this includes servers that cannot be controlled from here: a process in another PID
+        namespace, or a renamed container. It is None for a local process without evidence, such as a deleted directory.
+        """
+
+    async def port_holders(self, ports: Collection[int]) -> Mapping[int, str]:
+        """Return those of the ports that are known to be in use on the servers' host, each with its holder in words."""
+
     def claim(self, name: str) -> AbstractAsyncContextManager[None]:
         """Lock a cluster's name while a block runs. If another command holds the lock, raise `Conflict` at once."""
 

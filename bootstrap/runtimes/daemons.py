@@ -52,7 +52,8 @@ def spawn(server: str, arguments: Sequence[str], folder: Path) -> int:
     blocked = signal.pthread_sigmask(signal.SIG_BLOCK, ())
     unblock = partial(signal.pthread_sigmask, signal.SIG_UNBLOCK, blocked) if blocked else None
     try:
-        _lock(log)
+        with suppress(OSError):  # The file system may have no locks.
+            fcntl.flock(log, fcntl.LOCK_EX | fcntl.LOCK_NB)
         # `os.posix_spawn` cannot start sessions in the Python of conda-forge.
         started = subprocess.Popen(
             [server, *arguments],
@@ -85,15 +86,27 @@ def _identity(folder: Path) -> list[int]:
     return [found.st_dev, found.st_ino]
 
 
-def _lock(file: int) -> bool:
-    """Lock an open file until no process has it open. Return False if it is locked already."""
+def _is_locked(log: int) -> bool | None:
+    """Return whether a server has locked an open log. Return None if the file system has no locks."""
     try:
-        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        # With an exclusive lock, two commands that check concurrently would take each other for the server.
+        fcntl.flock(log, fcntl.LOCK_SH | fcntl.LOCK_NB)
     except BlockingIOError:
-        return False
+        return True
     except OSError:
-        pass  # This file system has no locks.
-    return True
+        return None
+    return False
+
+
+def runs_anywhere(folder: Path) -> bool | None:
+    """Return whether a directory's server runs, even if this process cannot see it. None if nothing shows that."""
+    if running([folder]):
+        return True
+    try:
+        with (folder / LOG_FILE).open("rb") as log:
+            return _is_locked(log.fileno())
+    except OSError:
+        return None
 
 
 def in_use(folder: Path) -> bool:
@@ -103,7 +116,7 @@ def in_use(folder: Path) -> bool:
     """
     with suppress(FileNotFoundError), (folder / LOG_FILE).open("r+b") as log:
         deadline = time.monotonic() + END_SECONDS
-        while not _lock(log.fileno()):
+        while _is_locked(log.fileno()):
             if time.monotonic() >= deadline:
                 return True
             time.sleep(0.01)

@@ -157,6 +157,16 @@ class ProcessRuntime:
     def inventory(self, name: str | None = None) -> Sequence[Record]:
         return self._inventory(name)
 
+    @_in_a_thread
+    def are_running(self, name: str, nodes: Collection[str]) -> Mapping[str, bool | None]:
+        return {node: daemons.runs_anywhere(self._folder(name) / node) for node in nodes}
+
+    @_in_a_thread
+    def port_holders(self, ports: Collection[int]) -> Mapping[int, str]:
+        from valkey_bootstrap.runtimes import listening
+
+        return lasting_holders(listening.held(ports))
+
     def claim(self, name: str) -> AbstractAsyncContextManager[None]:
         return claimed(self.root, f".{name}.lock", name)
 

@@ -135,6 +135,12 @@ class FakeRuntime:
         await anyio.lowlevel.checkpoint()
         return tuple(self._record(each) for each in sorted(self._kept) if name in (None, each))
 
+    async def are_running(self, name: str, nodes: Collection[str]) -> Mapping[str, bool | None]:
+        return {node: name in self._kept and self.servers.running(node) for node in nodes}
+
+    async def port_holders(self, ports: Collection[int]) -> Mapping[int, str]:
+        return {port: holder for port, holder in self._taken().items() if port in ports}
+
     @asynccontextmanager
     async def claim(self, name: str) -> AsyncIterator[None]:
         if name in self._claimed:

@@ -85,10 +85,14 @@ class FakeServers:
 
         return connect
 
+    def listening_at(self, address: Address) -> FakeServer | None:
+        """Return the running server that has an address."""
+        where = Address(self.names.get(address.host, address.host), address.port)
+        return next((each for each in self if each.address == where and self.running(each.name)), None)
+
     def reach(self, address: Address, credentials: Credentials) -> FakeServer:
         """Return the server at an address, or raise `Unreachable` as a `NodeClient` does."""
-        where = Address(self.names.get(address.host, address.host), address.port)
-        found = next((each for each in self if each.address == where and self.running(each.name)), None)
+        found = self.listening_at(address)
         if found is None:
             raise Unreachable(f"{address} cannot be reached: connection refused")
         if found.paused or found.hangs:
@@ -143,6 +147,7 @@ class FakeClient(NodeClient):
         self.address = address
         self._servers = servers
         self._credentials = credentials
+        self._peer: FakeServer | None = None
 
     async def run(self, *commands: Command) -> Sequence[Reply]:
         return [harmless_reply(reply) for reply in await self.send(*commands)]
@@ -150,6 +155,10 @@ class FakeClient(NodeClient):
     async def send(self, *commands: Command) -> Sequence[Reply]:
         """Return the replies as the server gives them. All commands of this client go through this method."""
         await anyio.lowlevel.checkpoint()
+        peer = self._servers.listening_at(self.address)
+        if peer is not None and peer is not self._peer and self.verify_peer is not None:
+            await self.verify_peer()
+        self._peer = peer
         if len(commands) == 1 and commands[0][0] == "AUTH":
             return [self._log_in(commands[0][-1])]
         server = self._servers.reach(self.address, self._credentials)

@@ -217,6 +217,9 @@ async def test_an_ended_node_keeps_its_data_and_can_be_started_again(world: Worl
         await world.runtime.control(world.name, world.node(0), action)
         assert not await world.runs(0)
         assert await world.runs(1)
+        running = await world.runtime.are_running(world.name, [world.node(0), world.node(1)])
+        assert running == {world.node(0): False, world.node(1): True}
+        assert set(await world.runtime.port_holders([node.port for node in plan.nodes])) == {plan.nodes[1].port}
         with pytest.raises(Unreachable):
             await world.ask(plan, 0, "PING")
         await world.start(plan, 0)

@@ -68,10 +68,11 @@ def call(
             raise misplaced(typed(), cluster.name)
         answers = await cluster.call(*command, which=chosen, timeout=timeout)
         if all(answer.error for answer in answers):
-            stopped = (await cluster.status()).stopped
-            if len(stopped) == len(cluster.nodes) and frame.output.format != "json":
+            status = await cluster.status()
+            if len(status.stopped) == len(cluster.nodes) and frame.output.format != "json":
                 hint = f"start it: `valkey-bootstrap start {cluster.name}`"
-                raise NodeFailed(f'the cluster "{cluster.name}" is stopped', code="stopped", hint=hint)
+                taken = {doubt.node: doubt.text for doubt in status.agreement.doubts if doubt.port_taken}
+                raise NodeFailed(f'the cluster "{cluster.name}" is stopped', code="stopped", hint=hint, nodes=taken)
         elif [word.upper() for word in command[:2]] == ["CONFIG", "REWRITE"] and ":" not in cluster.name:
             keep = f"`valkey-bootstrap set {cluster.name} KEY=VALUE`"
             show_warning(

@@ -81,6 +81,8 @@ def _stopped(evidence: Evidence, name: str, server: Server) -> Finding:
     cause, words = cause_in_log(f"{server.log}\n{server.detail}")
     view = evidence.views.get(name)
     needs = _bring_back(evidence, name)
+    if isinstance(view, Silent) and view.port_taken:
+        return port_taken(name, view, needs)
     if isinstance(view, NodeView) or (view is not None and view.code not in ("unreachable", "no-connection")):
         cause = "port-taken"
         words = "another program answers at its port"
@@ -95,6 +97,10 @@ def _stopped(evidence: Evidence, name: str, server: Server) -> Finding:
     last = tuple(line.strip() for line in last_words(server.log, LAST_LOG_LINES))
     repair = death_repair(evidence, cause, name, server)
     return Finding(name, f"server-{cause}", f"the server stopped: {words}", repair, evidence=last, needs=needs)
+
+
+def port_taken(name: str, view: Silent, needs: tuple[Need, ...]) -> Finding:
+    return Finding(name, "server-port-taken", view.reason, "free the port", needs=needs)
 
 
 def _bring_back(evidence: Evidence, name: str) -> tuple[Need, ...]:
@@ -258,6 +264,8 @@ def _forbidden(evidence: Evidence, name: str, reason: str) -> Finding:
 
 
 def _unreachable(evidence: Evidence, name: str, view: Silent) -> Finding | None:
+    if view.port_taken:
+        return port_taken(name, view, (evidence.start_again(name),))
     if not evidence.cluster and _linked(evidence, name):
         words = "the other nodes reach it, but this machine cannot connect to the address that it announces"
         repair = (

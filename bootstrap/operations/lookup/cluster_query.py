@@ -66,6 +66,14 @@ class ClusterQuery:
             given = self.default
         return "" if is_address(given) else given
 
+    @property
+    def addresses(self) -> tuple[str, ...]:
+        """The addresses that are given as CLUSTER. Empty if it is a name, or follows from a NODE."""
+        given = self.clusters
+        if not given and not self.nodes:
+            given = split_addresses(self.default)
+        return tuple(filter(is_address, given))
+
 
 def is_address(word: str) -> bool:
     """Return whether a word is meant as HOST:PORT. Names have no colon."""

@@ -61,6 +61,8 @@ async def find_any(
     found = only([each for each in inventory.found if each.record.name == chosen], chosen)
     if found.record.error:
         raise found.record.error
+    if query.addresses and await _are_foreign(query.addresses, found):
+        return query.addresses
     return found
 
 
@@ -105,13 +107,27 @@ async def _stopped_at(addresses: Sequence[str], found: Sequence[Found]) -> Found
     stopped = [each for each in found if not each.record.running and _spellings(each.record).issuperset(addresses)]
     if len(stopped) != 1:
         return None
+    return None if await _any_accepts(addresses) else stopped[0]
+
+
+async def _are_foreign(addresses: Sequence[str], found: Found) -> bool:
+    """Return whether these are the addresses of stopped nodes of a cluster, and another server has taken one."""
+    record = found.record
+    nodes = [node.name for node in record.nodes if not node.addresses.spellings.isdisjoint(addresses)]
+    if not record.running.isdisjoint(nodes):
+        return False
+    running = await found.runtime.are_running(record.name, nodes)
+    return set(running.values()) == {False} and await _any_accepts(addresses)
+
+
+async def _any_accepts(addresses: Sequence[str]) -> bool:
     from valkey_bootstrap.runtimes.dialling import LocalVantage
 
     for address in map(Address.parse, addresses):
         dial = await LocalVantage().dial(address.host, address.port, timeout=DIAL_SECONDS)
         if dial.outcome == "open":
-            return None
-    return stopped[0]
+            return True
+    return False
 
 
 def known_cluster(record: Record) -> KnownCluster:

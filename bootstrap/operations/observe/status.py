@@ -206,7 +206,7 @@ async def with_stopped(deployment: Deployment, views: Views) -> Views:
     Otherwise the reason would be the error of the failed connection, which depends on the network: a container that is
     gone does not answer, and a local port refuses connections.
     """
-    silent = [name for name, view in views.items() if isinstance(view, Silent)]
+    silent = [name for name, view in views.items() if isinstance(view, Silent) and not view.stopped]
     if deployment.runtime is None or not silent:
         return views
     running: set[str] = set(silent)

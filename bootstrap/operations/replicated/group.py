@@ -18,6 +18,7 @@ from valkey_bootstrap.operations.security.protection import load_secrets, sentin
 from valkey_bootstrap.operations.servers.launching import launch
 from valkey_bootstrap.operations.servers.liveness import check_alive
 from valkey_bootstrap.operations.servers.long_waits import Tell
+from valkey_bootstrap.operations.servers.taken_ports import find_taken_ports, taken_ports_error
 from valkey_bootstrap.planning.configuration import ConfigLine
 from valkey_bootstrap.planning.plan import Plan, PlannedNode
 from valkey_bootstrap.planning.sentinel_file import Lead, primary_address
@@ -94,10 +95,19 @@ class Group:
 
         await launch(self.formation, runtime, nodes, spawn=spawn, progress=phase.progress if phase else None)
 
+    async def refuse_taken_ports(self, targets: Collection[str], connecting: str) -> None:
+        """Raise `PortTaken` if another process has the port of a node to which the `connecting` ones would connect."""
+        taken = await find_taken_ports(self.plan, self.cluster.runtime, set(targets) - self.running)
+        if taken:
+            raise taken_ports_error(taken, connecting)
+
     async def check_alive(self, names: Collection[str]) -> None:
         await check_alive(self.plan, set(names), self.cluster.runtime, fresh=self.cluster.record.blank)
 
     async def kill(self, names: Collection[str]) -> None:
+        """Kill Sentinels that will be started again. Raises `PortTaken` first if they could not."""
+        if names:
+            await self.refuse_taken_ports(self.cluster.names, "the Sentinels")
         await together(partial(self.cluster.runtime.control, self.plan.name, name, "kill") for name in names)
         self.running.difference_update(names)
 

@@ -50,8 +50,12 @@ async def start_group(group: Group, names: Collection[str], *, fresh: bool = Fal
     frozen = await frozen_nodes(cluster)
     idle = [node for node in group.plan.nodes if node.name in names and node.name not in group.running]
     await group.load_secrets([node.name for node in idle])
+    if not disposable:
+        await refuse_deleted_files(cluster.record, group.clients)
+    if any(node.sentinel for node in idle):
+        await group.refuse_taken_ports(cluster.names, "the Sentinels")
     if not fresh:
-        await _check_before_start(group, names, frozen, disposable=disposable)
+        await _check_before_start(group, names, frozen)
     await together(partial(cluster.runtime.provide, cluster.name, node) for node in idle)
 
     # 1. Decide who leads, and note it before any server starts: an empty one makes new files at once.
@@ -59,6 +63,9 @@ async def start_group(group: Group, names: Collection[str], *, fresh: bool = Fal
     if not fresh:
         decision = await _decide(group, names, frozen)
     lead = decision.lead
+    replicas = {*names, *group.running}.intersection(cluster.addresses) - {lead.primary}
+    if replicas:
+        await group.refuse_taken_ports([lead.primary], "a replica")
     if decision.chosen_from is not None:
         with group.reporter.phase("lead", "Choosing the primary", f"{lead.primary} is the primary"):
             if not disposable:
@@ -89,14 +96,10 @@ async def start_group(group: Group, names: Collection[str], *, fresh: bool = Fal
     return len({*servers, *sentinels, *thawed, *misplaced})
 
 
-async def _check_before_start(
-    group: Group, names: Collection[str], frozen: Collection[str], *, disposable: bool
-) -> None:
+async def _check_before_start(group: Group, names: Collection[str], frozen: Collection[str]) -> None:
     cluster = group.cluster
     starting = group.running.intersection(names).difference(frozen)
     await await_listening(group.clients, group.deadline, group.reporter, starting)
-    if not disposable:
-        await refuse_deleted_files(cluster.record, group.clients)
     idle = [name for name in cluster.addresses if name in names and name not in group.running]
     if idle:
         awake = group.clients.only(group.running.difference(frozen))

@@ -21,8 +21,9 @@ from valkey_bootstrap.operations.servers.launching import await_listening, launc
 from valkey_bootstrap.operations.servers.liveness import causes_of_death
 from valkey_bootstrap.operations.servers.lost_files import restore_identities, without_base
 from valkey_bootstrap.operations.servers.programs import check_program, refuse_intact_files
+from valkey_bootstrap.operations.servers.taken_ports import find_taken_ports, taken_ports_error
 from valkey_bootstrap.planning.configuration import NODES_FILE, empty_data_files, saves_every_write
-from valkey_bootstrap.planning.plan import PlannedNode
+from valkey_bootstrap.planning.plan import Plan, PlannedNode
 from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Managed, existing_record
@@ -83,6 +84,8 @@ async def start_nodes(
     idle = [node for node in primaries_first if is_chosen(node.name) and node.name not in record.running]
     if not idle:
         return 0
+    if not formation.fresh:
+        await _refuse_foreign_primaries(plan, runtime, record, [node.name for node in idle])
 
     # Servers that have lost their data start last, when other nodes have taken over from them.
     starting_first = idle
@@ -110,6 +113,17 @@ async def start_nodes(
         if lost:
             await _start_without_data(replace(start, nodes=lost), record, damaged)
     return len(idle)
+
+
+async def _refuse_foreign_primaries(plan: Plan, runtime: Runtime, record: Record, starting: Collection[str]) -> None:
+    """Raise `PortTaken` if another process has the port from which one of these nodes would replicate."""
+    taken = await find_taken_ports(plan, runtime, {node.name for node in plan.nodes} - record.running)
+    if not taken:
+        return
+    claims = await read_claims(runtime, plan.name, starting)
+    bus_ports = {node.addresses.bus_port for node in plan.nodes if node.port in taken}
+    if any(claim.primary_bus_port in bus_ports for claim in claims.values()):
+        raise taken_ports_error(taken, "a replica")
 
 
 async def _resume_paused(runtime: Runtime, cluster: str, is_chosen: Callable[[str], bool]) -> None:

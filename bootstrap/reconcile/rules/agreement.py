@@ -40,8 +40,13 @@ class Doubt:
     text: str  # without the node's name
     about: str = ""  # the other node that the reason is about, "" if there is none
     peer: Peer | None = field(default=None, compare=False, repr=False)  # the line that shows a flag or a handshake
-    stopped: bool = field(default=False, compare=False, repr=False)  # see `Silent`, also for the next field
+    stopped: bool = field(default=False, compare=False, repr=False)  # see `Silent`, also for the next fields
     loading: bool = field(default=False, compare=False, repr=False)
+    port_taken: bool = field(default=False, compare=False, repr=False)
+
+    @classmethod
+    def silent(cls, node: str, view: Silent) -> Doubt:
+        return cls(node, "silent", view.reason, stopped=view.stopped, loading=view.loading, port_taken=view.port_taken)
 
     def __str__(self) -> str:
         return f"{self.node}: {self.text}" if self.node else self.text
@@ -229,7 +234,7 @@ def _readiness_summary(agreement: Agreement, total: int) -> Iterator[str]:
 def _absent(views: Views) -> Iterator[Doubt]:
     for name, view in views.items():
         if isinstance(view, Silent):
-            yield Doubt(name, "silent", view.reason, stopped=view.stopped, loading=view.loading)
+            yield Doubt.silent(name, view)
         elif not view.cluster_mode:
             yield Doubt(name, "mode", "is not in cluster mode")
 

@@ -42,11 +42,7 @@ def agree_replicated(views: Views) -> Agreement:
     servers = servers_of(views)
     sentinels = sentinels_of(views)
     primary = present_primary(views)
-    doubts = [
-        Doubt(name, "silent", view.reason, stopped=view.stopped, loading=view.loading)
-        for name, view in views.items()
-        if isinstance(view, Silent)
-    ]
+    doubts = [Doubt.silent(name, view) for name, view in views.items() if isinstance(view, Silent)]
     if primary is None and servers:
         doubts.append(Doubt("", "coverage", "no server that answers is a primary"))
     for name, server in servers.items():

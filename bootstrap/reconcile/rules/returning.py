@@ -20,6 +20,7 @@ class Claim:
 
     slots: tuple[SlotRange, ...]
     epoch: int
+    primary_bus_port: int | None = None  # of a replica's primary; with TLS, the file has 0 as its data port
 
 
 def read_claim(nodes_file: bytes) -> Claim | None:
@@ -34,7 +35,8 @@ def read_claim(nodes_file: bytes) -> Claim | None:
             leader = peers.get(own.primary or own.id)
             slots = leader.slots if leader else ()
             epoch = own.epoch if own.role == "primary" else 0
-            return Claim(slots, epoch)
+            primary_bus_port = leader.bus_port if leader and own.primary else None
+            return Claim(slots, epoch, primary_bus_port)
     return None
 
 

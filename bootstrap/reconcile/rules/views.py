@@ -164,6 +164,7 @@ class Silent:
     code: SilentCode = "unreachable"
     reply: str = ""  # the error that a ``busy`` server has answered
     stopped: bool = False  # whether the runtime says that the server does not run
+    port_taken: bool = False  # whether another process has the port of the stopped server; `reason` names it
 
     @classmethod
     def busy(cls, reply: str) -> Silent:

@@ -50,7 +50,7 @@ class ReplicatedTopology:
 
     async def poll(self, name: str, client: NodeClient) -> View:
         view = await self._poll_once(name, client)
-        if isinstance(view, Silent) and view.code == "unreachable":
+        if isinstance(view, Silent) and view.code == "unreachable" and not view.stopped:
             # With every change of a server's role, its connections are closed. A new one shows whether it is gone.
             return await self._poll_once(name, client)
         return view

@@ -184,7 +184,27 @@ def list_containers(api: APIClient, wanted: Mapping[str, str]) -> list[dict[str,
     are not those of nodes.
     """
     found = api.containers(all=True, filters=wanted)
-    return [each for each in found if f"/{each['Labels'].get(labels.NODE)}" in each["Names"]]
+    return list(filter(_has_node_name, found))
+
+
+def _has_node_name(container: Mapping[str, Any]) -> bool:
+    return f"/{container['Labels'].get(labels.NODE)}" in container["Names"]
+
+
+def connected_nodes(api: APIClient, cluster: str) -> set[str]:
+    """Return the nodes whose containers run on a network. Without one, a container loses its published ports.
+
+    A container with a node's labels and another name counts only if none has the node's name: then it was renamed.
+    """
+    with engine_errors(f"list the containers of {cluster}"):
+        labelled = api.containers(all=True, filters={"label": f"{labels.CLUSTER}={cluster}"})
+    by_node = {each["Labels"].get(labels.NODE, ""): each for each in sorted(labelled, key=_has_node_name)}
+    return {node for node, each in by_node.items() if each["State"] in UP and each["NetworkSettings"]["Networks"]}
+
+
+def list_taken_ports(api: APIClient, place: EnginePlace) -> dict[int, str]:
+    with engine_errors("list containers"):
+        return taken_ports(api.containers(), place)
 
 
 def find_network(api: APIClient, cluster: str) -> dict[str, Any] | None:

@@ -25,6 +25,7 @@ from valkey_bootstrap.concurrency import THREADS, in_cancellable_thread, in_thre
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.plan import Facts, Plan, PlannedNode
+from valkey_bootstrap.planning.ports import lasting_holders
 from valkey_bootstrap.planning.site import EnginePlace, ServerInfo, Site
 from valkey_bootstrap.planning.spec import DEFAULT_IMAGE, Pull
 from valkey_bootstrap.runtimes.base import NOTHING, STOP_SECONDS, Action, Record, Secrets, Vantage
@@ -47,11 +48,13 @@ from valkey_bootstrap.runtimes.engine.failures import API_SECONDS, engine_errors
 from valkey_bootstrap.runtimes.engine.images import Images
 from valkey_bootstrap.runtimes.engine.inventory import (
     KIND,
+    connected_nodes,
     engine_id,
     engine_version,
     inspect_running,
     list_records,
     list_servers,
+    list_taken_ports,
     locate,
     servers_at,
     survey_engine,
@@ -170,6 +173,14 @@ class EngineRuntime:
 
     async def inventory(self, name: str | None = None) -> Sequence[Record]:
         return await self._call(list_records, name)
+
+    async def are_running(self, name: str, nodes: Collection[str]) -> Mapping[str, bool | None]:
+        connected = await self._call(connected_nodes, name)
+        return {node: node in connected for node in nodes}
+
+    async def port_holders(self, ports: Collection[int]) -> Mapping[int, str]:
+        taken = await self._call(list_taken_ports, await self._locate())
+        return lasting_holders({port: taken[port] for port in ports if port in taken})
 
     @asynccontextmanager
     async def claim(self, name: str) -> AsyncIterator[None]:

@@ -15,6 +15,7 @@ from valkey_bootstrap.doctor.rules.not_answering import (
     death_repair,
     explain_silence,
     paused,
+    port_taken,
 )
 from valkey_bootstrap.reconcile.rules.topology import best_copy
 from valkey_bootstrap.reconcile.rules.views import NodeView, Silent
@@ -60,11 +61,13 @@ def _stopped(evidence: ReplicatedEvidence, name: str, server: Server) -> Finding
     # The engine says whether a container ran out of memory. Its log does not.
     cause, why = cause_in_log(f"{server.log}\n{server.detail}")
     view = evidence.views[name]
+    needs = _bring_back(evidence, name)
+    if isinstance(view, Silent) and view.port_taken:
+        return port_taken(name, view, needs)
     if isinstance(view, NodeView) or view.code not in NOT_CONNECTED:
         cause = "port-taken"
         why = "another program answers at its port"
     kind = _kind(evidence, name)
-    needs = _bring_back(evidence, name)
     if cause == "died":
         words = f"the {kind} is stopped"
         if name in evidence.lost_files:
@@ -124,6 +127,8 @@ def _without_damaged_primary(evidence: ReplicatedEvidence, name: str) -> tuple[N
 
 
 def _silent(evidence: ReplicatedEvidence, name: str, view: Silent) -> Finding:
+    if view.port_taken:
+        return port_taken(name, view, (evidence.start_again(name),))
     if view.stopped:
         words = f"the {_kind(evidence, name)} is stopped"
         return Finding(name, "server-stopped", words, needs=(evidence.start_again(name),))

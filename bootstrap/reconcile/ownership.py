@@ -1,0 +1,98 @@
+"""Verifies that a connection to the address of a managed node has reached that node.
+
+While a node is stopped, another server may take its port: after a reboot, the system's Redis often has port 6379. So
+the runtime is asked after every new connection whether the node runs, before a password or a command is sent. A node
+that refuses connections costs no such query.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+
+import anyio
+
+from valkey_bootstrap.errors import RuntimeUnavailable
+from valkey_bootstrap.planning.addressing import Address
+from valkey_bootstrap.reconcile.clients import open_clients
+from valkey_bootstrap.reconcile.nodes import Connect, ForeignServer, NodeClient, Unreachable
+from valkey_bootstrap.reconcile.rules.views import LATE, parse_info
+from valkey_bootstrap.runtimes.base import Record, Runtime
+
+_DIAL_SECONDS = 1.0
+
+
+def verifying_connect(record: Record, runtime: Runtime, connect: Connect) -> Connect:
+    """Return a `Connect` whose clients raise `ForeignServer` if another process has the address of a recorded node."""
+    return _Verifier(record, runtime, connect).connect
+
+
+@dataclass(slots=True)
+class _Query:
+    """One call of `Runtime.are_running`, for all nodes that were connected to before it began."""
+
+    nodes: set[str] = field(default_factory=set)
+    answers: Mapping[str, bool | None] | None = None
+
+
+class _Verifier:
+    def __init__(self, record: Record, runtime: Runtime, connect: Connect) -> None:
+        self._record = record
+        self._runtime = runtime
+        self._connect_unverified = connect
+        self._nodes = {node.addresses.control: node.name for node in record.nodes}
+        self._next_query = _Query()
+        self._querying = anyio.Lock()
+
+    async def connect(self, address: Address) -> NodeClient:
+        client = await self._connect_unverified(address)
+        if address in self._nodes:
+            client.verify_peer = partial(self._verify, self._nodes[address], address)
+        return client
+
+    async def _verify(self, node: str, address: Address) -> None:
+        # The servers of an engine that does not answer may still run. Commands that need the engine report it.
+        with suppress(RuntimeUnavailable):
+            running = await self._is_running(node)
+            if running is None:
+                running = await self._has_config_of(node, address)
+            if running:
+                return
+            raise await self._refusal(address)
+
+    async def _is_running(self, node: str) -> bool | None:
+        """Concurrent connections share one query. An answer is never kept for a later connection."""
+        query = self._next_query
+        query.nodes.add(node)
+        async with self._querying:
+            if query is self._next_query:
+                self._next_query = _Query()
+            if query.answers is None:
+                query.answers = await self._runtime.are_running(self._record.name, query.nodes)
+        return query.answers[node]
+
+    async def _has_config_of(self, node: str, address: Address) -> bool:
+        """Return whether the server at an address was started from a node's directory, which may be deleted by now."""
+        try:
+            async with open_clients(self._connect_unverified, {str(address): address}) as clients:
+                [info] = await clients.run(str(address), ("INFO", "server"))
+        except Unreachable as error:
+            if error.code in LATE:
+                raise
+            return False
+        return parse_info(str(info)).get("config_file", "").startswith(f"{self._record.folder}/{node}/")
+
+    async def _refusal(self, address: Address) -> Unreachable:
+        this_machine, *_ = self._runtime.vantages(self._record)
+        contact = await this_machine.dial(address.host, address.port, timeout=_DIAL_SECONDS)
+        if contact.outcome != "open":
+            # The node itself accepted the connection, and has ended since.
+            return Unreachable(f"{address} cannot be reached: connection refused")
+        holder = "another process"
+        with suppress(RuntimeUnavailable):
+            holders = await self._runtime.port_holders([address.port])
+            holder = holders.get(address.port, holder)
+        hint = f"free the port, then run `valkey-bootstrap start {self._record.name}`"
+        return ForeignServer(f"{address} is held by {holder}", hint=hint)
