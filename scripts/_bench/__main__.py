@@ -95,6 +95,7 @@ def _settings(_context: click.Context, _parameter: click.Parameter, pairs: Seque
 )
 @click.option("--up", "up_seconds", type=click.FloatRange(min=0), default=3.0, show_default=True, metavar="SECONDS",
               help="How long servers are up in the case `up`.")  # fmt: skip
+@click.option("--cores", type=click.IntRange(min=1), metavar="N", help="Run everything on N cores.  [default: all]")
 @click.option(
     "--json", "json_file", type=click.Path(dir_okay=False, path_type=Path), metavar="FILE", help="Write all results."
 )
@@ -106,6 +107,8 @@ def bench(
     """Measure how long clusters of local processes take to form, with this project and with valkey-cli."""
     if context.invoked_subcommand is not None:
         return
+    if flags["cores"]:
+        machine.limit_cores(flags["cores"])
     cases: Sequence[Case] = tuple(dict.fromkeys(flags["cases"]))
     tools: Sequence[Tool] = tuple(dict.fromkeys(flags["tools"]))
     cli = find_cli(flags["cli"]) if "valkey-cli" in tools else ""

@@ -81,6 +81,20 @@ def allow_files(nodes: int) -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
 
 
+def limit_cores(cores: int) -> None:
+    """Restrict this process to some of its cores. Servers and tools inherit that.
+
+    Raises:
+        Failure: the system has no CPU affinity, or fewer cores.
+    """
+    if sys.platform != "linux":
+        raise Failure("--cores needs Linux", "leave it out")
+    available = sorted(os.sched_getaffinity(0))
+    if cores > len(available):
+        raise Failure(f"{cores} cores are not available", f"pass --cores {len(available)}")
+    os.sched_setaffinity(0, available[:cores])
+
+
 def version_of(*command: str) -> str:
     """Return the version that a program prints, such as ``9.1.2``.
 
