@@ -26,6 +26,7 @@ from valkey_bootstrap.reconcile.rules.next_steps import (
 )
 from valkey_bootstrap.reconcile.rules.topology import members_of
 from valkey_bootstrap.reconcile.rules.views import Views
+from valkey_bootstrap.reconcile.stalls import StallDetector
 
 if TYPE_CHECKING:
     from valkey_bootstrap.planning.moves import SlotMove
@@ -54,7 +55,7 @@ def poll_seconds(nodes: int) -> float:
 
 
 def look_seconds(nodes: int) -> float:
-    """Return the pause before a look for causes that waiting cannot cure. Most clusters are ready before the first."""
+    """Return the usual pause between two diagnoses of a stalled cluster."""
     return max(0.8, 0.02 * nodes)
 
 
@@ -71,6 +72,7 @@ class Loop:
     move: Callable[[Sequence[SlotMove]], Awaitable[None]] | None = None  # None if no slot has to move
     remove_servers: Callable[[Sequence[str]], Awaitable[None]] | None = None  # once no member knows them
     progressed: Callable[[], None] = lambda: None  # called when steps were run that had not been run before
+    stalls: StallDetector = field(default_factory=StallDetector)
     last: Views = field(default_factory=dict)  # what the nodes reported at the last poll
     _failovers: dict[str, float] = field(default_factory=dict)
     _meetings: dict[tuple[str, str], float] = field(default_factory=dict)  # when a node was told to meet a peer again
@@ -83,6 +85,7 @@ class Loop:
         while True:
             views = await self.clients.poll()
             self.last = views
+            self.stalls.observe(views)
             agreement = self.agreement(goal)
             todo = next_steps(goal, views)
             if todo.done and agreement.only(*self.may_remain):
@@ -108,6 +111,7 @@ class Loop:
             if met:
                 await self._attach_replicas_early(goal, views, agreement, todo)
             await self._pause(goal, views, agreement, met=met)
+        self.stalls.finish()
         if not parted and self.remove_servers is not None:
             # The leaving nodes had never joined, so no member had to forget them.
             await self.remove_servers([node.name for node in goal.leaving])
@@ -158,6 +162,7 @@ class Loop:
             await run_steps(self.clients, self.reporter, steps)
         if not self._done.issuperset(steps):
             self._done |= set(steps)
+            self.stalls.note_progress()
             self.progressed()
 
     async def _follow(self, steps: Sequence[Replicate]) -> None:
@@ -171,6 +176,8 @@ class Loop:
             while isinstance(reply, ServerError) and "Unknown node" in reply.text:
                 await anyio.sleep(poll_seconds(total) / 3)
                 [reply] = await self.clients.run(node, commands[node])
+            if not isinstance(reply, ServerError):
+                self.stalls.note_progress()
 
         with anyio.move_on_after(max(2.0, 0.05 * total)):
             await run_per_node(commands, follow)

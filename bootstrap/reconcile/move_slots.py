@@ -5,7 +5,7 @@ The modules that move single keys are imported where they are needed: servers th
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
@@ -46,7 +46,7 @@ class MoveFailed(NodeFailed):
     """A slot move was not finished. The hint says how to finish it."""
 
 
-async def move_slots(  # noqa: PLR0913 - the last four are optional
+async def move_slots(  # noqa: PLR0913 - the last five are optional
     deployment: Deployment,
     clients: Clients,
     moves: Sequence[SlotMove],
@@ -56,6 +56,7 @@ async def move_slots(  # noqa: PLR0913 - the last four are optional
     at_once: int | None = None,
     timeout: float = 60.0,
     again: str = AGAIN,
+    on_progress: Callable[[], None] = lambda: None,
 ) -> None:
     """Move slots: different sources side by side, the moves of one source one after the other.
 
@@ -69,9 +70,11 @@ async def move_slots(  # noqa: PLR0913 - the last four are optional
         at_once: the most slots of one source that move at once. None chooses by the size of its data.
         timeout: seconds without progress after which the moves are given up.
         again: the words with which a hint asks the user to go on.
+        on_progress: called whenever slots or keys have moved.
     """
     views = views or await clients.poll_patiently()
     with _supervised(phase, timeout, again) as progress:
+        progress.on_progress = on_progress
         ends = _answers(views, [name for move in moves for name in (move.source, move.target)])
         able = await _able(clients, ends)
 
@@ -248,6 +251,7 @@ class _Progress:
         self._seconds = seconds
         self.scope = anyio.CancelScope(deadline=anyio.current_time() + seconds)
         self.reports: dict[tuple[str, ...], _Report] = {}  # by source and target
+        self.on_progress: Callable[[], None] = lambda: None
         self._slots = 0
         self._keys: dict[tuple[str, str], int] = {}
         self._told: set[tuple[int, str]] = set()
@@ -274,6 +278,7 @@ class _Progress:
         if (self._slots, self.text) not in self._told:
             self._told.add((self._slots, self.text))
             self.scope.deadline = anyio.current_time() + self._seconds
+            self.on_progress()
         self._phase.progress(self._slots, self.text)
 
 

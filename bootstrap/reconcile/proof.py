@@ -33,6 +33,7 @@ from valkey_bootstrap.reconcile.rules.commands import Command, Step
 from valkey_bootstrap.reconcile.rules.next_steps import Goal, Next
 from valkey_bootstrap.reconcile.rules.placeholder import show_state
 from valkey_bootstrap.reconcile.rules.views import HIDDEN, LATE, NodeView, Views, answering_nodes
+from valkey_bootstrap.reconcile.stalls import StallDetector
 from valkey_bootstrap.reconcile.tuning import Tempo
 
 PROOF_KEY = "valkey-bootstrap:proof"
@@ -51,12 +52,14 @@ class Proof:
         write: write, read and delete one key on every primary. Only for new clusters, never for one in use.
         moving: slots may be half moved. The caller finishes these moves afterwards.
         holders: see `Goal`.
+        stalls: gets the progress of the formation.
     """
 
     exact: bool
     write: bool
     moving: bool = False
     holders: Mapping[int, str] = field(default_factory=dict)
+    stalls: StallDetector = field(default_factory=StallDetector)
 
 
 async def prove(
@@ -68,7 +71,9 @@ async def prove(
     unfinished: tuple[DoubtKind, ...] = ("open",) if proof.moving else ()
     with formation_phases(plan, reporter) as tell:
         # Replicas may be missing in CLUSTER SLOTS ("hidden") at first: they appear there after a first write.
-        loop = Loop(clients, reporter, tell, plan.announced, tempo, ("hidden", "forbidden", *unfinished))
+        loop = Loop(
+            clients, reporter, tell, plan.announced, tempo, ("hidden", "forbidden", *unfinished), stalls=proof.stalls
+        )
         views = await loop.run(goal)
         nodes = answering_nodes(views)
         hidden = [node for node in plan.nodes if nodes[node.name].state == HIDDEN]
@@ -85,7 +90,8 @@ async def prove(
             lacking = len({doubt.node for doubt in agreement.doubts})
             phase.progress(total - min(lacking, total), summarize(agreement, total))
 
-        views = await Loop(clients, reporter, tell_rest, plan.announced, tempo, unfinished).run(goal)
+        loop = Loop(clients, reporter, tell_rest, plan.announced, tempo, unfinished, stalls=proof.stalls)
+        views = await loop.run(goal)
         layout = _agreed(plan, views, exact=proof.exact)
         await check_modules(plan, clients)
     for warning in _layout_warnings(plan, layout, exact=proof.exact):

@@ -80,6 +80,7 @@ def test_the_error_of_wait_has_the_lasting_cause_and_its_repair(command: Memory,
     change_views(monkeypatch, lambda view: replace(view, link="down") if view.link else view)
     monkeypatch.setattr("valkey_bootstrap.operations.observe.timeout_causes.lasting_findings", lasting_findings)
     monkeypatch.setattr("valkey_bootstrap.operations.observe.wait.look_seconds", lambda _: 0.001)
+    monkeypatch.setattr("valkey_bootstrap.reconcile.stalls.stall_seconds", lambda _: 0.001)
     warnings, _, error = command.fails(6, "wait", "--timeout", 1).partition("error: ")
     assert warnings.count("valkey1: cannot log in; correct it") == 1
     assert error.startswith("the cluster is not healthy after 1 s")

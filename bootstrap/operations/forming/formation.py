@@ -5,7 +5,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple
 
 import anyio
@@ -19,7 +19,7 @@ from valkey_bootstrap.planning.slots import expand, slots_text
 from valkey_bootstrap.planning.spec import DEFAULT_USER
 from valkey_bootstrap.reconcile.clients import TRIES, Clients
 from valkey_bootstrap.reconcile.deployment import Access, Deployment, Managed
-from valkey_bootstrap.reconcile.loop import look_seconds, poll_seconds, run_steps
+from valkey_bootstrap.reconcile.loop import poll_seconds, run_steps
 from valkey_bootstrap.reconcile.probe import read_holders, refused_writes
 from valkey_bootstrap.reconcile.proof import Proof, prove
 from valkey_bootstrap.reconcile.rules.admission import Fault, FaultKind, admit
@@ -28,6 +28,7 @@ from valkey_bootstrap.reconcile.rules.placeholder import hide_state, hides_state
 from valkey_bootstrap.reconcile.rules.topology import unowned_slots
 from valkey_bootstrap.reconcile.rules.users import ALL_PERMISSIONS
 from valkey_bootstrap.reconcile.rules.views import Views, answering_nodes, only_loading
+from valkey_bootstrap.reconcile.stalls import StallDetector
 from valkey_bootstrap.reconcile.tuning import (
     Opening,
     Window,
@@ -78,6 +79,7 @@ class Formation:
     managed: bool  # whether this tool started the servers
     fresh: bool = False  # whether the cluster is new, so that its servers have never run before
     by_shards: bool = False  # see `admit`
+    stalls: StallDetector = field(default_factory=StallDetector)
 
     @classmethod
     def of(
@@ -137,7 +139,7 @@ async def _verify_complete(formation: Formation, window: Window) -> Views:
     """Prove a cluster that is complete already, without writing a key. Return the last views."""
     # An interrupted command may have left the temporary settings for forming a cluster.
     await restore(window, formation.clients, formation.reporter)
-    proof = Proof(exact=False, write=False)
+    proof = Proof(exact=False, write=False, stalls=formation.stalls)
     views = await prove(formation.plan, formation.clients, formation.access.connect, formation.reporter, proof)
     await check_writes(formation, views)
     return views
@@ -161,6 +163,7 @@ async def _complete_and_prove(formation: Formation, window: Window, views: Views
         write=not has_keys,
         moving=True,
         holders=holders,
+        stalls=formation.stalls,
     )
     async with fast_window(window, clients, reporter) as tempo:
         views = await prove(formation.plan, clients, formation.access.connect, reporter, proof, tempo)
@@ -277,8 +280,8 @@ async def _deadline(formation: Formation) -> AsyncIterator[None]:
     """Raise an error that says what is missing and why: at the deadline, or earlier if waiting cannot help."""
 
     async def watch() -> None:
-        await anyio.sleep(look_seconds(len(formation.plan.nodes)))
-        raise await formation.inquiry().lasting_cause()
+        await formation.stalls.wait_for_stall()
+        raise await formation.inquiry().lasting_cause(formation.stalls)
 
     with anyio.move_on_after(formation.deadline.at - anyio.current_time()) as scope:
         async with beside(watch):

@@ -27,6 +27,7 @@ from valkey_bootstrap.reconcile.nodes import Credentials
 from valkey_bootstrap.reconcile.rules.agreement import agree, summarize
 from valkey_bootstrap.reconcile.rules.placeholder import never_met
 from valkey_bootstrap.reconcile.rules.views import Silent, Views
+from valkey_bootstrap.reconcile.stalls import StallDetector
 from valkey_bootstrap.runtimes.base import Vantage
 
 EVIDENCE_SECONDS = 8.0
@@ -56,9 +57,9 @@ class Inquiry:
             evidence = await gather(self.clients, replace(known, before=evidence.views), vantages, reporter)
         return self._error(evidence, diagnose(evidence), seconds)
 
-    async def lasting_cause(self) -> NotConverged:
+    async def lasting_cause(self, stalls: StallDetector) -> NotConverged:
         """Return the error as soon as a cause is certain that waiting cannot cure."""
-        evidence, found = await await_lasting(self.clients, self._known(), self.vantages)
+        evidence, found = await await_lasting(self.clients, self._known(), self.vantages, stalls)
         # Only now, since most formations need no container engine.
         known, vantages = await self._with_containers()
         if known.servers:
@@ -94,16 +95,18 @@ class Inquiry:
         return not_converged(self.plan, evidence.views, seconds=seconds, causes=causes, hint=hint)
 
 
-async def lasting_findings(deployment: Deployment, clients: Clients) -> Sequence[Finding]:
+async def lasting_findings(deployment: Deployment, clients: Clients, stalls: StallDetector) -> Sequence[Finding]:
     """Look at an existing cluster until causes are certain that waiting cannot cure, and return them."""
     known, vantages = await with_runtime_facts(deployment, known_of(deployment))
-    _, found = await await_lasting(clients, known, vantages)
+    _, found = await await_lasting(clients, known, vantages, stalls)
     return found
 
 
-async def wait_for_permanent_failure(deployment: Deployment, clients: Clients, what: str) -> NotConverged:
+async def wait_for_permanent_failure(
+    deployment: Deployment, clients: Clients, stalls: StallDetector, what: str
+) -> NotConverged:
     """Return the error for an existing cluster, which begins with `what`, as soon as waiting cannot cure a cause."""
-    found = await lasting_findings(deployment, clients)
+    found = await lasting_findings(deployment, clients, stalls)
     causes = {finding.node or "cluster": finding.text for finding in found}
     return NotConverged(f"{what}: {_first_causes(causes)}", hint=found[0].repair, nodes=causes)
 
@@ -114,17 +117,19 @@ def _first_causes(causes: Mapping[str, str]) -> str:
 
 
 async def await_lasting(
-    clients: Clients, known: Evidence, vantages: Sequence[Vantage]
+    clients: Clients, known: Evidence, vantages: Sequence[Vantage], stalls: StallDetector
 ) -> tuple[Evidence, Sequence[Finding]]:
     """Look for causes until some are certain that waiting cannot cure. Return the evidence and these findings.
 
-    Without a suspicion, the pauses between the looks get longer: most of these causes are there from the beginning.
+    Each look waits for a stall. Without a suspicion, the pauses between the looks also get longer: most of these causes
+    are there from the beginning.
     """
     quick = [each for each in vantages if not each.slow]
     looks_in_a_row: Counter[tuple[str, str]] = Counter()  # by node and cause
     first_pause = look_seconds(len(clients.names))
     pause = first_pause
     while True:
+        await stalls.wait_for_stall()
         began = anyio.current_time()
         known = replace(known, before=known.views or await clients.poll())
         known = await gather(clients, known, quick, Reporter(known.cluster))

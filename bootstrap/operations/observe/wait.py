@@ -19,6 +19,7 @@ from valkey_bootstrap.reconcile.loop import look_seconds, poll_seconds
 from valkey_bootstrap.reconcile.nodes import Unreachable
 from valkey_bootstrap.reconcile.probe import refused_writes
 from valkey_bootstrap.reconcile.rules.views import answering_nodes
+from valkey_bootstrap.reconcile.stalls import StallDetector
 
 if TYPE_CHECKING:
     from valkey_bootstrap.doctor.evidence import Finding
@@ -54,7 +55,7 @@ async def wait_healthy(
         async with beside(watch):
             with reporter.phase("wait", "Waiting for the cluster", "Every node agrees", total=nodes or 0) as phase:
                 while True:
-                    last = await _poll(find, nodes, serving=serving)
+                    last = await _poll(find, nodes, suspicion.stalls, serving=serving)
                     if last.status is not None and not last.missing:
                         return last.status
                     if last.refusal is not None:
@@ -70,6 +71,7 @@ class _Suspicion:
 
     reporter: Reporter
     findings: Sequence[Finding] = ()  # those that were found last
+    stalls: StallDetector = field(default_factory=StallDetector)
     _warned_of: set[str] = field(default_factory=set)
 
     def warn(self, cause: str, repair: str) -> None:
@@ -80,6 +82,7 @@ class _Suspicion:
     async def look_for_causes(self, find: Callable[[], Awaitable[Deployment]], *, pause: float) -> NoReturn:
         while True:
             await anyio.sleep(pause)
+            await self.stalls.wait_for_stall()
             # Imported here, because most clusters are healthy soon.
             from valkey_bootstrap.operations.observe.timeout_causes import lasting_findings
 
@@ -89,7 +92,7 @@ class _Suspicion:
                 if not deployment.discovery.has_slots:
                     continue
                 async with deployment.clients() as clients:
-                    self.findings = await lasting_findings(deployment, clients)
+                    self.findings = await lasting_findings(deployment, clients, self.stalls)
                 for finding in self.findings:
                     self.warn(_cause(finding), finding.repair)
                 pause *= 2
@@ -143,7 +146,9 @@ class _Poll:
         return len([node for node in self.status.nodes if node.name not in self.nodes])
 
 
-async def _poll(find: Callable[[], Awaitable[Deployment]], nodes: int | None, *, serving: bool) -> _Poll:
+async def _poll(
+    find: Callable[[], Awaitable[Deployment]], nodes: int | None, stalls: StallDetector, *, serving: bool
+) -> _Poll:
     try:
         deployment = await find()
     except Unreachable as error:
@@ -153,6 +158,7 @@ async def _poll(find: Callable[[], Awaitable[Deployment]], nodes: int | None, *,
     state = await read_state(deployment)
     async with deployment.all_clients() as clients:
         views = await clients.poll()
+        stalls.observe(views)
         if not answering_nodes(views):
             views = await with_stopped(deployment, views)
         # The status tolerates replicas that still copy data or that clients are not told of yet.

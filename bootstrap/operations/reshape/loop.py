@@ -20,7 +20,7 @@ from valkey_bootstrap.planning.moves import SlotMove
 from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment, Managed
-from valkey_bootstrap.reconcile.loop import Loop, look_seconds
+from valkey_bootstrap.reconcile.loop import Loop
 from valkey_bootstrap.reconcile.move_slots import move_slots
 from valkey_bootstrap.reconcile.progress import Phases, change_phases
 from valkey_bootstrap.reconcile.rules.next_steps import Goal
@@ -53,17 +53,17 @@ async def reach_goal(
         # `move_slots` has its own limit.
         scope.deadline = math.inf
         async with tempo.patient(loop.last):
-            await _move(cluster, clients, moves, loop.last, options)
+            await _move(cluster, loop, moves, options)
         progressed()
 
     async def watch() -> None:
-        await anyio.sleep(look_seconds(len(clients.names)))
+        await loop.stalls.wait_for_stall()
         # Imported here, because most changes do not need it.
         from valkey_bootstrap.operations.observe.timeout_causes import wait_for_permanent_failure
 
         with suppress(RuntimeUnavailable):
             raise await wait_for_permanent_failure(
-                cluster, clients, f'the change of "{cluster.name}" cannot be finished'
+                cluster, clients, loop.stalls, f'the change of "{cluster.name}" cannot be finished'
             )
 
     tell = change_phases(goal, phases)
@@ -86,9 +86,9 @@ async def reach_goal(
     raise error
 
 
-async def _move(
-    cluster: Deployment, clients: Clients, moves: Sequence[SlotMove], views: Views, options: ChangeOptions
-) -> None:
+async def _move(cluster: Deployment, loop: Loop, moves: Sequence[SlotMove], options: ChangeOptions) -> None:
+    clients = loop.clients
+    views = loop.last
     await copy_functions(clients, views, {move.target for move in moves})
     total = sum(move.count for move in moves)
     number = plural(total, "slot")
@@ -103,6 +103,7 @@ async def _move(
             at_once=options.at_once,
             timeout=options.timeout,
             again=options.again,
+            on_progress=loop.stalls.note_progress,
         )
     await _save_moved_keys(cluster, clients.only({move.target for move in moves}), options.reporter)
 

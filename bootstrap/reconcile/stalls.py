@@ -1,0 +1,52 @@
+"""Detects that a wait has stopped making progress. Only then is the cluster diagnosed.
+
+The work of a diagnosis grows with the square of the nodes, and competes with the servers for the processor.
+"""
+
+from __future__ import annotations
+
+import math
+
+import anyio
+
+from valkey_bootstrap.reconcile.rules.convergence import Convergence, measure_convergence
+from valkey_bootstrap.reconcile.rules.views import Views
+
+
+def stall_seconds(nodes: int) -> float:
+    """Return how long a cluster may go without progress.
+
+    The minimum exceeds the half second for which a new primary does not report ok (`CLUSTER_MIN_REJOIN_DELAY`).
+    """
+    return max(0.6, 0.05 * nodes)
+
+
+class StallDetector:
+    """Tracks the progress of one wait. There is no stall before the first `observe`, or after `finish`."""
+
+    def __init__(self) -> None:
+        self._best: Convergence | None = None
+        self._nodes = 0
+        self._stalls_at = math.inf
+
+    def observe(self, views: Views) -> None:
+        """Count a poll as progress if the cluster has converged further than at any earlier one."""
+        self._nodes = len(views)
+        best = measure_convergence(views).best_of(self._best or Convergence())
+        if best != self._best:
+            self._best = best
+            self.note_progress()
+
+    def note_progress(self) -> None:
+        """Count progress that polls do not show, such as keys that have moved."""
+        self._stalls_at = anyio.current_time() + stall_seconds(self._nodes)
+
+    def finish(self) -> None:
+        """End the wait. The next `observe` begins a new one."""
+        self._best = None
+        self._stalls_at = math.inf
+
+    async def wait_for_stall(self) -> None:
+        """Return as soon as there has been no progress for `stall_seconds`."""
+        while anyio.current_time() < self._stalls_at:
+            await anyio.sleep_until(min(self._stalls_at, anyio.current_time() + stall_seconds(self._nodes)))
