@@ -1,14 +1,20 @@
-"""No acknowledged write is lost when servers without cluster mode change roles or stop, even if a replica lags."""
+"""No acknowledged write is lost when servers without cluster mode change roles or stop, even if a replica lags.
+
+The clients of a demoted primary are disconnected, and get no error reply.
+"""
 
 import shutil
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 
+import anyio
 import pytest
 import redis
 
 from tests.support.asking import ask
+from tests.support.commands.rigs import opened
 from tests.support.waiting import until
 from valkey_bootstrap import NotConverged, blocking
+from valkey_bootstrap.operations.replicated import failover
 
 LONGER_THAN_A_TEST = "600000"  # milliseconds
 
@@ -93,6 +99,90 @@ def test_a_switchover_pauses_writes_until_the_successor_has_caught_up(processes)
             idle.read_response()
     assert cluster.status().primary.name == successor.name
     assert everywhere(cluster, "late")
+
+
+@contextmanager
+def expect_dropped_clients(node, blocking_command=("BRPOP", "jobs", 0)):
+    """Assert that a blocked client and a subscriber lose their connections during the block, without any reply."""
+    with connection_to(node) as worker, connection_to(node) as subscriber:
+        subscriber.send_command("SUBSCRIBE", "news")
+        subscriber.read_response()
+        worker.send_command(*blocking_command)
+        until(lambda: info(node)["blocked_clients"])
+        yield
+        for client in (worker, subscriber):
+            with pytest.raises(redis.ConnectionError):
+                client.read_response()
+
+
+@pytest.mark.sampled("valkey-9.1")
+@pytest.mark.parametrize("version", ["valkey-9.1", "valkey-8.1", "redis-7.0"])
+def test_a_demoted_primary_drops_its_clients(tmp_path, version):
+    with opened("process", tmp_path / "state", version) as rig:
+        first, second = blocking.create(**rig.spec(mode="standalone", replicas=1)).nodes
+        with expect_dropped_clients(first):
+            rig.ok("failover", second.name)
+        ask(port(first), "REPLICAOF", "NO", "ONE")
+        with expect_dropped_clients(first):
+            assert "was a second primary" in rig.stderr("start")
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("mode", ["standalone", "sentinel"])
+@pytest.mark.slow
+def test_every_command_that_demotes_a_primary_drops_its_clients(rig, mode):
+    first, second, *_ = blocking.create(**rig.spec(mode=mode, replicas=1)).nodes
+    for command in (("restart",), ("set", "databases=20"), ("failover", second.name)):
+        with expect_dropped_clients(first):
+            rig.ok(*command)
+    with expect_dropped_clients(second):
+        rig.ok("reset", rig.name)
+    for fault in ("kill", "freeze"):
+        rig.ok(fault, first.name)
+        with expect_dropped_clients(second):
+            rig.ok("heal")
+
+
+def test_clients_that_reconnect_before_the_promotion_are_dropped_again(processes, monkeypatch):
+    cluster = blocking.create(**processes.spec(mode="sentinel", replicas=1, sentinels=1))
+    primary = cluster.nodes[0]
+    give_roles = failover.give_roles
+
+    with expect_dropped_clients(primary), ExitStack() as stack:
+
+        async def reconnect_first(*arguments):
+            readers = expect_dropped_clients(primary, ("XREAD", "BLOCK", 0, "STREAMS", "events", "$"))
+            await anyio.to_thread.run_sync(stack.enter_context, readers)
+            await give_roles(*arguments)
+
+        monkeypatch.setattr(failover, "give_roles", reconnect_first)
+        cluster.failover(1)
+
+
+@pytest.mark.sampled("multi")
+@pytest.mark.parametrize(
+    "obstacle",
+    [
+        "ACL SETUSER default -multi",
+        "ACL SETUSER default -exec",
+        "ACL SETUSER default -@transaction",
+        "CONFIG SET maxmemory 1",
+    ],
+)
+def test_a_demoted_primary_drops_its_clients_without_a_transaction(processes, obstacle):
+    cluster = blocking.create(**processes.spec(mode="standalone", replicas=1))
+    primary, replica = cluster.nodes
+    ask(port(primary), *obstacle.split())
+    with expect_dropped_clients(primary):
+        assert cluster.failover(replica.name).primary.name == replica.name
+
+
+def test_a_switchover_finishes_if_clients_cannot_be_dropped(processes):
+    cluster = blocking.create(**processes.spec(mode="standalone", replicas=1))
+    primary, replica = cluster.nodes
+    ask(port(primary), "ACL", "SETUSER", "default", "-client|kill")
+    assert "keeps its clients" in processes.stderr("failover", replica.name)
+    assert cluster.status().primary.name == replica.name
 
 
 def test_a_switchover_is_aborted_if_the_successor_does_not_catch_up(processes):

@@ -17,7 +17,7 @@ from valkey_bootstrap.operations.observe.status import not_healthy
 from valkey_bootstrap.operations.replicated.group import Group
 from valkey_bootstrap.operations.replicated.notes import recall, remember
 from valkey_bootstrap.operations.replicated.readiness import await_links, await_offset, await_ready
-from valkey_bootstrap.operations.replicated.roles import DROP_CLIENTS, FOLLOW_NO_SERVER, give_roles, start_sentinels
+from valkey_bootstrap.operations.replicated.roles import FOLLOW_NO_SERVER, demote, give_roles, start_sentinels
 from valkey_bootstrap.operations.servers.long_waits import Tell, finish_anyway
 from valkey_bootstrap.planning.plan import Node
 from valkey_bootstrap.planning.text import listing
@@ -90,9 +90,8 @@ async def hand_over(group: Group, successor: str, views: Views, tell: Tell) -> N
                 lead = memory.next_lead(successor)
                 await remember(lead, group.cluster, group.existing_servers)
                 # It steps down first. If this command is killed, there is no primary rather than two.
-                await group.clients.run_checked({primary: [FOLLOW_NO_SERVER]})
+                await demote(group, primary, FOLLOW_NO_SERVER)
                 await give_roles(group, lead, await group.clients.only(servers).poll_patiently())
-                await group.clients.run_checked({primary: [DROP_CLIENTS]})
             await await_links(group, successor, servers, tell)
         finally:
             group.deadline.begin_again()

@@ -15,7 +15,7 @@ _HELLO = "__sentinel__:hello"
 SENTINEL_COMMANDS: tuple[Command, ...] = (
     ("PING",), ("INFO",), ("SUBSCRIBE", _HELLO), ("PUBLISH", _HELLO, "text"),
     # A failover sends these in one transaction.
-    ("MULTI",), ("REPLICAOF", "NO", "ONE"), ("SLAVEOF", "NO", "ONE"), ("CONFIG", "REWRITE"), DROP_CLIENTS, ("EXEC",),
+    ("MULTI",), ("REPLICAOF", "NO", "ONE"), ("SLAVEOF", "NO", "ONE"), ("CONFIG", "REWRITE"), *DROP_CLIENTS, ("EXEC",),
 )  # fmt: skip
 """Examples of the commands that Sentinels send to servers. They are only checked, with `ACL DRYRUN`."""
 
@@ -31,8 +31,9 @@ async def refuse_missing_permissions(group: Group, server: str) -> None:
         if isinstance(reply, str) and reply != "OK"
     ]
     if refused:
+        commands = listing(list(dict.fromkeys(refused)))
         raise UsageError(
-            f"the Sentinels could not work: on {server}, their user {user} may not run {listing(refused)}",
+            f"the Sentinels could not work: on {server}, their user {user} may not run {commands}",
             code="locks-out",
             hint=f"give it `{' '.join(ALL_PERMISSIONS)}` in the file of --acl-file",
         )

@@ -8,17 +8,21 @@ from functools import partial
 from valkey_bootstrap.concurrency import run_per_node, to_the_end, together
 from valkey_bootstrap.operations.replicated.group import Group
 from valkey_bootstrap.operations.servers.long_waits import Tell
+from valkey_bootstrap.planning.addressing import LOOPBACK, Address
 from valkey_bootstrap.planning.configuration import CONFIG_FILE
 from valkey_bootstrap.planning.plan import PlannedNode
 from valkey_bootstrap.planning.sentinel_file import Lead, primary_address
+from valkey_bootstrap.reconcile.nodes import ServerError
 from valkey_bootstrap.reconcile.rules.commands import Command
 from valkey_bootstrap.reconcile.rules.replicated_views import ServerView, sentinels_of, servers_of
 from valkey_bootstrap.reconcile.rules.views import Views
 
-FOLLOW_NO_SERVER: Command = ("REPLICAOF", "127.0.0.1", "0")
+_NO_SERVER = Address(LOOPBACK, 0)
+
+FOLLOW_NO_SERVER: Command = ("REPLICAOF", _NO_SERVER.host, str(_NO_SERVER.port))
 """Makes a server a replica that keeps its keys, and takes no writes."""
 
-DROP_CLIENTS: Command = ("CLIENT", "KILL", "TYPE", "normal")
+DROP_CLIENTS: tuple[Command, ...] = (("CLIENT", "KILL", "TYPE", "normal"), ("CLIENT", "KILL", "TYPE", "pubsub"))
 """Makes the clients of a deposed primary connect again. They ask the Sentinels first."""
 
 STEADY: Command = (
@@ -49,23 +53,50 @@ async def give_roles(group: Group, lead: Lead, views: Views) -> None:
     address = primary_address(group.plan, lead.primary)
     follow: Command = ("REPLICAOF", address.host, str(address.port))
     commands: dict[str, list[Command]] = {}
+    deposed = []
     for name, server in servers.items():
         if name == lead.primary:
             continue
         if server.follows is None:
             group.reporter.warn(f"{name} was a second primary: what clients wrote to it is lost")
-            commands[name] = [follow, DROP_CLIENTS]
+            deposed.append(name)
+        elif server.follows == str(_NO_SERVER):
+            # It stepped down in a switchover. Its clients may have reconnected, since there was no other primary yet.
+            deposed.append(name)
         elif server.follows != lead.primary:
             commands[name] = [follow]
         elif primary is not None and _waits_to_connect(server, primary):
             # By itself, it would try again after a second.
             commands[name] = [FOLLOW_NO_SERVER, follow]
+    for name in deposed:
+        dropped_clients = await demote(group, name, follow)
+        if not dropped_clients:
+            group.reporter.warn(f"{name} is a replica now, but keeps its clients: it refused `CLIENT KILL`")
     await group.clients.run_checked(commands)
 
-    changed = [name for name in commands if servers[name].follows != lead.primary]
+    changed = [name for name in (*deposed, *commands) if servers[name].follows != lead.primary]
     if promotes:
         changed.append(lead.primary)
     await together(partial(_store_role, group, node, lead) for node in group.plan.servers if node.name in changed)
+
+
+async def demote(group: Group, name: str, follow: Command) -> bool:
+    """Make a primary a replica and disconnect its clients in one transaction, as a Sentinel does.
+
+    `REPLICAOF` alone answers blocked clients with `UNBLOCKED`, at which a Celery worker exits. It also leaves
+    subscribers on a server that publishes no `expired` events.
+
+    Returns:
+        Whether the clients were disconnected. The role also changes for a user who may not run `CLIENT KILL`.
+    """
+    # If MULTI is refused, the server runs these singly. So blocked clients have to be gone before the role changes.
+    steps = [*DROP_CLIENTS, follow]
+    *_, results = await group.clients.run(name, ("MULTI",), *steps, ("EXEC",))
+    if isinstance(results, list) and not any(isinstance(result, ServerError) for result in results):
+        return True
+    # The user lacks a permission, or the server is above `maxmemory`. Clients can reconnect between single commands.
+    replies = await group.clients.run_checked({name: [*steps, *DROP_CLIENTS]}, optional=DROP_CLIENTS)
+    return not isinstance(replies[name][-1], ServerError)
 
 
 def _waits_to_connect(replica: ServerView, primary: ServerView) -> bool:
