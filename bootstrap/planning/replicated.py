@@ -31,7 +31,7 @@ from valkey_bootstrap.planning.members import new_node
 from valkey_bootstrap.planning.modes import DEFAULT_SENTINEL_PORT, SETTINGS_OF_THE_PRIMARY, SETTINGS_OF_THE_SENTINEL
 from valkey_bootstrap.planning.plan import Kept, Plan, PlannedNode
 from valkey_bootstrap.planning.ports import DEFAULT_BASE_PORT, choose_plain_block
-from valkey_bootstrap.planning.settings import as_servers_read, refuse_unwritable
+from valkey_bootstrap.planning.settings import refuse_unwritable
 from valkey_bootstrap.planning.site import ServerInfo, Site
 from valkey_bootstrap.planning.spec import ClusterSpec, given_ports, sentinel_name
 from valkey_bootstrap.planning.strategy import announcement_notes, announcement_warnings, choose_announcement
@@ -211,6 +211,4 @@ def _arithmetic(spec: ClusterSpec) -> str:
 def _failover_warnings(spec: ClusterSpec) -> tuple[str, ...]:
     if spec.sentinel_count and not spec.replicas_each:
         return ("no automatic failover: that needs a replica (use --replicas 2)",)
-    if spec.sentinel_count and as_servers_read(spec.settings).get("replica-priority") == "0":
-        return ("no automatic failover: Sentinels promote no replica with replica-priority 0",)
     return ()

@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Collection, Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import Enum
 from typing import NamedTuple
 
 from valkey_bootstrap.planning.configuration import DEFAULT_SETTINGS, saves_every_write, saves_nothing
+from valkey_bootstrap.planning.modes import Mode
 from valkey_bootstrap.planning.settings import BUFFER_LIMITS, as_servers_read, limits_by_class, usual_name
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.planning.text import MEGABYTE, listing, megabytes, plural
@@ -29,11 +30,15 @@ _SMALL_BACKLOG = {"repl-backlog-size": "1mb"}
 _OWN_CONNECTIONS = 2
 """How many connections this tool opens to a node when it proves a cluster."""
 
+_SENTINEL_CONNECTIONS = 2
+"""How many connections a Sentinel holds to each server: one for commands, and one for its subscription."""
+
 _SHORTEST_NODE_TIMEOUT = 100
 """Milliseconds between two runs of the timer that pings other nodes (`clusterCron`)."""
 
 _DEFAULTS = {
     "cluster-databases": "1",
+    "databases": "16",
     "maxclients": "10000",
     "maxmemory-policy": "noeviction",
     "repl-backlog-size": str(10 * MEGABYTE),
@@ -103,6 +108,8 @@ class Case:
         usage: what it holds now, None if it was not asked.
         stopped: whether it only gets the settings at a later start.
         new: whether its cluster is new. Then the user gives up nothing that the cluster had.
+        sentinels: the number of Sentinels that monitor it.
+        selected: the databases that its clients have selected, if it was asked for them.
     """
 
     settings: Mapping[str, str]
@@ -112,6 +119,19 @@ class Case:
     usage: Usage | None = None
     stopped: bool = False
     new: bool = False
+    mode: Mode = "cluster"
+    sentinels: int = 0
+    selected: Collection[int] = ()
+
+    @classmethod
+    def of(cls, spec: ClusterSpec) -> Case:
+        """Return the case that stands for all servers of a specification."""
+        return cls(spec.settings, spec.nodes, spec.replicas_each, mode=spec.mode, sentinels=spec.sentinel_count)
+
+    @property
+    def databases_setting(self) -> str:
+        """The setting with the number of databases. The server ignores that of the other mode."""
+        return "cluster-databases" if self.mode == "cluster" else "databases"
 
     def value(self, name: str) -> str:
         """Return the plain value of a setting, by its usual name."""
@@ -207,7 +227,7 @@ def _evictable_keys(case: Case, usage: Usage) -> int:
 
 
 def _fewer_databases(case: Case) -> Cost | None:
-    databases = case.number("cluster-databases")
+    databases = case.number(case.databases_setting)
     if case.usage is None or databases == 0:
         return None
     beyond = [f"db{number}" for number in case.usage.databases if number >= databases]
@@ -216,8 +236,23 @@ def _fewer_databases(case: Case) -> Cost | None:
     return Cost(
         f"{case.node} has keys in {listing(beyond)}, which would be gone",
         fatal=True,
-        meant={"cluster-databases": str(max(case.usage.databases) + 1)},
+        meant={case.databases_setting: str(max(case.usage.databases) + 1)},
         advice="move them to another database, or delete them",
+    )
+
+
+def _selected_databases(case: Case) -> Cost | None:
+    """A database can be empty and in use, as that of a queue. Restarted servers would apply its writes to db0."""
+    databases = case.number(case.databases_setting)
+    beyond = [f"db{number}" for number in sorted(case.selected) if number >= databases]
+    if databases == 0 or not beyond:
+        return None
+    return Cost(
+        f"{case.node} has clients in {listing(beyond)}, whose writes would end up in db0",
+        # Released versions accept this for a cluster.
+        fatal=case.mode != "cluster",
+        meant={case.databases_setting: str(max(case.selected) + 1)},
+        advice="disconnect them first",
     )
 
 
@@ -230,18 +265,31 @@ def _evicting_replicas(case: Case) -> Cost | None:
 # The way in.
 
 
+def _internal_connections(case: Case) -> dict[str, int]:
+    """Return the connections of other nodes that count against a primary's `maxclients`, by their kind."""
+    if case.mode == "cluster":
+        # Each node has two cluster bus links to every other one.
+        return {"links": 2 * (case.nodes - 1), "replicas": case.replicas}
+    return {"Sentinels": _SENTINEL_CONNECTIONS * case.sentinels, "replicas": case.replicas}
+
+
 def _too_few_clients(case: Case) -> Cost | None:
-    """Each node has two links to every other one. These count as clients, and so do replicas."""
     limit = case.number("maxclients")
-    of_cluster = 2 * (case.nodes - 1) + case.replicas
+    internal = _internal_connections(case)
+    of_cluster = sum(internal.values())
     taken = of_cluster
     if case.usage:
         taken = max(taken, case.usage.connections)
     if limit == 0 or limit >= taken + _OWN_CONNECTIONS:
         return None
-    users = "links and replicas" if taken == of_cluster else "links, replicas and present clients"
+    users = [kind for kind, count in internal.items() if count]
+    if taken > of_cluster:
+        users.append("present clients")
+    reason = f"it needs {_OWN_CONNECTIONS} connections"
+    if users:
+        reason = f"{' and '.join(users)} take {taken}, and it needs {_OWN_CONNECTIONS} more"
     return Cost(
-        f"maxclients {limit} would lock this tool out: {users} take {taken}, and it needs {_OWN_CONNECTIONS} more",
+        f"maxclients {limit} would lock this tool out: {reason}",
         fatal=True,
         meant={"maxclients": str(max(limit + of_cluster, taken) + _OWN_CONNECTIONS)},
     )
@@ -267,6 +315,12 @@ def _too_few_replicas(case: Case) -> Cost | None:
     if needed > case.replicas:
         has = plural(case.replicas, "replica")
         return Cost(f"min-replicas-to-write {needed} makes a primary with {has} refuse all writes")
+    return None
+
+
+def _unpromotable_replicas(case: Case) -> Cost | None:
+    if case.replicas and case.value("replica-priority") == "0":
+        return Cost("no automatic failover: Sentinels promote no replica with replica-priority 0")
     return None
 
 
@@ -319,12 +373,18 @@ def _if_tiny(setting: str, effect: str) -> Judge:
     return judge
 
 
+CLUSTER: tuple[Mode, ...] = ("cluster",)
+PLAIN: tuple[Mode, ...] = ("standalone", "sentinel")
+SENTINEL: tuple[Mode, ...] = ("sentinel",)
+
+
 class Row(NamedTuple):
-    """Settings that cost something together."""
+    """Settings that cost something together, and the modes in which they do."""
 
     settings: tuple[str, ...]
     stake: Stake
     judge: Judge
+    modes: tuple[Mode, ...] = (*CLUSTER, *PLAIN)
 
 
 KEYS, ACCESS, DISK = Stake
@@ -333,25 +393,33 @@ KEYS, ACCESS, DISK = Stake
 COSTS = (
     Row(("maxmemory", "maxmemory-policy"), KEYS, _memory_limit),
     Row(("maxmemory", "repl-backlog-size"), KEYS, _growing_backlog),
-    Row(("cluster-databases",), KEYS, _fewer_databases),
+    Row(("cluster-databases",), KEYS, _fewer_databases, CLUSTER),
+    Row(("cluster-databases",), KEYS, _selected_databases, CLUSTER),
+    Row(("databases",), KEYS, _fewer_databases, PLAIN),
+    Row(("databases",), KEYS, _selected_databases, PLAIN),
     Row(("replica-ignore-maxmemory",), KEYS, _evicting_replicas),
     Row(("repl-diskless-load",), KEYS,
         _if_word("repl-diskless-load", "flush-before-load", "empties a replica before its new copy has arrived")),
+    Row(("replica-read-only",), KEYS,
+        _if_word("replica-read-only", "no", "lets a demoted primary acknowledge writes that are lost"), PLAIN),
 
     Row(("maxclients",), ACCESS, _too_few_clients),
     Row(("maxmemory-clients",), ACCESS, _if_tiny("maxmemory-clients", "disconnects clients with long requests")),
     Row((BUFFER_LIMITS,), ACCESS, _small_reply_buffer),
     Row(("min-replicas-to-write",), ACCESS, _too_few_replicas),
-    Row(("cluster-node-timeout",), ACCESS, _short_node_timeout),
+    Row(("cluster-node-timeout",), ACCESS, _short_node_timeout, CLUSTER),
     Row(("cluster-link-sendbuf-limit",), ACCESS,
-        _if_tiny("cluster-link-sendbuf-limit", "can cut the links between the nodes")),
+        _if_tiny("cluster-link-sendbuf-limit", "can cut the links between the nodes"), CLUSTER),
     Row(("repl-timeout", "repl-ping-replica-period"), ACCESS, _short_replication_timeout),
+    Row(("replica-priority",), ACCESS, _unpromotable_replicas, SENTINEL),
+    Row(("replica-announced",), ACCESS,
+        _if_word("replica-announced", "no", "makes Sentinels hide the replicas: readiness checks will fail"), SENTINEL),
 
     Row(("appendonly", "save", "shutdown-on-sigterm"), DISK, _unsaved_writes),
     Row(("shutdown-on-sigterm",), DISK,
         _if_word("shutdown-on-sigterm", "force", "lets a server stop although it cannot save its keys")),
     Row(("shutdown-on-sigterm",), DISK,
-        _if_word("shutdown-on-sigterm", "safe", "keeps `stop` from stopping primaries")),
+        _if_word("shutdown-on-sigterm", "safe", "keeps `stop` from stopping primaries"), CLUSTER),
     Row(("aof-load-truncated",), DISK,
         _if_word("aof-load-truncated", "no", "keeps a server from starting if it crashed in the middle of a write")),
 )
@@ -371,7 +439,8 @@ def find_costs(cases: Iterable[Case], keys: Collection[str]) -> list[tuple[Stake
     for row in COSTS:
         if names.isdisjoint(row.settings):
             continue
-        costs = [cost for cost in map(row.judge, servers) if cost]
+        affected = [case for case in servers if case.mode in row.modes]
+        costs = [cost for cost in map(row.judge, affected) if cost]
         if costs:
             found.append((row.stake, max(costs, key=lambda cost: cost.fatal)))
     return found
@@ -379,15 +448,16 @@ def find_costs(cases: Iterable[Case], keys: Collection[str]) -> list[tuple[Stake
 
 def costs_of_start(spec: ClusterSpec, keys: Collection[str]) -> list[Cost]:
     """Return what some settings of a specification cost, whatever its servers hold."""
-    case = Case(spec.settings, spec.nodes, spec.replicas_each, new=True)
+    case = replace(Case.of(spec), new=True)
     return [cost for _, cost in find_costs([case], keys)]
 
 
 def tightened(before: Case, after: Case) -> set[str]:
     """Return the settings whose new values may cost keys, depending on what the servers hold."""
     found = set()
-    if 0 < after.number("cluster-databases") < before.number("cluster-databases"):
-        found.add("cluster-databases")
+    databases = after.databases_setting
+    if 0 < after.number(databases) < before.number(databases):
+        found.add(databases)
     same_policy = before.value("maxmemory-policy") == after.value("maxmemory-policy")
     no_less_room = evicts(before) and same_policy and after.number("maxmemory") >= before.number("maxmemory")
     if evicts(after) and not no_less_room:

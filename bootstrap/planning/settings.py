@@ -99,7 +99,10 @@ def read_rewritten(content: bytes) -> dict[str, str]:
         with suppress(ValueError):  # an empty line
             key, *words = (word.decode(errors="surrogateescape") for word in split_words(line))
             found.setdefault(key, []).extend(words)
-    ignored = {*RESERVED_SETTINGS, BUS_PROTECTION, "loadmodule", "databases"}
+    ignored = {*RESERVED_SETTINGS, BUS_PROTECTION, "loadmodule"}
+    if found.get("cluster-enabled") == ["yes"]:
+        # In cluster mode, a server overrides this setting itself.
+        ignored.add("databases")
     return {key: " ".join(words) for key, words in found.items() if key not in ignored and not is_secret_name(key)}
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.nodes import ServerError
-from valkey_bootstrap.reconcile.rules.census import CENSUS_COMMANDS, Stock, read_stock
+from valkey_bootstrap.reconcile.rules.census import CENSUS_COMMANDS, Stock, read_selected, read_stock
 
 
 async def take_census(clients: Clients) -> dict[str, Stock]:
@@ -22,3 +22,14 @@ async def take_census(clients: Clients) -> dict[str, Stock]:
 
     stocks, _ = await run_per_node(clients.names, ask)
     return {name: stock for name, stock in stocks.items() if stock is not None}
+
+
+async def selected_databases(clients: Clients) -> dict[str, set[int]]:
+    """Return node name -> the databases that its clients have selected. A node that refuses to tell has none."""
+
+    async def ask(name: str) -> set[int]:
+        (reply,) = await clients.read(name, ("CLIENT", "LIST", "TYPE", "normal"))
+        return set() if isinstance(reply, ServerError) else read_selected(str(reply))
+
+    selected, _ = await run_per_node(clients.names, ask)
+    return selected

@@ -4,9 +4,11 @@ import random
 import re
 
 import pytest
+import redis
 
 from tests.support.asking import ask, setting
 from tests.support.commands.rigs import opened
+from valkey_bootstrap import blocking
 
 pytestmark = pytest.mark.servers
 
@@ -125,6 +127,83 @@ def test_fewer_databases_neither_lose_nor_mix_keys(rig):
     rig.ok("set", "--unset", "cluster-databases")
     rig.ok("start")
     assert (ask(port, "GET", "key"), setting(port, "cluster-databases")) == ("zero", "1")
+
+
+def database(port, number):
+    return redis.Redis(host="127.0.0.1", port=port, db=number, protocol=2)
+
+
+PLAIN = {
+    "alone": {"mode": "standalone"},
+    "replicated": {"mode": "standalone", "replicas": 1},
+    "sentinel": {"mode": "sentinel", "replicas": 1, "sentinels": 1},
+}
+
+
+@pytest.mark.sampled("process-alone")
+@pytest.mark.parametrize("shape", PLAIN)
+def test_running_plain_servers_keep_the_databases_that_are_in_use(rig, shape):
+    cluster = blocking.create(**rig.spec(**PLAIN[shape]))
+    port = cluster.nodes[0].addresses.host.port
+    ask(port, "SET", "key", "zero")
+    with database(port, 2) as client:
+        client.set("key", "two")
+        assert "keys in db2" in rig.error(4, "data-loss", "set", "databases=2", "--dry-run")
+        assert " databases=3`" in rig.error(4, "data-loss", "set", "databases=2")
+        # This stays in the AOF, after a SELECT that will fail.
+        client.flushdb()
+        assert "clients in db2" in rig.error(4, "data-loss", "set", "databases=2")
+    rig.ok("set", "databases=2")
+    assert (ask(port, "GET", "key"), setting(port, "databases")) == ("zero", "2")
+
+
+@pytest.mark.sampled("replicated-yes")
+@pytest.mark.parametrize("appendonly", ["yes", "no"])
+@pytest.mark.parametrize("shape", PLAIN)
+def test_stopped_plain_servers_neither_lose_nor_mix_databases(processes, shape, appendonly):
+    rig = processes
+    cluster = blocking.create(**rig.spec(**PLAIN[shape], settings={"databases": "32", "appendonly": appendonly}))
+    port = cluster.nodes[0].addresses.host.port
+    ask(port, "SET", "key", "zero")
+    ask(port, "COPY", "key", "key", "DB", 20)
+    rig.ok("stop")
+    assert "keys in db20" in rig.error(4, "data-loss", "set", "--unset", "databases")
+    assert rig.running() == {}
+
+    # The files of a replica still have the key afterwards.
+    rig.ok("start", "--node", rig.node(0))
+    with database(port, 20) as client:
+        client.flushdb()
+    rig.ok("stop")
+    rig.ok("set", "--unset", "databases")
+    assert rig.running() == {}
+    rig.ok("start")
+    assert {answer.reply for answer in cluster.call("EXISTS", "key")} == {1}
+    assert setting(port, "databases") == "16"
+
+
+@pytest.mark.thorough
+def test_fewer_databases_need_an_answer_from_every_running_server(processes):
+    processes.ok("--mode", "standalone", "--replicas", 1)
+    processes.ok("freeze", processes.node(1))
+    processes.error(4, "not-healthy", "set", "databases=2")
+
+
+@pytest.mark.thorough
+def test_fewer_databases_leave_no_snapshot_on_plain_servers_that_save_nothing(processes):
+    processes.ok("--mode", "standalone", "--set", "appendonly=no", "--set", "save=")
+    processes.ok("set", "databases=2")
+    assert list(processes.folder.rglob("*.rdb")) == []
+
+
+@pytest.mark.sampled("sentinel")
+@pytest.mark.parametrize(("mode", "fewest"), [("standalone", 3), ("sentinel", 9)])
+def test_the_fewest_clients_without_cluster_mode_allow_a_switchover(processes, mode, fewest):
+    creating = ("--mode", mode, "--replicas", 1, "--set")
+    processes.error(2, "invalid-spec", *creating, f"maxclients={fewest - 1}")
+    processes.ok(*creating, f"maxclients={fewest}")
+    processes.error(2, "bad-setting", "set", f"maxclients={fewest - 1}")
+    processes.ok("failover", processes.node(1))
 
 
 def test_keys_that_were_on_disk_outlive_a_crash_without_appendonly(processes):

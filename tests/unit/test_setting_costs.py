@@ -15,9 +15,10 @@ def usage(*, keys=100, expiring=0, backlog=0, databases=(0,), connections=11, le
     return Usage(leads, keys, expiring, databases, 50 * MEGABYTE, 2 * MEGABYTE, backlog, connections)
 
 
-def verdict(settings, used=None):
+def verdict(settings, used=None, **fields):
     """``refused``, ``warning`` or None."""
-    costs = [cost for _, cost in find_costs([Case(settings, 6, 1, "valkey0", used or usage())], settings)]
+    case = Case(settings, 6, 1, "valkey0", used or usage(), **fields)
+    costs = [cost for _, cost in find_costs([case], settings)]
     if not costs:
         return None
     return "refused" if any(cost.fatal for cost in costs) else "warning"
@@ -67,8 +68,37 @@ def test_what_a_value_costs(settings, used, expected):
     assert verdict(settings, used) == expected
 
 
+MODES = ({"mode": "cluster"}, {"mode": "standalone"}, {"mode": "sentinel", "sentinels": 3})
+IN_USE = usage(databases=(0, 2), connections=0)
+SELECTED = (0, 4)
+
+EXAMPLES_BY_MODE = [
+    ({"databases": "2"}, [None, "refused", "refused"]),
+    ({"databases": "4"}, [None, "refused", "refused"]),
+    ({"databases": "5"}, [None, None, None]),
+    ({"cluster-databases": "2"}, ["refused", None, None]),
+    ({"cluster-databases": "4"}, ["warning", None, None]),
+    ({"maxclients": "2"}, ["refused", "refused", "refused"]),
+    ({"maxclients": "3"}, ["refused", None, "refused"]),
+    ({"maxclients": "8"}, ["refused", None, "refused"]),
+    ({"maxclients": "9"}, ["refused", None, None]),
+    ({"cluster-node-timeout": "5"}, ["warning", None, None]),
+    ({"cluster-link-sendbuf-limit": "10"}, ["warning", None, None]),
+    ({"shutdown-on-sigterm": "safe"}, ["warning", None, None]),
+    ({"replica-read-only": "no"}, [None, "warning", "warning"]),
+    ({"slave-priority": "0"}, [None, None, "warning"]),
+    ({"replica-announced": "no"}, [None, None, "warning"]),
+]
+
+
+@pytest.mark.parametrize(("settings", "expected"), EXAMPLES_BY_MODE)
+def test_what_a_value_costs_in_each_mode(settings, expected):
+    assert [verdict(settings, IN_USE, selected=SELECTED, **mode) for mode in MODES] == expected
+
+
 def test_each_row_has_an_example():
     costly = [Case(settings, 6, 1, "valkey0", used) for settings, used, expected in EXAMPLES if expected]
+    costly += [Case(settings, 6, 1, "valkey0", IN_USE, selected=SELECTED) for settings, _ in EXAMPLES_BY_MODE]
     assert [row.settings for row in COSTS if not any(map(row.judge, costly))] == []
 
 
@@ -119,6 +149,11 @@ def test_classes_of_clients_are_merged_as_servers_do():
 def test_aliases_are_one_setting():
     assert with_changes({"slowlog-max-len": "5"}, {}, ["commandlog-slow-execution-max-len"]) == {}
     assert as_servers_read({"min-slaves-to-write": "1K"}) == {"min-replicas-to-write": "1000"}
+
+
+def test_the_databases_of_a_rewritten_file_count_only_without_cluster_mode():
+    assert read_rewritten(b"databases 1\n") == {"databases": "1"}
+    assert read_rewritten(b"cluster-enabled yes\ndatabases 1\n") == {}
 
 
 def test_a_rewritten_file_is_read_as_the_server_wrote_it():

@@ -14,6 +14,7 @@ from valkey_bootstrap.errors import BootstrapError, Conflict, UsageError
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.forming.formation import Deadline, Formation
 from valkey_bootstrap.operations.forming.plans import plan_with, prepared
+from valkey_bootstrap.operations.observe.status import require_answers
 from valkey_bootstrap.operations.servers.long_waits import finish_anyway
 from valkey_bootstrap.operations.servers.saving import APPEND_ONLY, SNAPSHOT, write_anew
 from valkey_bootstrap.operations.steering import steering_of, stop_if_running
@@ -22,15 +23,13 @@ from valkey_bootstrap.planning.setting_costs import Case, Cost, Stake, Wording, 
 from valkey_bootstrap.planning.settings import with_changes
 from valkey_bootstrap.planning.slots import gaps
 from valkey_bootstrap.planning.text import listing, plural
-from valkey_bootstrap.reconcile.census import take_census
+from valkey_bootstrap.reconcile.census import selected_databases, take_census
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Managed
 from valkey_bootstrap.reconcile.loop import poll_seconds
 from valkey_bootstrap.reconcile.rules.census import Census, leaders
 from valkey_bootstrap.reconcile.rules.views import answering_nodes
 from valkey_bootstrap.reconcile.tuning import read_settings
-
-_DATABASES = "cluster-databases"
 
 _FOLLOW_SECONDS = 4.0
 
@@ -60,40 +59,62 @@ async def weigh(cluster: Managed, new: NewSettings, reporter: Reporter, *, timeo
 
     Only a server can tell what its files hold. So stopped servers run for a moment, if their keys are at stake.
     """
-    recorded = Case(cluster.spec.settings, len(cluster.nodes), cluster.spec.replicas_each)
     async with cluster.clients() as clients:
         census = await take_census(clients.only(cluster.record.running))
-        cases = await _cases(recorded, census, cluster, clients)
+        cases = await _cases(census, cluster, clients, new)
         at_stake = {key for case in cases for key in tightened(case, new.applied_to(case))}
         needed = _needed_servers(cluster, census, at_stake)
         async with _running_for_a_moment(needed, cluster, new, at_stake, reporter, timeout=timeout):
             running = clients.only({*cluster.record.running, *needed})
-            if needed:
-                cases = await _cases(recorded, await take_census(running), cluster, clients)
+            removes_databases = _removes_databases(cluster, at_stake)
+            if removes_databases:
+                # A census omits servers that are unresponsive or still load their keys.
+                await require_answers(cluster, running)
+            if needed or removes_databases:
+                cases = await _cases(await take_census(running), cluster, clients, new)
             _refuse_or_warn([new.applied_to(case) for case in cases], new, reporter)
-            if _DATABASES in at_stake:
-                # Old files may have commands for databases that are empty by now. A server with fewer databases would
-                # run them in database 0.
-                files = APPEND_ONLY if saves_every_write(cluster.spec.settings) else SNAPSHOT
-                await write_anew(files, cluster, running, reporter)
+            if removes_databases:
+                await _rewrite_data_files(cluster, running, reporter)
 
 
 async def weigh_running(cluster: Managed, new: NewSettings, reporter: Reporter) -> None:
     """Do what `weigh` does, for a dry run: no server is started, and no file is written."""
-    recorded = Case(cluster.spec.settings, len(cluster.nodes), cluster.spec.replicas_each)
     async with cluster.clients() as clients:
         census = await take_census(clients.only(cluster.record.running))
-        cases = await _cases(recorded, census, cluster, clients)
+        cases = await _cases(census, cluster, clients, new)
     _refuse_or_warn([new.applied_to(case) for case in cases], new, reporter)
 
 
-async def _cases(recorded: Case, census: Census, cluster: Managed, clients: Clients) -> list[Case]:
+def _recorded_case(cluster: Managed) -> Case:
+    return replace(Case.of(cluster.spec), nodes=len(cluster.addresses))
+
+
+def _removes_databases(cluster: Managed, at_stake: Collection[str]) -> bool:
+    return _recorded_case(cluster).databases_setting in at_stake
+
+
+async def _rewrite_data_files(cluster: Managed, running: Clients, reporter: Reporter) -> None:
+    """Remove emptied databases from the files. A server without them would replay their commands in database 0."""
+    settings = cluster.spec.settings
+    if saves_every_write(settings):
+        await write_anew(APPEND_ONLY, cluster, running, reporter)
+    # A plain server that saves nothing keeps no snapshot of a full sync. It would load a new one at every later start.
+    elif cluster.discovery.has_slots or relies_on_snapshots(settings):
+        await write_anew(SNAPSHOT, cluster, running, reporter)
+
+
+async def _cases(census: Census, cluster: Managed, clients: Clients, new: NewSettings) -> list[Case]:
     """Return each server with the settings that it has now, and with those of its next start."""
     present, _ = await run_per_node(census, partial(read_settings, clients=clients, keys=judged_settings()))
+    recorded = _recorded_case(cluster)
+    selected: Mapping[str, set[int]] = {}
+    if recorded.databases_setting in (*new.given, *new.unset):
+        selected = await selected_databases(clients.only(census))
     cases = []
     for name, stock in census.items():
         at_next_start = replace(recorded, node=name, usage=stock.usage, stopped=name not in cluster.record.running)
-        cases += [replace(at_next_start, settings=present.get(name) or recorded.settings), at_next_start]
+        now = replace(at_next_start, settings=present.get(name) or recorded.settings, selected=selected.get(name, ()))
+        cases += [now, at_next_start]
     return cases or [recorded]
 
 
@@ -101,7 +122,7 @@ def _needed_servers(cluster: Managed, census: Census, at_stake: Collection[str])
     """Return the stopped servers that have to be asked for their keys."""
     record = cluster.record
     all_keys_known = not gaps(pair for stock in leaders(census).values() for pair in stock.slots)
-    if not at_stake or (all_keys_known and _DATABASES not in at_stake):
+    if not at_stake or (all_keys_known and not _removes_databases(cluster, at_stake)):
         return []
     return [name for name in cluster.addresses if name not in record.running | record.empty]
 
@@ -117,7 +138,7 @@ async def _running_for_a_moment(
     # With the old values of the other settings, the servers may not start or not answer.
     harmless = {key: value for key, value in new.given.items() if key not in at_stake}
     settings = with_changes(cluster.spec.settings, harmless, set(new.unset) - at_stake)
-    _refuse(find_costs([Case(settings, len(cluster.nodes), cluster.spec.replicas_each)], harmless), new)
+    _refuse(find_costs([replace(_recorded_case(cluster), settings=settings)], harmless), new)
     plan = await prepared(await plan_with(cluster, settings=settings, modules=tuple(new.modules)), cluster.runtime)
     steering = steering_of(cluster)
     stop_again = partial(stop_if_running, cluster, names, reporter)
@@ -127,7 +148,7 @@ async def _running_for_a_moment(
             async with cluster.clients() as clients:
                 formation = Formation.of(cluster, plan, clients, reporter.warnings_only(), Deadline.after(timeout))
                 await steering.start(formation, cluster.runtime, only=names)
-                if relies_on_snapshots(settings):
+                if relies_on_snapshots(settings) or _removes_databases(cluster, at_stake):
                     running = clients.only({*names, *cluster.record.running})
                     async with steering.hurried(plan, running, reporter):
                         await _await_replicas(running)
@@ -137,7 +158,10 @@ async def _running_for_a_moment(
 
 
 async def _await_replicas(clients: Clients) -> None:
-    """Give replicas a moment to follow their primaries. Otherwise their snapshots could not be compared any more."""
+    """Give replicas a moment to follow their primaries.
+
+    Otherwise their snapshots could not be compared any more, and they would report keys that were deleted since.
+    """
     with anyio.move_on_after(_FOLLOW_SECONDS):
         while True:
             nodes = answering_nodes(await clients.poll())

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
@@ -111,6 +112,11 @@ def read_stock(info_text: str, nodes_text: str | None) -> Stock | None:
         expired=number("expired_keys"),
         calls=calls,
     )
+
+
+def read_selected(client_list: str) -> set[int]:
+    """Return the selected databases in a reply to `CLIENT LIST`."""
+    return {int(number) for number in re.findall(r" db=(\d+)", client_list)}
 
 
 def _counts(text: str) -> dict[str, str]:
