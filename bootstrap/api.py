@@ -730,6 +730,12 @@ class Cluster(Handle):
 
         self._deployment = await retire_old_password(self._deployment, Reporter(self.name, observer))
 
+    async def protect_sentinels(self, *, observer: Observer | None = None) -> None:
+        """Let the Sentinels ask for the servers' password, as `sentinel_auth` does at creation. They restart."""
+        from valkey_bootstrap.operations.maintain.passwords import protect_sentinels
+
+        self._deployment = await protect_sentinels(self._deployment, Reporter(self.name, observer))
+
     async def upgrade(
         self,
         *,

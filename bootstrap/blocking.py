@@ -211,6 +211,7 @@ class Cluster(Handle):
     keep_users = _method(api.Cluster.keep_users)
     change_password = _method(api.Cluster.change_password)
     retire_old_password = _method(api.Cluster.retire_old_password)
+    protect_sentinels = _method(api.Cluster.protect_sentinels)
     upgrade = _method(api.Cluster.upgrade)
     save = _method(api.Cluster.save)
     load = _method(api.Cluster.load)

@@ -29,6 +29,7 @@ from valkey_bootstrap.planning.configuration import (
 )
 from valkey_bootstrap.planning.members import new_node
 from valkey_bootstrap.planning.modes import DEFAULT_SENTINEL_PORT, SETTINGS_OF_THE_PRIMARY, SETTINGS_OF_THE_SENTINEL
+from valkey_bootstrap.planning.open_sentinels import open_sentinel_warnings
 from valkey_bootstrap.planning.plan import Kept, Plan, PlannedNode
 from valkey_bootstrap.planning.ports import DEFAULT_BASE_PORT, choose_plain_block
 from valkey_bootstrap.planning.settings import refuse_unwritable
@@ -53,6 +54,7 @@ def replicated_plan(spec: ClusterSpec, site: Site, kept: Kept | None) -> Plan:
         kept = _decide(spec, site, remarks)
     if kept.announcement is not None and site.engine is not None:
         remarks.notes += announcement_notes(kept.announcement, spec, site.engine)
+    remarks.warnings += open_sentinel_warnings(spec, kept.announcement)
 
     nodes = tuple(_configured(node, spec, site, kept) for node in _members(spec, site, kept))
     return Plan(

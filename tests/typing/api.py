@@ -210,6 +210,7 @@ async def changing_servers(cluster: valkey_bootstrap.Cluster, same: blocking.Clu
     assert_type(await cluster.upgrade(image="valkey/valkey:9.1", dry_run=True), valkey_bootstrap.Upgrade)
     assert_type(same.change_password("new"), None)
     assert_type(same.retire_old_password(), None)
+    assert_type(same.protect_sentinels(), None)
 
 
 async def data(same: blocking.Cluster) -> None:

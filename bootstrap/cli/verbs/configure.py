@@ -38,6 +38,7 @@ _TIMEOUT = options.timeout_option("Give up if a server has not joined again afte
 )  # fmt: skip
 @click.option("--generate-password", "generate", is_flag=True, help="Generate a new password.")
 @click.option("--retire-old", is_flag=True, help="Refuse the old password from now on.")
+@click.option("--sentinel-auth", is_flag=True, help="Let the Sentinels ask for the password, too. They restart.")
 @click.option(
     "--acl-file", type=click.Path(dir_okay=False, path_type=Path), metavar="FILE",
     help="Replace the users by those of this ACL file.",
@@ -68,6 +69,8 @@ def set_values(dry_run: bool, timeout: float, **flags: Any) -> None:
         frame.show_preview(preview, f'Changes of "{preview.name}"')
     elif request.acl_file or request.keep_users:
         _set_users(frame, request, timeout)
+    elif request.sentinel_auth:
+        _protect_sentinels(frame)
     elif request.about_password:
         _set_password(frame, request.read_password(), retire=request.retire_old)
     elif request.settings or request.unset:
@@ -86,6 +89,7 @@ class _SetRequest:
     new_password: Path | None
     generate: bool
     retire_old: bool
+    sentinel_auth: bool
     acl_file: Path | None
     new_user: str | None
     keep_users: bool
@@ -119,6 +123,8 @@ class _SetRequest:
         about_login = (self.new_password, self.generate, self.retire_old, self.acl_file, self.keep_users)
         if sum(map(bool, (self.settings or self.unset, *about_login))) > 1:
             raise UsageError("settings, users, a new password and --retire-old each need a command of their own")
+        if self.sentinel_auth and any((self.settings, self.unset, *about_login)):
+            raise UsageError("--sentinel-auth needs a command of its own")
         if self.new_user is not None and not self.acl_file:
             raise UsageError("--user needs --acl-file here", hint="write the users into a file, and give both flags")
         if self.node is not None and not self.keep_users:
@@ -128,7 +134,7 @@ class _SetRequest:
 
 async def _preview(deployment: Deployment, request: _SetRequest, reporter: Reporter) -> Preview:
     from valkey_bootstrap.operations.maintain.configure import preview_configure
-    from valkey_bootstrap.operations.maintain.passwords import preview_password
+    from valkey_bootstrap.operations.maintain.passwords import preview_password, preview_protect_sentinels
     from valkey_bootstrap.operations.maintain.users import preview_keep_users, preview_users
 
     acl = request.read_acl()
@@ -136,6 +142,8 @@ async def _preview(deployment: Deployment, request: _SetRequest, reporter: Repor
         return await preview_users(deployment, acl, request.new_user, reporter)
     if request.keep_users:
         return await preview_keep_users(deployment, request.node, reporter)
+    if request.sentinel_auth:
+        return await preview_protect_sentinels(deployment, reporter)
     if request.about_password:
         return await preview_password(deployment, request.read_password(), reporter, retire=request.retire_old)
     if not (request.settings or request.unset):
@@ -183,6 +191,15 @@ def _set_password(frame: ClusterFrame, password: str | None, *, retire: bool) ->
             f"The old one works, too. When no client needs it: `valkey-bootstrap set {status.name} --retire-old`"
         )
     frame.show(status.as_dict(), told=told)
+
+
+def _protect_sentinels(frame: ClusterFrame) -> None:
+    async def work(cluster: Cluster) -> Status:
+        await cluster.protect_sentinels(observer=frame.progress)
+        return await cluster.status()
+
+    status = frame.on_cluster(work)
+    frame.show(status.as_dict(), told=[f"The password is in {status.credentials.password_file}"])
 
 
 def _users_table(settings: Settings) -> list[str]:

@@ -31,6 +31,7 @@ from valkey_bootstrap.operations.state.cluster_state import ClusterState, read_s
 from valkey_bootstrap.operations.state.fault_kinds import effect_of
 from valkey_bootstrap.operations.state.table import Condition
 from valkey_bootstrap.planning.addressing import EVERYWHERE, LOOPBACK, Address
+from valkey_bootstrap.planning.open_sentinels import describe_open_sentinels, sentinel_auth_command
 from valkey_bootstrap.planning.plan import FORMAT_VERSION, Node
 from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.reconcile.deployment import Deployment, Managed, interrupted
@@ -149,6 +150,7 @@ async def _examine_replicated(deployment: Deployment, reporter: Reporter, *, qui
         by_hand = f"switch that user off: {evidence.change('ACL SETUSER default off', nodes=open_nodes)}"
         advice = closing_advice(deployment) if deployment.runtime else by_hand
         findings += (_open_to_all(deployment, open_nodes, advice),)
+    findings += _open_sentinels(deployment)
     steps = plan_replicated_repairs(findings, evidence)
     status = make_status(deployment, state, await with_stopped(deployment, evidence.views), evidence.refusals)
     if deployment.runtime is not None:
@@ -169,6 +171,16 @@ def _of_interrupted_creation(findings: Sequence[Finding]) -> tuple[Finding, ...]
 def _open_to_all(deployment: Deployment, nodes: Sequence[str], advice: str) -> Finding:
     needs = (Direct(advice, Turn.GROW),)
     return Finding("", "open-to-all", open_text(deployment, nodes), setting="ACL", level="warning", needs=needs)
+
+
+def _open_sentinels(deployment: Deployment) -> tuple[Finding, ...]:
+    if not isinstance(deployment, Managed):
+        return ()
+    danger = describe_open_sentinels(deployment.spec, deployment.record.announcement)
+    if not danger:
+        return ()
+    advice = f"give them the servers' password, which their clients then need: {sentinel_auth_command(deployment.name)}"
+    return (Finding("", "open-sentinels", danger, level="warning", needs=(Direct(advice, Turn.GROW),)),)
 
 
 async def _with_lost_files(deployment: Deployment, evidence: Evidence) -> Evidence:

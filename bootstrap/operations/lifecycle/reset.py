@@ -199,6 +199,7 @@ def _is_configured_as_planned(cluster: Managed, plan: Plan) -> bool:
     return (
         spec.settings == plan.spec.settings
         and spec.user == plan.spec.user
+        and spec.sentinel_auth == plan.spec.sentinel_auth
         and cluster.record.server_path == plan.server.path
     )
 

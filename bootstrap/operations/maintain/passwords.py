@@ -12,7 +12,7 @@ from functools import partial
 from secrets import token_urlsafe
 
 from valkey_bootstrap.concurrency import run_per_node, together
-from valkey_bootstrap.errors import NodeFailed
+from valkey_bootstrap.errors import NodeFailed, UsageError
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.forming.plans import plan_again, plan_with, prepared
 from valkey_bootstrap.operations.maintain.configure import warn_if_served
@@ -35,6 +35,7 @@ from valkey_bootstrap.operations.state.preview import Preview, Step
 from valkey_bootstrap.operations.state.table import Intent
 from valkey_bootstrap.operations.steering import steering_of
 from valkey_bootstrap.planning.configuration import ACL_FILE
+from valkey_bootstrap.planning.open_sentinels import open_sentinel_warnings
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.spec import DEFAULT_USER
 from valkey_bootstrap.planning.text import listing, plural
@@ -43,6 +44,8 @@ from valkey_bootstrap.reconcile.deployment import Deployment, Managed, managed
 from valkey_bootstrap.reconcile.nodes import ServerError
 from valkey_bootstrap.reconcile.rules.commands import Command
 from valkey_bootstrap.reconcile.rules.users import digest
+
+_SENTINEL_AUTH = Intent("set --sentinel-auth")
 
 
 async def change_password(deployment: Deployment, password: str | None, reporter: Reporter) -> Managed:
@@ -167,7 +170,39 @@ async def _set_first_password(change: Change[Managed], password: str | None) -> 
             await write_configuration(plan, cluster, clients)
     await steering_of(cluster).pass_on_login(plan, cluster, change.reporter)
     change.reporter.warn("new connections need the password from now on")
+    for warning in open_sentinel_warnings(plan.spec, plan.announcement):
+        change.reporter.warn(warning)
     return cluster
+
+
+async def protect_sentinels(deployment: Deployment, reporter: Reporter) -> Managed:
+    """Let the Sentinels ask for the servers' password. Every call restarts them, so it also finishes a killed one."""
+    async with changing(managed(deployment, "change their password"), _SENTINEL_AUTH, reporter) as change:
+        _require_sentinels_and_password(change.cluster)
+        plan = await plan_again(change.cluster, reporter)
+        plan = replace(plan, spec=replace(plan.spec, sentinel_auth=True))
+        await change.cluster.runtime.amend(plan)
+        cluster = await with_stored_login(await change.cluster.refreshed())
+        await steering_of(cluster).pass_on_login(plan, cluster, reporter)
+        reporter.warn("clients need the password for the Sentinels from now on")
+        return cluster
+
+
+async def preview_protect_sentinels(deployment: Deployment, reporter: Reporter) -> Preview:
+    """Do the checks of `protect_sentinels`, and return what would change."""
+    own = managed(deployment, "change their password")
+    async with changing(own, _SENTINEL_AUTH, reporter, dry_run=True) as change:
+        _require_sentinels_and_password(change.cluster)
+    text = "asks for the servers' password; it restarts if it runs"
+    return Preview(own.name, tuple(Step(name, text) for name in own.sentinels))
+
+
+def _require_sentinels_and_password(cluster: Managed) -> None:
+    if not cluster.sentinels:
+        raise UsageError(f'"{cluster.name}" has no Sentinels', hint="--sentinel-auth is only for --mode sentinel")
+    if cluster.spec.user is None:
+        hint = f"set one first: `valkey-bootstrap set {cluster.name} --generate-password`"
+        raise UsageError("Sentinels ask for the servers' password, but there is none", hint=hint)
 
 
 async def _change_user(cluster: Managed, clients: Clients, *rules: str) -> None:

@@ -116,7 +116,9 @@ class Status(LoginFields):
 
     ``faults`` describes those that were caused on purpose, and are not healed yet.
 
-    ``unprotected`` warns that a cluster with a password lets clients in without one. It is "" otherwise.
+    ``unprotected`` warns that a cluster with a password lets clients in without one, or that its Sentinels do so on
+    ports that are open to other machines. It is "" otherwise.
+
     ``discovery`` has the mode of the servers, and the name by which Sentinels know the primary.
     """
 

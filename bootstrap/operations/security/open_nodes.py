@@ -1,15 +1,19 @@
-"""Proves that a cluster with a password is closed, by a connection without a login to every node."""
+"""Proves that a cluster with a password is closed, by a connection without a login to every server.
+
+Sentinels need no such connection: the record says whether they have a password, and where they listen.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from dataclasses import replace
 
 from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.events import Reporter
+from valkey_bootstrap.planning.open_sentinels import open_sentinel_warnings
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.clients import open_clients
-from valkey_bootstrap.reconcile.deployment import Deployment
+from valkey_bootstrap.reconcile.deployment import Deployment, Managed
 from valkey_bootstrap.reconcile.nodes import ServerError
 from valkey_bootstrap.reconcile.rules.views import Silent, View, Views
 
@@ -53,16 +57,21 @@ def closing_advice(cluster: Deployment) -> str:
     return f"switch that user off: {switch_off}, then `valkey-bootstrap set {cluster.name} --keep-users`"
 
 
+def _warnings(cluster: Deployment, nodes: Collection[str]) -> Iterator[str]:
+    if nodes:
+        yield f"{open_text(cluster, nodes)}; {closing_advice(cluster)}"
+    if isinstance(cluster, Managed) and cluster.sentinels:
+        yield from open_sentinel_warnings(cluster.spec, cluster.record.announcement)
+
+
 def open_warning(cluster: Deployment, nodes: Collection[str]) -> str:
-    """Return the warning about nodes that are open, "" if there are none."""
-    if not nodes:
-        return ""
-    return f"{open_text(cluster, nodes)}; {closing_advice(cluster)}"
+    """Return the warning about these open servers and about open Sentinels, "" if there are none."""
+    return "; ".join(_warnings(cluster, nodes))
 
 
 async def warn_if_open(cluster: Deployment, views: Views, reporter: Reporter) -> str:
-    """Try the nodes that answer, and warn of those that are open. Return the warning."""
-    warning = open_warning(cluster, await find_open_nodes(cluster, views))
-    if warning:
-        reporter.warn(warning)
-    return warning
+    """Try the servers that answer, and warn of open ones and of open Sentinels. Return the `open_warning`."""
+    nodes = await find_open_nodes(cluster, views)
+    for warning in _warnings(cluster, nodes):
+        reporter.warn_once(warning)  # the plan may have warned of the Sentinels already
+    return open_warning(cluster, nodes)

@@ -68,6 +68,7 @@ TABLE: Mapping[str, tuple[Verdict, ...]] = {
     "set --password-file":      (REFUSE, REFUSE, GO,     GO,     GO,     REPEAT, GO,     GO,     GO,     GO),
     "set --generate-password":  (REFUSE, REFUSE, GO,     GO,     GO,     GO,     GO,     GO,     GO,     GO),
     "set --retire-old":         (REFUSE, REFUSE, GO,     GO,     GO,     GO,     GO,     GO,     GO,     GO),
+    "set --sentinel-auth":      (REFUSE, REFUSE, GO,     REFUSE, GO,     GO,     GO,     GO,     GO,     GO),
     "set --acl-file":           (REFUSE, REFUSE, GO,     REFUSE, GO,     GO,     GO,     GO,     GO,     GO),
     "set --keep-users":         (REFUSE, REFUSE, GO,     REFUSE, GO,     GO,     GO,     GO,     GO,     GO),
     "upgrade":                  (REFUSE, GO,     GO,     GO,     GO,     GO,     GO,     GO,     GO,     GO),
@@ -117,6 +118,7 @@ WITHOUT_KEY_PROOF: Mapping[str, str] = {
     **dict.fromkeys(("kill", "freeze", "cut", "partition"), "may lose keys, as the real fault would"),
     **dict.fromkeys(("set", "save"), "changes nothing"),
     **dict.fromkeys(("set --password-file", "set --generate-password", "set --retire-old"), "changes only the login"),
+    "set --sentinel-auth": "changes only the Sentinels",
     "set --keep-users": "changes only users",
     "stop": "leaves no server to ask",
 }
