@@ -11,6 +11,8 @@ Each call runs the asynchronous function of the same name in a thread with an ev
 The asynchronous functions have the same arguments, and their docstrings describe them. Observers are called in that
 thread. A KeyboardInterrupt cancels the call, which cleans up before the exception is raised. In a program with an event
 loop, use the asynchronous functions: the blocking ones would block the loop.
+
+A block of `cluster` that is never left ends when Python exits.
 """
 
 from __future__ import annotations
@@ -22,14 +24,14 @@ from functools import partial, update_wrapper
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar, cast
 
-from anyio.from_thread import start_blocking_portal
-
 from valkey_bootstrap import api
 from valkey_bootstrap.api import Handle, Source, plan  # noqa: F401 - see below
 from valkey_bootstrap.errors import Conflict, UsageError
 
 # The blocking forms have the annotations of the asynchronous ones, and `typing.get_type_hints` evaluates them here.
 from valkey_bootstrap.events import Observer  # noqa: F401
+from valkey_bootstrap.loop_threads import ThreadedBlock
+from valkey_bootstrap.loop_threads import run as run  # noqa: PLC0414 - the fixtures call `blocking.run`
 from valkey_bootstrap.planning.spec import RuntimeKind  # noqa: F401
 from valkey_bootstrap.reconcile.nodes import Credentials  # noqa: F401
 
@@ -45,12 +47,6 @@ __all__ = ["Cluster", "attach", "cluster", "clusters", "create", "delete", "form
 P = ParamSpec("P")
 T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])
-
-
-def run(call: Callable[[], Awaitable[T]]) -> T:
-    """Run an asynchronous function in a thread with an event loop of its own, and return its result."""
-    with start_blocking_portal() as portal:
-        return portal.call(call)
 
 
 # Each blocking form looks its asynchronous one up at every call, so that a subclass or a mock can replace that.
@@ -158,7 +154,7 @@ def _block(
     @contextmanager
     def call(*args: P.args, **kwargs: P.kwargs) -> Iterator[Cluster]:
         entered = getattr(api, function.__name__)(*args, **kwargs)
-        with start_blocking_portal() as portal, portal.wrap_async_context_manager(entered) as running:
+        with ThreadedBlock(entered) as running:
             yield Cluster(running)
 
     return call

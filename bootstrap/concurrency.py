@@ -8,7 +8,7 @@ from concurrent.futures import Future
 from contextlib import asynccontextmanager
 from contextvars import copy_context
 from functools import partial
-from threading import Thread
+from threading import Thread, main_thread
 from typing import Any, ParamSpec, TypeVar
 
 import anyio
@@ -37,11 +37,11 @@ async def in_thread(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwar
     async with _own_limiter():
         # A thread that went on after the cancellation could start or remove servers while the clean-up runs. Its future
         # is no task, so that `asyncio.run` does not cancel it at its end.
-        work = _begin(partial(copy_context().run, function, *args, **kwargs))
+        work = start_in_thread(partial(copy_context().run, function, *args, **kwargs))
         return await _outlast(asyncio.wrap_future(work, loop=loop))
 
 
-def _begin(call: Callable[[], T]) -> Future[T]:
+def start_in_thread(call: Callable[[], T]) -> Future[T]:
     """Start a call in a new thread. An executor refuses new calls as soon as the main thread has ended."""
     done: Future[T] = Future()
 
@@ -52,8 +52,18 @@ def _begin(call: Callable[[], T]) -> Future[T]:
             done.set_exception(error)
 
     done.set_running_or_notify_cancel()
-    Thread(target=run, name="valkey-bootstrap").start()
+    try:
+        Thread(target=run, name="valkey-bootstrap").start()
+    except RuntimeError:
+        if not python_is_exiting():
+            raise
+        run()  # this blocks the event loop, but the cleanup still happens
     return done
+
+
+def python_is_exiting() -> bool:
+    """Return whether the main thread has ended. Python 3.12 may then refuse new threads, with a `RuntimeError`."""
+    return not main_thread().is_alive()
 
 
 async def in_cancellable_thread(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:

@@ -1,0 +1,145 @@
+"""Runs asynchronous calls and blocks in threads with their own event loops, also while Python exits.
+
+The blocking portal of anyio cannot do this. One that is still open at exit, or in a forked child, waits forever.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import os
+import socket
+import sys
+from collections.abc import AsyncIterator, Awaitable, Callable
+from concurrent.futures import Future, InvalidStateError
+from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager, suppress
+from contextvars import Context, copy_context
+from functools import partial
+from inspect import isawaitable
+from threading import Thread
+from types import TracebackType
+from typing import Any, Generic, TypeVar
+
+import anyio
+
+from valkey_bootstrap.concurrency import python_is_exiting, start_in_thread
+
+T = TypeVar("T")
+_ExceptionInfo = tuple[type[BaseException] | None, BaseException | None, TracebackType | None]
+
+_open_blocks: set[ThreadedBlock[Any]] = set()
+
+
+class _EventLoop(asyncio.SelectorEventLoop):
+    """Resolves names without the default executor, which refuses new work as soon as the main thread has ended."""
+
+    async def getaddrinfo(self, host: bytes | str | None, port: bytes | str | int | None, **options: int) -> Any:
+        return await asyncio.wrap_future(start_in_thread(partial(socket.getaddrinfo, host, port, **options)))
+
+
+def _run_loop(call: Callable[[], Awaitable[T]]) -> T:
+    return anyio.run(call, backend_options={"loop_factory": _EventLoop})
+
+
+def run(call: Callable[[], Awaitable[T]]) -> T:
+    """Run an asynchronous function in a thread with an event loop of its own, and return its result."""
+
+    @asynccontextmanager
+    async def calling() -> AsyncIterator[T]:
+        result = call()
+        yield await result if isawaitable(result) else result  # a mock may be synchronous
+
+    block = ThreadedBlock(calling())
+    try:
+        with block as result:
+            return result
+    except RuntimeError:
+        if block.started or not python_is_exiting():
+            raise
+    return _run_loop(call)  # Python refused the thread
+
+
+class ThreadedBlock(Generic[T]):
+    """Makes an asynchronous context manager usable in `with`. If its block is never left, it is left at exit."""
+
+    def __init__(self, manager: AbstractAsyncContextManager[T]) -> None:
+        self._manager = manager
+        self._pid = os.getpid()
+        self._context = copy_context()
+        # Python would wait for a non-daemon thread before it runs the exit handlers.
+        self._thread = Thread(target=Context().run, args=(self._run,), name="valkey-bootstrap loop", daemon=True)
+        self._entered: Future[T] = Future()
+        self._exit_request: Future[_ExceptionInfo] = Future()
+        self._exited: Future[bool | None] = Future()
+
+    @property
+    def started(self) -> bool:
+        return self._thread.ident is not None
+
+    def __enter__(self) -> T:
+        try:
+            _open_blocks.add(self)
+            self._thread.start()
+            return self._entered.result()
+        except BaseException:
+            self.__exit__(*sys.exc_info())
+            raise
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> bool | None:
+        if os.getpid() != self._pid or sys.is_finalizing():
+            return None  # the thread runs neither in a forked child nor after the exit handlers
+        with suppress(InvalidStateError):  # both the application and the exit handler may leave the block
+            self._exit_request.set_result((kind, error, traceback))
+        try:
+            return self._exited.result() if self.started else None
+        finally:
+            _open_blocks.discard(self)
+            if self._thread.is_alive():
+                self._thread.join()  # one KeyboardInterrupt does not abandon the cleanup, but another one does
+
+    def _run(self) -> None:
+        suppressed = None
+        try:
+            suppressed = _run_loop(self._hold)
+        except BaseException as error:  # noqa: BLE001 - the caller gets it
+            if self._entered.done():
+                self._exited.set_exception(error)
+                return
+            self._entered.set_exception(error)
+        self._exited.set_result(suppressed)
+
+    async def _hold(self) -> bool | None:
+        """Enter the block, and leave it on request. A request that comes while it is being entered cancels that."""
+        _inherit_variables(self._context)
+        exit_request = asyncio.wrap_future(self._exit_request)
+        with anyio.CancelScope() as scope:
+
+            def cancel(_: object) -> None:
+                scope.cancel()
+
+            exit_request.add_done_callback(cancel)
+            value = await self._manager.__aenter__()
+            exit_request.remove_done_callback(cancel)
+            self._entered.set_result(value)
+            return await self._manager.__aexit__(*await exit_request)
+        # If the exit handler has cancelled, a daemon thread still waits in `__enter__`. This ends it silently.
+        self._entered.set_exception(SystemExit())
+        return None
+
+
+def _inherit_variables(caller: Context) -> None:
+    """Set the caller's context variables, apart from those that describe this event loop."""
+    own = copy_context()
+    for variable, value in caller.items():
+        if variable not in own:
+            variable.set(value)
+
+
+@atexit.register
+def _leave_open_blocks() -> None:
+    """Leave every open block, even if one fails. By now non-daemon threads have ended, and daemon threads still run."""
+    with ExitStack() as stack:
+        for block in tuple(_open_blocks):
+            stack.callback(block.__exit__, None, None, None)
