@@ -12,6 +12,11 @@ import anyio
 from valkey_bootstrap.reconcile.rules.convergence import Convergence, measure_convergence
 from valkey_bootstrap.reconcile.rules.views import Views
 
+SMALL_UP_TO = 16
+"""In a larger cluster, only a poll can show a stall: on a busy machine, the poll itself may take many seconds."""
+
+_CHECK_SECONDS = 0.1
+
 
 def stall_seconds(nodes: int) -> float:
     """Return how long a cluster may go without progress.
@@ -28,10 +33,12 @@ class StallDetector:
         self._best: Convergence | None = None
         self._nodes = 0
         self._stalls_at = math.inf
+        self._polled_at = -math.inf
 
     def observe(self, views: Views) -> None:
         """Count a poll as progress if the cluster has converged further than at any earlier one."""
         self._nodes = len(views)
+        self._polled_at = anyio.current_time()
         best = measure_convergence(views).best_of(self._best or Convergence())
         if best != self._best:
             self._best = best
@@ -48,5 +55,9 @@ class StallDetector:
 
     async def wait_for_stall(self) -> None:
         """Return as soon as there has been no progress for `stall_seconds`."""
-        while anyio.current_time() < self._stalls_at:
-            await anyio.sleep_until(min(self._stalls_at, anyio.current_time() + stall_seconds(self._nodes)))
+        while not self._has_stalled():  # noqa: ASYNC110 - time alone can cause a stall
+            await anyio.sleep(_CHECK_SECONDS)
+
+    def _has_stalled(self) -> bool:
+        known_until = anyio.current_time() if self._nodes <= SMALL_UP_TO else self._polled_at
+        return known_until >= self._stalls_at

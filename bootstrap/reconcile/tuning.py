@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 import anyio
 
-from valkey_bootstrap.concurrency import in_thread, run_per_node, to_the_end
+from valkey_bootstrap.concurrency import in_thread, run_per_node, to_the_end, together
 from valkey_bootstrap.errors import BootstrapError, Conflict, NodeFailed, RuntimeUnavailable
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.planning.plan import Plan
@@ -37,6 +37,7 @@ from valkey_bootstrap.reconcile.rules.pace import (
     pace_for,
     ready_to_settle,
     speakers,
+    speakers_at_once,
     strained,
 )
 from valkey_bootstrap.reconcile.rules.views import LATE, Views, answering_nodes, parse_info
@@ -228,11 +229,15 @@ class Tempo:
             return False
         await self._settle(ready_to_settle(views, agreement))
         names = speakers(views, agreement)
-        if names:
-            await self._set_pings(names, BRISK.ping, self._lowest_timeout())
-            await anyio.sleep(SPEAK_SECONDS)
-            await self._set_pings(names, CALM.ping, CALM.timeout)
+        limit = anyio.CapacityLimiter(speakers_at_once(len(views)))
+        await together(partial(self._ping_all_from, name, limit) for name in names)
         return bool(names)
+
+    async def _ping_all_from(self, name: str, limit: anyio.CapacityLimiter) -> None:
+        async with limit:
+            await self._set_pings([name], BRISK.ping, self._lowest_timeout())
+            await anyio.sleep(SPEAK_SECONDS)
+            await self._set_pings([name], CALM.ping, CALM.timeout)
 
     @asynccontextmanager
     async def patient(self, views: Views) -> AsyncIterator[None]:

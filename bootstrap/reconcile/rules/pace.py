@@ -33,6 +33,9 @@ SLOW_SECONDS = 0.25
 STRAGGLERS = 0.1
 """The share of nodes that may still be connecting when others are told to ping."""
 
+PINGS_AT_ONCE = 1000
+"""The number of pings that one slow core sends and answers in about a tenth of a second."""
+
 
 class Pace(NamedTuple):
     """The ping interval and the node timeout of a cluster that forms, in milliseconds.
@@ -130,6 +133,14 @@ def speakers(views: Views, agreement: Agreement) -> tuple[str, ...]:
     # A replica has no replication offset to report before the link to its primary is up.
     named |= {doubt.about for doubt in agreement.of("hidden") if nodes[doubt.about].offset}
     return tuple(name for name in nodes if name in named)
+
+
+def speakers_at_once(nodes: int) -> int:
+    """Return how many of the `speakers` may have the low ping interval concurrently.
+
+    A node keeps pinging until it gets its interval back. If too many do, they delay that command for each other.
+    """
+    return max(1, PINGS_AT_ONCE // nodes)
 
 
 def ready_to_settle(views: Views, agreement: Agreement) -> tuple[str, ...]:
