@@ -76,13 +76,16 @@ def test_a_node_that_does_not_know_all_others_has_to_ping() -> None:
     assert speakers(views, agree(views)) == ("valkey3",)
 
 
-def test_a_hidden_replica_has_to_ping_as_soon_as_it_has_an_offset() -> None:
+def test_a_hidden_replica_has_to_ping_as_soon_as_its_link_is_up() -> None:
     views = formed()
     hidden = views["valkey2"].id
     listed = {key: where for key, where in views["valkey0"].listed.items() if key != hidden}
     views = {**views, "valkey0": replace(views["valkey0"], listed=listed)}
     assert speakers(views, agree(views)) == ("valkey2",)
     views = {**views, "valkey2": replace(views["valkey2"], offset=0)}
+    also_misjudged = with_wrong_line(views, "valkey1", "valkey3", primary=None, flags=frozenset({"master"}))
+    assert speakers(also_misjudged, agree(also_misjudged)) == ("valkey3", "valkey2"), "it needs time to get an offset"
+    views = {**views, "valkey2": replace(views["valkey2"], link="down")}
     assert speakers(views, agree(views)) == ()
 
 

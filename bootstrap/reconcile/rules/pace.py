@@ -33,8 +33,11 @@ SLOW_SECONDS = 0.25
 STRAGGLERS = 0.1
 """The share of nodes that may still be connecting when others are told to ping."""
 
-PINGS_AT_ONCE = 1000
-"""The number of pings that one slow core sends and answers in about a tenth of a second."""
+SPEAKERS_AT_ONCE = 8
+"""Measured with 100 nodes: the pings of this many keep one core busy."""
+
+SPEAKING_ROUNDS = 25
+"""Clusters of over 200 nodes get more speakers instead of more rounds. They run on many cores."""
 
 
 class Pace(NamedTuple):
@@ -131,8 +134,10 @@ def speakers(views: Views, agreement: Agreement) -> tuple[str, ...]:
     named = {doubt.about for doubt in agreement.of("belief", "address")}
     named |= {doubt.node for doubt in agreement.of("unknown", "flag")}
     # A replica has no replication offset to report before the link to its primary is up.
-    named |= {doubt.about for doubt in agreement.of("hidden") if nodes[doubt.about].offset}
-    return tuple(name for name in nodes if name in named)
+    named |= {doubt.about for doubt in agreement.of("hidden") if nodes[doubt.about].link == "up"}
+    # Replicas whose offset is still 0 come last: their primaries have just been told to raise it (`Nudge`).
+    in_order = sorted(nodes, key=lambda name: nodes[name].link == "up" and nodes[name].offset == 0)
+    return tuple(name for name in in_order if name in named)
 
 
 def speakers_at_once(nodes: int) -> int:
@@ -140,7 +145,7 @@ def speakers_at_once(nodes: int) -> int:
 
     A node keeps pinging until it gets its interval back. If too many do, they delay that command for each other.
     """
-    return max(1, PINGS_AT_ONCE // nodes)
+    return max(SPEAKERS_AT_ONCE, nodes // SPEAKING_ROUNDS)
 
 
 def ready_to_settle(views: Views, agreement: Agreement) -> tuple[str, ...]:
