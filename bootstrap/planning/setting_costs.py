@@ -249,8 +249,6 @@ def _selected_databases(case: Case) -> Cost | None:
         return None
     return Cost(
         f"{case.node} has clients in {listing(beyond)}, whose writes would end up in db0",
-        # Released versions accept this for a cluster.
-        fatal=case.mode != "cluster",
         meant={case.databases_setting: str(max(case.selected) + 1)},
         advice="disconnect them first",
     )

@@ -152,7 +152,7 @@ def test_running_plain_servers_keep_the_databases_that_are_in_use(rig, shape):
         assert " databases=3`" in rig.error(4, "data-loss", "set", "databases=2")
         # This stays in the AOF, after a SELECT that will fail.
         client.flushdb()
-        assert "clients in db2" in rig.error(4, "data-loss", "set", "databases=2")
+        assert "clients in db2" in rig.stderr("set", "databases=2", "--dry-run")
     rig.ok("set", "databases=2")
     assert (ask(port, "GET", "key"), setting(port, "databases")) == ("zero", "2")
 

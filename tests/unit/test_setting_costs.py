@@ -74,7 +74,7 @@ SELECTED = (0, 4)
 
 EXAMPLES_BY_MODE = [
     ({"databases": "2"}, [None, "refused", "refused"]),
-    ({"databases": "4"}, [None, "refused", "refused"]),
+    ({"databases": "4"}, [None, "warning", "warning"]),
     ({"databases": "5"}, [None, None, None]),
     ({"cluster-databases": "2"}, ["refused", None, None]),
     ({"cluster-databases": "4"}, ["warning", None, None]),
