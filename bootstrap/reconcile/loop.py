@@ -172,7 +172,7 @@ class Loop:
         total = len(self.clients.names)
 
         async def follow(node: str) -> None:
-            reply = ServerError("Unknown node")
+            reply: object = ServerError("Unknown node")
             while isinstance(reply, ServerError) and "Unknown node" in reply.text:
                 await anyio.sleep(poll_seconds(total) / 3)
                 [reply] = await self.clients.run(node, commands[node])

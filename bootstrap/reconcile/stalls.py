@@ -55,7 +55,7 @@ class StallDetector:
 
     async def wait_for_stall(self) -> None:
         """Return as soon as there has been no progress for `stall_seconds`."""
-        while not self._has_stalled():  # noqa: ASYNC110 - time alone can cause a stall
+        while not self._has_stalled():
             await anyio.sleep(_CHECK_SECONDS)
 
     def _has_stalled(self) -> bool:
