@@ -23,9 +23,9 @@ def foreign_at(tmp_path_factory):
     started = []
 
     def start(port, *flags):
-        folder = tmp_path_factory.mktemp("foreign")
-        argv = [find_server("valkey-9.1"), "--port", str(port), "--bind", "127.0.0.1", "--dir", str(folder)]
-        server = Server(port, folder, [*argv, *flags])
+        directory = tmp_path_factory.mktemp("foreign")
+        argv = [find_server("valkey-9.1"), "--port", str(port), "--bind", "127.0.0.1", "--dir", str(directory)]
+        server = Server(port, directory, [*argv, *flags])
         started.append(server)
         assert server.await_start()
         ask(port, "CONFIG", "RESETSTAT")  # A server runs commands of its own when it starts.
