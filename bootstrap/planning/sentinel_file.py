@@ -35,9 +35,13 @@ class Lead(NamedTuple):
 
 
 def primary_address(plan: Plan, primary: str) -> Address:
-    """Return the address at which replicas follow a server. Sentinels demand the one that they hand out."""
-    addresses = next(node.addresses for node in plan.servers if node.name == primary)
-    return addresses.handed_out if plan.sentinels else addresses.meet
+    """Return the address at which replicas follow a server."""
+    return peer_address(plan, next(node for node in plan.servers if node.name == primary))
+
+
+def peer_address(plan: Plan, node: PlannedNode) -> Address:
+    """Return the address at which the other nodes connect to a node. Sentinels demand the one that they hand out."""
+    return node.addresses.handed_out if plan.sentinels else node.addresses.meet
 
 
 def quorum_of(spec: ClusterSpec) -> int:

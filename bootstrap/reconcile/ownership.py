@@ -53,13 +53,10 @@ class _Verifier:
         return client
 
     async def _verify(self, node: str, address: Address) -> None:
-        # The servers of an engine that does not answer may still run. Commands that need the engine report it.
-        with suppress(RuntimeUnavailable):
-            running = await self._is_running(node)
-            if running is None:
-                running = await self._has_config_of(node, address)
-            if running:
-                return
+        running = await self._is_running(node)
+        if running is None:
+            running = await self._has_config_of(node, address)
+        if not running:
             raise await self._refusal(address)
 
     async def _is_running(self, node: str) -> bool | None:
@@ -70,8 +67,15 @@ class _Verifier:
             if query is self._next_query:
                 self._next_query = _Query()
             if query.answers is None:
-                query.answers = await self._runtime.are_running(self._record.name, query.nodes)
+                query.answers = await self._ask_runtime(query.nodes)
         return query.answers[node]
+
+    async def _ask_runtime(self, nodes: set[str]) -> Mapping[str, bool | None]:
+        try:
+            return await self._runtime.are_running(self._record.name, nodes)
+        except RuntimeUnavailable:
+            # The servers of an engine that does not answer may still run. Commands that need the engine report it.
+            return dict.fromkeys(nodes, True)
 
     async def _has_config_of(self, node: str, address: Address) -> bool:
         """Return whether the server at an address was started from a node's directory, which may be deleted by now."""

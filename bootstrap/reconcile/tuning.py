@@ -235,9 +235,9 @@ class Tempo:
 
     async def _ping_all_from(self, name: str, limit: anyio.CapacityLimiter) -> None:
         async with limit:
-            await self._set_pings([name], BRISK.ping, self._lowest_timeout())
+            await self._set_pings(name, BRISK.ping, self._lowest_timeout())
             await anyio.sleep(SPEAK_SECONDS)
-            await self._set_pings([name], CALM.ping, CALM.timeout)
+            await self._set_pings(name, CALM.ping, CALM.timeout)
 
     @asynccontextmanager
     async def patient(self, views: Views) -> AsyncIterator[None]:
@@ -260,15 +260,15 @@ class Tempo:
         for name in names:
             await self._set([name], NODE_TIMEOUT, int(originals[name][NODE_TIMEOUT]))
 
-    async def _set_pings(self, names: Sequence[str], ping: int, timeout: int) -> None:
-        """Set the ping interval of these nodes.
+    async def _set_pings(self, name: str, ping: int, timeout: int) -> None:
+        """Set the ping interval of a node.
 
         Redis 7.0 has no such setting, and pings after half the node timeout. So its node timeout is set instead.
         """
-        pinging = {name for name in names if self._window.changes(name, PING_INTERVAL)}
-        others = [name for name in names if name not in pinging and self._window.changes(name, NODE_TIMEOUT)]
-        await self._set(pinging, PING_INTERVAL, ping)
-        await self._set(others, NODE_TIMEOUT, timeout)
+        if self._window.changes(name, PING_INTERVAL):
+            await self._set([name], PING_INTERVAL, ping)
+        elif self._window.changes(name, NODE_TIMEOUT):
+            await self._set([name], NODE_TIMEOUT, timeout)
 
     async def _slow_down(self) -> None:
         self._pace = CALM

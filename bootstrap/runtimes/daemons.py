@@ -98,12 +98,10 @@ def _is_locked(log: int) -> bool | None:
     return False
 
 
-def runs_anywhere(folder: Path) -> bool | None:
-    """Return whether a directory's server runs, even if this process cannot see it. None if nothing shows that."""
-    if running([folder]):
-        return True
+def has_locked_log(directory: Path) -> bool | None:
+    """Return whether a server, which this process may not see, has locked its log. None without a log or locks."""
     try:
-        with (folder / LOG_FILE).open("rb") as log:
+        with (directory / LOG_FILE).open("rb") as log:
             return _is_locked(log.fileno())
     except OSError:
         return None

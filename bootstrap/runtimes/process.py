@@ -159,7 +159,9 @@ class ProcessRuntime:
 
     @_in_a_thread
     def are_running(self, name: str, nodes: Collection[str]) -> Mapping[str, bool | None]:
-        return {node: daemons.runs_anywhere(self._folder(name) / node) for node in nodes}
+        directories = [self._folder(name) / node for node in nodes]
+        visible = daemons.running(directories)
+        return {each.name: each in visible or daemons.has_locked_log(each) for each in directories}
 
     @_in_a_thread
     def port_holders(self, ports: Collection[int]) -> Mapping[int, str]:

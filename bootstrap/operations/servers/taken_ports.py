@@ -11,6 +11,7 @@ from collections.abc import Collection, Mapping
 from valkey_bootstrap.errors import PortTaken
 from valkey_bootstrap.planning.plan import Plan, PlannedNode
 from valkey_bootstrap.planning.ports import taken_error
+from valkey_bootstrap.planning.sentinel_file import peer_address
 from valkey_bootstrap.runtimes.base import Runtime
 
 
@@ -29,8 +30,7 @@ async def find_taken_ports(plan: Plan, runtime: Runtime, stopped: Collection[str
 
 def _uses_host_port(plan: Plan, node: PlannedNode) -> bool:
     """Return whether the other nodes connect to this one at a port of the host, not at a container's own address."""
-    address = node.addresses.handed_out if plan.sentinels else node.addresses.meet
-    return node.container is None or address.host != node.container.address
+    return node.container is None or peer_address(plan, node).host != node.container.address
 
 
 def taken_ports_error(taken: Mapping[int, str], connecting: str) -> PortTaken:
