@@ -10,6 +10,7 @@ from __future__ import annotations
 import fcntl
 import json
 import os
+import threading
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -67,6 +68,7 @@ class Journal:
         self._command = command
         self._originals: dict[str, Values] = {}
         self._locked: list[int] = []
+        self._writing = threading.Lock()
         root = default_root()
         self._made_root = make_root(root)
         self._path = root / PATTERN.replace("*", os.urandom(8).hex())
@@ -80,9 +82,14 @@ class Journal:
 
     def add(self, originals: Mapping[str, Values]) -> None:
         """Save the original settings of further servers. Raises `RuntimeUnavailable` if they cannot be written."""
+        # Concurrent calls would share the temporary file, and one would wait forever for its lock.
+        with self._writing:
+            self._originals |= originals
+            self._write()
+
+    def _write(self) -> None:
         from valkey_bootstrap.runtimes.daemons import write_private
 
-        self._originals |= originals
         temporary = self._path.with_suffix(".tmp")
         document = {"command": self._command, "originals": self._originals}
         try:

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
+from threading import Thread
 
 import pytest
 
@@ -285,3 +286,17 @@ async def test_after_a_kill_restarted_servers_get_their_settings_back_too(journa
         await restore(await foreign_window(clients, Reporter("test"), "again"), clients, Reporter("test"))
         assert settings(servers) == before
         assert journal_count(journals) == 0
+
+
+def test_a_journal_takes_servers_from_concurrent_threads(journals: Path) -> None:
+    journal = Journal("again", {}, [])
+    runs = {f"run{index}": {TIMEOUT: "3000"} for index in range(32)}
+    threads = [Thread(target=journal.add, args=({run: values},), daemon=True) for run, values in runs.items()]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join(30)
+        assert not thread.is_alive()
+    assert [entry.originals for entry in read_entries()] == [runs]
+    journal.forget()
+    assert journal_count(journals) == 0
