@@ -246,7 +246,10 @@ def test_a_replica_without_its_primary_keeps_its_keys(processes):
         until(lambda: takes(other, primary))
         other.listen()
         assert "free it" in processes.fails(4, "create")
-        assert ask(replica, "DBSIZE") == KEYS
+        # The replica would connect to the other process.
+        assert not processes.running()
+    processes.ok("start", "--node", processes.node(1))
+    until(lambda: ask(replica, "DBSIZE") == KEYS)
     again(processes, "create")
 
 
