@@ -7,6 +7,7 @@ import sys
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
+from itertools import accumulate
 from pathlib import Path
 from threading import Thread
 
@@ -259,6 +260,19 @@ async def test_a_strained_machine_gets_the_calm_pace_once() -> None:
         for _ in range(2):
             await tempo.keep(views, agree(views), met=True, round_trip=1)
         assert sorted(timeouts(servers)) == [(node.name, str(CALM.timeout)) for node in PLAN.nodes]
+
+
+async def test_only_a_few_nodes_ping_all_others_concurrently(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("valkey_bootstrap.reconcile.rules.pace.SPEAKERS_AT_ONCE", 2)
+    monkeypatch.setattr("valkey_bootstrap.reconcile.tuning.speakers", lambda views, _: tuple(views))
+    async with formed() as (servers, clients):
+        tempo = Tempo(replace(own_window(PLAN), pace=CALM), clients, Reporter("test"))
+        views = await clients.poll()
+        assert await tempo.keep(views, agree(views), met=False, round_trip=0)
+    intervals = [command[3] for _, command in servers.journal if command[1:3] == ("SET", "cluster-ping-interval")]
+    pinging = list(accumulate(1 if interval == str(BRISK.ping) else -1 for interval in intervals))
+    assert len(intervals) == 2 * len(PLAN.nodes)
+    assert (max(pinging), pinging[-1]) == (2, 0)
 
 
 async def test_a_node_that_leaves_keeps_its_settings() -> None:
