@@ -66,7 +66,7 @@ def _choose_successor(group: Group, node: Node, views: Views, primary: str | Non
     is_primary = node.name == primary or (primary is None and node.name not in servers)
     is_disputed = primary is not None and bool(agreement.of("belief"))
     if is_disputed or not replicas or not (is_primary or node.name in replicas):
-        stopped = dict.fromkeys(set(cluster.names) - views.keys(), STOPPED)
+        stopped = {name: STOPPED for name in cluster.names if name not in views}
         raise not_healthy(cluster, cluster.topology.agree({**stopped, **views}), len(cluster.names))
     return best_copy(replicas, servers) if is_primary else node.name
 
