@@ -89,6 +89,12 @@ def test_stopped_sentinels_start_closed(rig):
     assert not sentinel_is_open(rig)
 
 
+def test_sentinels_that_stay_stopped_are_named(processes):
+    processes.ok(*SMALL, "--generate-password")
+    processes.ok("stop", "--node", "valkey-sentinel0")
+    assert "stay stopped: valkey-sentinel0" in processes.stderr("set", "--sentinel-auth")
+
+
 @pytest.mark.thorough
 def test_a_killed_command_can_be_repeated(rig):
     rig.ok(*SMALL, "--generate-password")

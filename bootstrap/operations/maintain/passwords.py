@@ -176,7 +176,7 @@ async def _set_first_password(change: Change[Managed], password: str | None) -> 
 
 
 async def protect_sentinels(deployment: Deployment, reporter: Reporter) -> Managed:
-    """Let the Sentinels ask for the servers' password. Every call restarts them, so it also finishes a killed one."""
+    """Let the Sentinels ask for the servers' password. Every call restarts those that run, so it can be repeated."""
     async with changing(managed(deployment, "change their password"), _SENTINEL_AUTH, reporter) as change:
         _require_sentinels_and_password(change.cluster)
         plan = await plan_again(change.cluster, reporter)
@@ -185,6 +185,9 @@ async def protect_sentinels(deployment: Deployment, reporter: Reporter) -> Manag
         cluster = await with_stored_login(await change.cluster.refreshed())
         await steering_of(cluster).pass_on_login(plan, cluster, reporter)
         reporter.warn("clients need the password for the Sentinels from now on")
+        stopped = [name for name in cluster.sentinels if name not in cluster.record.running]
+        if stopped and cluster.running_servers:
+            reporter.warn(f"stopped Sentinels stay stopped: {listing(stopped)} (run {cluster.command('start')})")
         return cluster
 
 
