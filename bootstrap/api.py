@@ -229,6 +229,9 @@ class Cluster(Handle):
     _resets_to_record = False
     """Whether `reset` loads the sources that the record names, as the command does. The pytest plugin sets this."""
 
+    _has_taken_ports = False
+    """Whether `attach` found another process at the port of a stopped node."""
+
     _on_disruption: ClassVar[list[Callable[[Deployment], None]]] = []
     """Functions that are called before servers are broken, stopped or exchanged. The pytest plugin adds one."""
 
@@ -236,12 +239,28 @@ class Cluster(Handle):
         for notify in self._on_disruption:
             notify(self._deployment)
 
+    def _refuse_taken_ports(self) -> None:
+        """Raise `PortTaken` while the ports that `attach` found taken still are. Only then does this block."""
+        if not self._has_taken_ports:
+            return
+        from valkey_bootstrap.loop_threads import run
+        from valkey_bootstrap.operations.servers.taken_ports import find_taken_host_ports, taken_ports_error
+
+        taken = run(lambda: find_taken_host_ports(self._deployment))
+        if taken:
+            raise taken_ports_error(taken, "a client")
+        self._has_taken_ports = False
+
     def client(self, audience: Audience = "host", **options: Any) -> RedisCluster:
         """Return a new `redis.asyncio.RedisCluster`. The caller closes it. `options` go to its constructor.
 
         Without cluster mode, it is a `redis.asyncio.Redis`, which finds the present primary whenever it connects.
         Type checkers still see the class of the default mode, which has the same commands.
+
+        Raises:
+            PortTaken: `attach` found another process at the port of a stopped node, and it is still there.
         """
+        self._refuse_taken_ports()
         arguments = self.connection_kwargs(audience) | options
         discovery = self._deployment.discovery
         if discovery.has_slots:
@@ -1089,12 +1108,16 @@ async def attach(
     """
     from valkey_bootstrap.operations.lookup.cluster_query import ClusterQuery, is_address
     from valkey_bootstrap.operations.lookup.find import find_any, open_found
+    from valkey_bootstrap.operations.servers.taken_ports import find_taken_host_ports
 
     if len(where) > 1 and not all(map(is_address, where)):
         raise UsageError("give one name, or the addresses of some nodes", code="bad-address")
     # The handle may be used to delete data.
     found = await find_any(ClusterQuery(where), runtime, state_root=state_root, stopped=False)
-    return Cluster(await open_found(found, access_with(login)))
+    deployment = await open_found(found, access_with(login))
+    handle = Cluster(deployment)
+    handle._has_taken_ports = bool(await find_taken_host_ports(deployment))  # noqa: SLF001 - part of making it
+    return handle
 
 
 async def clusters(*, runtime: RuntimeKind = "auto", state_root: str | None = None) -> Sequence[Record]:

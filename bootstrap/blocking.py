@@ -172,6 +172,7 @@ class Cluster(Handle):
 
         Without cluster mode, it is a `redis.Redis`, which finds the present primary whenever it connects.
         """
+        self._running._refuse_taken_ports()  # noqa: SLF001 - one handle
         arguments = self.connection_kwargs(audience) | options
         discovery = self._deployment.discovery
         if discovery.has_slots:

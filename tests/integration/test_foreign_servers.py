@@ -4,6 +4,7 @@ import shutil
 import subprocess
 import sys
 
+import anyio
 import pytest
 
 from tests.support.asking import ask, setting
@@ -12,6 +13,7 @@ from tests.support.needs import find_server
 from tests.support.network.free_ports import free_block
 from tests.support.waiting import await_end
 from valkey_bootstrap import blocking
+from valkey_bootstrap.errors import PortTaken
 
 LOOKING = {"cmdstat_ping", "cmdstat_info", "cmdstat_client|setinfo", "cmdstat_config|resetstat"}
 """The commands with which the tests themselves look at a server."""
@@ -63,6 +65,9 @@ def test_no_command_takes_another_server_for_a_stopped_one(rig, foreign_at, tmp_
     assert holder(foreign) in rig.error(4, "not-healthy", "load", seed)
     assert holder(foreign) in rig.error(4, "not-healthy", "set", "--generate-password")
     assert f"{holder(foreign)} (server-port-taken)" in rig("doctor", "--quick").stdout
+    assert "free the port" in rig.fails(4, "load", seed)
+    assert f"{holder(foreign)}; a client would connect there" in rig.stderr("export", rig.name)
+    assert holder(foreign) in rig.error(4, "port-taken", "reset", rig.name)
     rig.error(4, "port-taken", "start")
 
     foreign.end()
@@ -76,6 +81,43 @@ def test_a_handle_notices_that_its_server_was_replaced(processes, foreign_at):
         [answer] = cluster.call("FLUSHALL")
         assert holder(foreign) in answer.error
         assert cluster.status().stopped == ("valkey0",)
+
+
+def test_an_attached_handle_makes_no_client_for_another_server(rig, foreign_at):
+    rig.ok("--mode", "standalone")
+    [port] = rig.ports()
+    rig.ok("stop")
+    foreign = foreign_at(port)
+    cluster = blocking.attach(rig.name, **rig.where)
+
+    async def make_client_on_loop():
+        return cluster.async_client()
+
+    with pytest.raises(PortTaken, match="a client would connect there"):
+        cluster.client()
+    with pytest.raises(PortTaken, match="a client would connect there"):
+        anyio.run(make_client_on_loop)
+
+    foreign.end()
+    rig.ok("start")
+    with cluster.client() as client:
+        assert client.ping()
+
+
+@pytest.mark.parametrize("offset", [0, 10000], ids=["data-port", "bus-port"])
+def test_a_refused_reset_changes_nothing(processes, foreign_at, offset):
+    processes.ok("--nodes", 3, "--replicas", 0)
+    processes.fill()
+    port = processes.ports()[0]
+    processes.ok("stop")
+    foreign = foreign_at(port + offset)
+    for flags in ([], ["--dry-run"]):
+        assert holder(foreign) in processes.error(4, "port-taken", "reset", "valkey", *flags)
+    assert not processes.running()
+
+    foreign.end()
+    processes.ok("start")
+    assert processes.kept()
 
 
 @pytest.mark.parametrize(
@@ -102,7 +144,7 @@ def test_no_sentinel_starts_towards_another_server(processes, foreign_at):
     replica_port = processes.ports()[2]
     processes.ok("stop")
     foreign = foreign_at(replica_port)
-    for command in (["start"], ["start", "--node", "valkey-sentinel0"], ["heal"], ["reset", "valkey"]):
+    for command in (["start"], ["start", "--node", "valkey-sentinel0"], ["heal"]):
         assert f"{holder(foreign)}; the Sentinels would connect there" in processes.error(4, "port-taken", *command)
         assert not processes.running()
 

@@ -147,7 +147,12 @@ def export(client: Client, audience: Audience, kind: str, no_files: bool, **flag
 
 
 async def _find_with_primary(frame: ClusterFrame) -> tuple[Deployment, str]:
+    from valkey_bootstrap.operations.servers.taken_ports import find_taken_host_ports, taken_ports_error
+
     deployment = await frame.find()
+    taken = await find_taken_host_ports(deployment)
+    if taken:
+        show_warning(frame.output, taken_ports_error(taken, "a client").message)
     return deployment, await _named_primary(deployment)
 
 

@@ -19,11 +19,13 @@ from valkey_bootstrap.operations.forming.formation import Deadline, Formation
 from valkey_bootstrap.operations.forming.plans import plan_again, plan_with, prepared
 from valkey_bootstrap.operations.servers.long_waits import finish_anyway
 from valkey_bootstrap.operations.servers.stopping import delete_nodes
+from valkey_bootstrap.operations.servers.taken_ports import find_taken_host_ports
 from valkey_bootstrap.operations.state.frame import Change, changing
 from valkey_bootstrap.operations.state.preview import Preview, Step
 from valkey_bootstrap.operations.state.table import Intent
 from valkey_bootstrap.operations.steering import steering_of, stop_if_running
 from valkey_bootstrap.planning.plan import Plan, PlannedNode
+from valkey_bootstrap.planning.ports import taken_error
 from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import (
@@ -67,6 +69,7 @@ async def reset(
     intent = Intent("reset" if plan else "reset after attach")
     # A failed test may have left an operation running.
     async with changing(cluster, intent, reporter, wait_until=deadline.at) as change:
+        await _refuse_taken_ports(change.cluster, plan)
         if sources is not None and not sources.was_loaded:
             await _check_sources(change, sources, timeout)
             deadline.begin_again()  # the time for reading the data does not count
@@ -92,6 +95,7 @@ async def preview_reset(
     own = managed(deployment, "delete their data")
     async with changing(own, Intent("reset after attach"), reporter, dry_run=True) as change:
         cluster = change.cluster
+        await _refuse_taken_ports(cluster, None)
         steps = await _deleting_steps(cluster)
         if sources is not None:
             data = await read_for_plan(sources, await plan_with(cluster), cluster.runtime, reporter, timeout)
@@ -99,6 +103,17 @@ async def preview_reset(
                 reporter.warn("no server answers, so none has checked the commands")
             steps += loading_steps(data)
     return Preview(cluster.name, tuple(steps))
+
+
+async def _refuse_taken_ports(cluster: Managed, plan: Plan | None) -> None:
+    """Raise `PortTaken` if a node could not start again. By then, the other nodes would have left the cluster."""
+    if plan is not None:
+        planned = {node.name for node in plan.nodes}
+        staying = tuple(node for node in cluster.record.nodes if node.name in planned)
+        cluster = replace(cluster, record=replace(cluster.record, nodes=staying))
+    taken = await find_taken_host_ports(cluster, bus=True)
+    if taken:
+        raise taken_error(taken)
 
 
 async def _deleting_steps(cluster: Managed) -> list[Step]:

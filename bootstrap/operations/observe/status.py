@@ -260,6 +260,8 @@ def not_healthy(deployment: Deployment, agreement: Agreement, total: int) -> Con
     silent = agreement.of("silent")
     if silent and all(doubt.loading for doubt in silent):
         hint = f"wait until all data is loaded: {deployment.command('wait')}"
+    elif any(doubt.port_taken for doubt in silent):
+        hint = f"free the port, then run {deployment.command('start')}"
     elif silent and isinstance(deployment, Managed):
         hanging = " ".join([deployment.name, *(f"--node {doubt.node}" for doubt in silent)])
         hint = (

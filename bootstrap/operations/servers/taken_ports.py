@@ -1,4 +1,4 @@
-"""Keeps replicas and Sentinels from being started towards a port that another process holds.
+"""Finds ports of stopped nodes that another process holds, so that no replica, Sentinel or client is sent there.
 
 A replica would replace its keys with those of the other server. A Sentinel would turn that server into a replica, which
 deletes its keys.
@@ -8,24 +8,54 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 
-from valkey_bootstrap.errors import PortTaken
+from valkey_bootstrap.errors import PortTaken, RuntimeUnavailable
 from valkey_bootstrap.planning.plan import Plan, PlannedNode
 from valkey_bootstrap.planning.ports import taken_error
 from valkey_bootstrap.planning.sentinel_file import peer_address
+from valkey_bootstrap.reconcile.deployment import Deployment, Managed
 from valkey_bootstrap.runtimes.base import Runtime
 
 
 async def find_taken_ports(plan: Plan, runtime: Runtime, stopped: Collection[str]) -> dict[int, str]:
     """Return the ports at which other nodes would reach another process instead of these nodes, with their holders."""
     nodes = {node.port: node.name for node in plan.nodes if node.name in stopped and _uses_host_port(plan, node)}
+    return await _find_other_holders(runtime, plan.name, nodes, if_unknown=True)
+
+
+async def find_taken_host_ports(deployment: Deployment, *, bus: bool = False) -> dict[int, str]:
+    """Return the stopped nodes' ports on the host that other processes hold. `bus` includes the cluster bus ports."""
+    if not isinstance(deployment, Managed):
+        return {}
+    nodes = {}
+    for node in deployment.record.nodes:
+        if node.name in deployment.record.running:
+            continue
+        if node.container is None or node.container.published:
+            nodes[node.port] = node.name
+        if bus and node.container is None and node.addresses.bus_port:
+            nodes[node.addresses.bus_port] = node.name
+    try:
+        return await _find_other_holders(deployment.runtime, deployment.name, nodes, if_unknown=False)
+    except RuntimeUnavailable:
+        return {}  # Commands that need the engine report it.
+
+
+async def _find_other_holders(
+    runtime: Runtime, name: str, nodes: Mapping[int, str], *, if_unknown: bool
+) -> dict[int, str]:
+    """Return the holders of the ports whose nodes do not run. `nodes` maps each port to its node.
+
+    `if_unknown` includes the nodes of which the runtime cannot tell, such as one whose directory was deleted.
+    """
     if not nodes:
         return {}
     holders = await runtime.port_holders(nodes)
     if not holders:
         return {}
     # A node may run in another PID namespace, or a killed command may have started it a moment ago.
-    running = await runtime.are_running(plan.name, [nodes[port] for port in holders])
-    return {port: holder for port, holder in holders.items() if not running[nodes[port]]}
+    running = await runtime.are_running(name, [nodes[port] for port in holders])
+    stopped = {node for node, runs in running.items() if runs is False or (runs is None and if_unknown)}
+    return {port: holder for port, holder in holders.items() if nodes[port] in stopped}
 
 
 def _uses_host_port(plan: Plan, node: PlannedNode) -> bool:
@@ -34,5 +64,5 @@ def _uses_host_port(plan: Plan, node: PlannedNode) -> bool:
 
 
 def taken_ports_error(taken: Mapping[int, str], connecting: str) -> PortTaken:
-    """Return the error for nodes that are not started. `connecting` names them: ``the Sentinels``, ``a replica``."""
+    """Return the error for what must not connect to these ports: ``the Sentinels``, ``a replica``, ``a client``."""
     return PortTaken(f"{taken_error(taken).message}; {connecting} would connect there", ports=taken)
