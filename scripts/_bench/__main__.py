@@ -120,9 +120,10 @@ def bench(
 
     results = run_series(Series(cases, nodes, tools, runs, setting), tell, keep)
     show(results, picture)
-    if failed := failures(results):
-        for line in failed:
-            tell(line)
+    for line in failures(results):
+        tell(line)
+    # A cluster that valkey-cli cannot form is a result: the table shows it, and `page` continues.
+    if any(run.tool == "ours" and not run.good for run in results.runs):
         sys.exit(1)
 
 
