@@ -261,7 +261,7 @@ def not_healthy(deployment: Deployment, agreement: Agreement, total: int) -> Con
     if silent and all(doubt.loading for doubt in silent):
         hint = f"wait until all data is loaded: {deployment.command('wait')}"
     elif any(doubt.port_taken for doubt in silent):
-        hint = f"free the port, then run {deployment.command('start')}"
+        hint = f"free the port, then run {deployment.command('start')}; {doctor} says what else is wrong"
     elif silent and isinstance(deployment, Managed):
         hanging = " ".join([deployment.name, *(f"--node {doubt.node}" for doubt in silent)])
         hint = (
