@@ -383,7 +383,10 @@ def test_no_server_says_ok_before_clients_can_write(command: Command, version: s
     base, writes, targets = free_block(6), 0, set[int]()
     create = ("--nodes", 6, "--base-port", base, "--server", find_server(version), "--quiet")
     with command.start(*create) as process:
-        while process.poll() is None:
+        has_exited = False
+        while not has_exited:
+            # The last round begins after the exit: on a busy machine, no earlier one may see a ready server.
+            has_exited = process.poll() is not None
             for port in range(base, base + 6):
                 # Any other error fails the test.
                 with suppress(redis.ConnectionError, redis.exceptions.NoPermissionError):
