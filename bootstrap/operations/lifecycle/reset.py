@@ -38,6 +38,7 @@ from valkey_bootstrap.reconcile.rules.agreement import Agreement
 from valkey_bootstrap.reconcile.rules.commands import CLEAR_ANY_SERVER, CLEAR_PRIMARY, Command
 from valkey_bootstrap.reconcile.rules.views import LATE, NodeView, Silent, View, Views, answering_nodes
 from valkey_bootstrap.runtimes.base import Record, Runtime
+from valkey_bootstrap.runtimes.servers import Server
 
 if TYPE_CHECKING:
     from valkey_bootstrap.operations.transfer.sources import Sources
@@ -205,7 +206,7 @@ async def _empty_and_repair(
                 await _empty(plan, clients, views)
                 return
     formation = Formation.of(cluster, plan, clients, reporter, deadline)
-    views = await _repair(formation, cluster)
+    views = await _repair(formation, cluster, servers)
     await _empty(plan, clients, views)
 
 
@@ -249,18 +250,31 @@ def _hanging(views: Views) -> list[str]:
     return [name for name, view in silent.items() if not view.loading]
 
 
-async def _repair(formation: Formation, cluster: Managed) -> Views:
+async def _repair(formation: Formation, cluster: Managed, servers: Mapping[str, Server]) -> Views:
     """Make all servers work, give them their planned roles, and return the views of the last poll."""
     steering = steering_of(cluster)
     runtime = cluster.runtime
+    # This comes first, since `start` would wait for a blocked server at each of its polls.
+    running = [name for name, server in servers.items() if server.state == "running"]
+    views = await _unblock(formation.clients.only(running), cluster)
     started = await steering.start(formation, runtime, disposable=True)
-    views = await _end_scripts(formation.clients)
-    hanging = _hanging(views)
-    if hanging:
-        # Clients may be paused, or the script has written: then no command ends it.
-        await run_per_node(hanging, lambda name: runtime.control(cluster.name, name, "kill"))
-        started += await steering.start(formation, runtime, disposable=True)
+    frozen = [name for name, server in servers.items() if server.state == "paused"]
+    if started or frozen:
+        # A server that was frozen may be blocked, too.
+        views = await _unblock(formation.clients, cluster)
+        if _hanging(views):
+            started += await steering.start(formation, runtime, disposable=True)
     return await steering.restore_plan(formation, cluster, None if started else views)
+
+
+async def _unblock(clients: Clients, cluster: Managed) -> Views:
+    """End scripts and `CLIENT PAUSE`, and kill the servers that still hang. Return the views of the last poll."""
+    views = await _end_scripts(clients)
+    # No command ends `CLIENT PAUSE ALL`, or a script that has written.
+    await run_per_node(_hanging(views), lambda name: cluster.runtime.control(cluster.name, name, "kill"))
+    # A paused replica applies no writes, so it would never be in sync.
+    await run_per_node(answering_nodes(views), lambda name: clients.run(name, ("CLIENT", "UNPAUSE")))
+    return views
 
 
 async def _end_scripts(clients: Clients) -> Views:
