@@ -21,7 +21,7 @@ from valkey_bootstrap.operations.servers.keeping_keys import refuse_deleted_file
 from valkey_bootstrap.operations.servers.launching import await_listening
 from valkey_bootstrap.operations.servers.liveness import causes_of_death
 from valkey_bootstrap.operations.servers.long_waits import Tell, finish_anyway
-from valkey_bootstrap.operations.servers.programs import check_program
+from valkey_bootstrap.operations.servers.programs import check_program, refuse_intact_files
 from valkey_bootstrap.planning.addressing import LOOPBACK
 from valkey_bootstrap.planning.configuration import empty_data_files
 from valkey_bootstrap.planning.sentinel_file import Lead
@@ -192,6 +192,8 @@ async def _start_servers(group: Group, names: Sequence[str], lead: Lead, *, disp
                 damaged = await _with_damaged_files(group, error) - emptied
                 if not damaged:
                     raise
+                if not disposable:
+                    await refuse_intact_files(group.plan, damaged, group.cluster.record, group.cluster.runtime)
                 if lead.primary in damaged and not disposable:
                     error.hint = _advice_for_damaged_primary(group, lead.primary, error.nodes[lead.primary])
                     raise
