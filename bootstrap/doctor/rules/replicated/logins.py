@@ -28,7 +28,7 @@ def _refused_by(evidence: ReplicatedEvidence, names: Sequence[str], kind: str) -
     answering = [name for name, view in views.items() if isinstance(view, NodeView)]
 
     # Case 1: the login is right, since this tool has stored it or other nodes of this kind accept it.
-    if evidence.cluster or answering:
+    if answering or (evidence.cluster and not _all_refuse(evidence)):
         for name, reason in refusing.items():
             yield _differs(evidence, name, f"refuses the login of the other {kind}", reason)
         yield from _without_password(evidence, answering, kind)
@@ -48,6 +48,21 @@ def _refused_by(evidence: ReplicatedEvidence, names: Sequence[str], kind: str) -
     # Case 3: the password is missing or wrong.
     words = f"the {kind} refuse this password" if has_password else f"the {kind} need a password"
     yield Finding("", "login-refused", words, _GIVE_PASSWORD, evidence=seen)
+
+
+def _all_refuse(evidence: ReplicatedEvidence) -> bool:
+    """Return whether the credentials are wrong for a whole managed deployment, so that no restart would help.
+
+    The stored password may be lost, or the caller may have passed another one. One refusal among several servers does
+    not show that.
+    """
+    if evidence.answering_servers:
+        return False
+    if any(isinstance(evidence.views[name], NodeView) and evidence.locked.get(name) for name in evidence.sentinels):
+        return False
+    servers = [view for name, view in evidence.views.items() if name not in evidence.sentinels]
+    refusing = [view for view in servers if isinstance(view, Silent) and view.code == "login"]
+    return len(refusing) > 1 or refusing == servers
 
 
 def _differs(evidence: ReplicatedEvidence, name: str, words: str, reason: str) -> Finding:
