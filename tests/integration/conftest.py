@@ -102,27 +102,34 @@ def engine() -> docker.DockerClient:
     return ready_engine()
 
 
+@pytest.fixture
+def mode():
+    """The mode of the rigs, unless a test has the parameter `mode`, as with `every_mode`."""
+    return "cluster"
+
+
 @pytest.fixture(params=["process", pytest.param("docker", marks=pytest.mark.docker)])
-def rig(request):
+def rig(request, mode):
     """The command line for one cluster of Valkey 9.1: once with local processes, and once with containers."""
+    del mode  # pytest accepts a parameter only if a fixture of the test names it
     return request.getfixturevalue("containers" if request.param == "docker" else "processes")
 
 
 @pytest.fixture
-def processes(tmp_path):
+def processes(tmp_path, mode):
     """The rig with local processes."""
     from tests.support.commands.rigs import opened
 
-    with opened("process", tmp_path / "state") as made:
+    with opened("process", tmp_path / "state", mode=mode) as made:
         yield made
 
 
 @pytest.fixture
-def containers(tmp_path):
+def containers(tmp_path, mode):
     """The rig with containers."""
     from tests.support.commands.rigs import opened
 
-    with opened("docker", tmp_path / "state") as made:
+    with opened("docker", tmp_path / "state", mode=mode) as made:
         yield made
 
 

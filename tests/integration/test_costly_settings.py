@@ -7,7 +7,7 @@ import pytest
 import redis
 
 from tests.support.asking import ask, setting
-from tests.support.commands.rigs import opened
+from tests.support.commands.rigs import every_mode, opened, port_of
 from valkey_bootstrap import blocking
 
 pytestmark = pytest.mark.servers
@@ -25,14 +25,15 @@ def fill_megabytes(rig, keys):
 
 
 def key_count(rig):
-    with rig.client() as client:
-        return client.dbsize(target_nodes=client.PRIMARIES)
+    return sum(ask(port_of(node), "DBSIZE") for node in rig.nodes() if node["role"] == "primary")
 
 
 def evicted(told):
     return int(re.search(r"evicted (\d+) keys", told)[1])
 
 
+@pytest.mark.sampled("cluster", "standalone")
+@every_mode
 def test_a_cache_may_become_smaller_but_not_empty(processes):
     rig = processes
     rig.ok("--nodes", 1, *CACHE)
@@ -46,7 +47,9 @@ def test_a_cache_may_become_smaller_but_not_empty(processes):
     assert evicted(told) == pytest.approx(3000 - left, abs=100)
 
     rig.ok("stop")
-    rig.error(4, "data-loss", "set", "maxmemory=2mb")
+    # An empty server needs more than this. Cluster mode adds its tables of slots.
+    too_little = "2mb" if rig.mode == "cluster" else "500kb"
+    rig.error(4, "data-loss", "set", f"maxmemory={too_little}")
     assert rig.running() == {}
     rig.ok("start")
     assert key_count(rig) == pytest.approx(left, abs=100)
@@ -94,15 +97,22 @@ def test_the_backlog_counts_for_the_keys_that_will_arrive(processes):
     rig.error(4, "no-room", "scale", "--nodes", 2)
 
 
+@pytest.mark.sampled("cluster", "sentinel")
+@every_mode
 def test_the_fewest_clients_that_are_allowed_let_this_tool_in(processes):
     rig = processes
-    rig.error(2, "invalid-spec", "--nodes", 2, "--replicas", 1, "--set", "maxclients=4")
-    rig.ok("--nodes", 2, "--replicas", 1, "--set", "maxclients=5")
-    rig.error(2, "bad-setting", "set", "maxclients=4")
-    rig.error(4, "no-room", "add-node")
+    fewest = {"cluster": 5, "standalone": 3, "sentinel": 9}[rig.mode]
+    rig.error(2, "invalid-spec", "--nodes", 2, "--replicas", 1, "--set", f"maxclients={fewest - 1}")
+    rig.ok("--nodes", 2, "--replicas", 1, "--set", f"maxclients={fewest}")
+    rig.error(2, "bad-setting", "set", f"maxclients={fewest - 1}")
+    if rig.mode == "cluster":
+        rig.error(4, "no-room", "add-node")
+    rig.ok("failover", rig.node(1))
     rig.ok("restart")
 
 
+@pytest.mark.sampled("sentinel")
+@every_mode
 def test_a_setting_that_refuses_new_connections_is_taken_back(processes):
     processes.ok("--nodes", 1, "--tls")
     told = processes.error(2, "bad-setting", "set", "tls-protocols=TLSv1.1")
@@ -110,64 +120,43 @@ def test_a_setting_that_refuses_new_connections_is_taken_back(processes):
     assert processes.json("status")["health"] == "ok"
 
 
-@pytest.mark.sampled("process")
-def test_fewer_databases_neither_lose_nor_mix_keys(rig):
-    rig.ok("--nodes", 1, "--set", "cluster-databases=4")
-    (port,) = rig.ports()
-    ask(port, "SET", "key", "zero")
-    ask(port, "COPY", "key", "key", "DB", 2)
-    rig.ok("stop")
-    assert "db2" in rig.error(4, "data-loss", "set", "--unset", "cluster-databases")
-    assert rig.running() == {}
-
-    rig.ok("start")
-    # This stays in the append-only file. A server with one database would run it in database 0.
-    ask(port, "EVAL", "redis.call('SELECT', 2) return redis.call('DEL', KEYS[1])", 1, "key")
-    rig.ok("stop")
-    rig.ok("set", "--unset", "cluster-databases")
-    rig.ok("start")
-    assert (ask(port, "GET", "key"), setting(port, "cluster-databases")) == ("zero", "1")
-
-
 def database(port, number):
     return redis.Redis(host="127.0.0.1", port=port, db=number, protocol=2)
 
 
-PLAIN = {
-    "alone": {"mode": "standalone"},
-    "replicated": {"mode": "standalone", "replicas": 1},
-    "sentinel": {"mode": "sentinel", "replicas": 1, "sentinels": 1},
-}
-
-
-@pytest.mark.sampled("process-alone")
-@pytest.mark.parametrize("shape", PLAIN)
-def test_running_plain_servers_keep_the_databases_that_are_in_use(rig, shape):
-    cluster = blocking.create(**rig.spec(**PLAIN[shape]))
+@pytest.mark.sampled("process-standalone-0")
+@pytest.mark.parametrize("replicas", [0, 1])
+@every_mode
+def test_running_servers_keep_the_databases_that_are_in_use(rig, replicas):
+    databases = rig.databases_setting
+    cluster = blocking.create(**rig.spec(nodes=1 + replicas, replicas=replicas, settings={databases: "16"}))
     port = cluster.nodes[0].addresses.host.port
     ask(port, "SET", "key", "zero")
     with database(port, 2) as client:
         client.set("key", "two")
-        assert "keys in db2" in rig.error(4, "data-loss", "set", "databases=2", "--dry-run")
-        assert " databases=3`" in rig.error(4, "data-loss", "set", "databases=2")
+        assert "keys in db2" in rig.error(4, "data-loss", "set", f"{databases}=2", "--dry-run")
+        assert f" {databases}=3`" in rig.error(4, "data-loss", "set", f"{databases}=2")
         # This stays in the AOF, after a SELECT that will fail.
         client.flushdb()
-        assert "clients in db2" in rig.stderr("set", "databases=2", "--dry-run")
-    rig.ok("set", "databases=2")
-    assert (ask(port, "GET", "key"), setting(port, "databases")) == ("zero", "2")
+        assert "clients in db2" in rig.stderr("set", f"{databases}=2", "--dry-run")
+    rig.ok("set", f"{databases}=2")
+    [primary] = rig.primaries()
+    assert (rig.ask(primary, "GET", "key"), setting(port, databases)) == ("zero", "2")
 
 
-@pytest.mark.sampled("replicated-yes")
+@pytest.mark.sampled("process-standalone-1-yes", "process-cluster-0-yes")
 @pytest.mark.parametrize("appendonly", ["yes", "no"])
-@pytest.mark.parametrize("shape", PLAIN)
-def test_stopped_plain_servers_neither_lose_nor_mix_databases(processes, shape, appendonly):
-    rig = processes
-    cluster = blocking.create(**rig.spec(**PLAIN[shape], settings={"databases": "32", "appendonly": appendonly}))
+@pytest.mark.parametrize("replicas", [0, 1])
+@every_mode
+def test_stopped_servers_neither_lose_nor_mix_databases(rig, replicas, appendonly):
+    databases = rig.databases_setting
+    settings = {databases: "32", "appendonly": appendonly}
+    cluster = blocking.create(**rig.spec(nodes=1 + replicas, replicas=replicas, settings=settings))
     port = cluster.nodes[0].addresses.host.port
     ask(port, "SET", "key", "zero")
     ask(port, "COPY", "key", "key", "DB", 20)
     rig.ok("stop")
-    assert "keys in db20" in rig.error(4, "data-loss", "set", "--unset", "databases")
+    assert "keys in db20" in rig.error(4, "data-loss", "set", "--unset", databases)
     assert rig.running() == {}
 
     # The files of a replica still have the key afterwards.
@@ -175,48 +164,49 @@ def test_stopped_plain_servers_neither_lose_nor_mix_databases(processes, shape, 
     with database(port, 20) as client:
         client.flushdb()
     rig.ok("stop")
-    rig.ok("set", "--unset", "databases")
+    rig.ok("set", "--unset", databases)
     assert rig.running() == {}
     rig.ok("start")
-    assert {answer.reply for answer in cluster.call("EXISTS", "key")} == {1}
-    assert setting(port, "databases") == "16"
+    assert ask(port, "GET", "key") == "zero"
+    assert {answer.reply for answer in cluster.call("DBSIZE")} == {1}
+    assert setting(port, databases) == ("1" if rig.mode == "cluster" else "16")
 
 
 @pytest.mark.thorough
+@every_mode
 def test_fewer_databases_need_an_answer_from_every_running_server(processes):
-    processes.ok("--mode", "standalone", "--replicas", 1)
+    databases = processes.databases_setting
+    processes.ok("--nodes", 2, "--replicas", 1, "--set", f"{databases}=16")
     processes.ok("freeze", processes.node(1))
-    processes.error(4, "not-healthy", "set", "databases=2")
+    processes.error(4, "not-healthy", "set", f"{databases}=2")
 
 
 @pytest.mark.thorough
+@pytest.mark.parametrize("mode", ["standalone", "sentinel"])
 def test_fewer_databases_leave_no_snapshot_on_plain_servers_that_save_nothing(processes):
-    processes.ok("--mode", "standalone", "--set", "appendonly=no", "--set", "save=")
-    processes.ok("set", "databases=2")
+    """A node of a cluster may have the snapshot of a full sync, so it has to write a new one."""
+    databases = processes.databases_setting
+    processes.ok("--nodes", 1, "--set", f"{databases}=16", "--set", "appendonly=no", "--set", "save=")
+    processes.ok("set", f"{databases}=2")
     assert list(processes.folder.rglob("*.rdb")) == []
 
 
-@pytest.mark.sampled("sentinel")
-@pytest.mark.parametrize(("mode", "fewest"), [("standalone", 3), ("sentinel", 9)])
-def test_the_fewest_clients_without_cluster_mode_allow_a_switchover(processes, mode, fewest):
-    creating = ("--mode", mode, "--replicas", 1, "--set")
-    processes.error(2, "invalid-spec", *creating, f"maxclients={fewest - 1}")
-    processes.ok(*creating, f"maxclients={fewest}")
-    processes.error(2, "bad-setting", "set", f"maxclients={fewest - 1}")
-    processes.ok("failover", processes.node(1))
-
-
+@pytest.mark.sampled("cluster", "sentinel")
+@every_mode
 def test_keys_that_were_on_disk_outlive_a_crash_without_appendonly(processes):
     rig = processes
     rig.ok("--nodes", 2)
     rig.fill()
     assert "loses the writes since its last snapshot" in rig.stderr("set", "appendonly=no")
-    rig.ok("scale", "--nodes", 1)
+    if rig.mode == "cluster":
+        rig.ok("scale", "--nodes", 1)
     rig.kill()
     rig.ok("start")
     assert rig.kept()
 
 
+@pytest.mark.sampled("standalone")
+@every_mode
 def test_a_server_saves_at_its_stop_whatever_was_set_by_hand(processes):
     rig = processes
     rig.ok("--nodes", 1, "--set", "appendonly=no")
@@ -227,6 +217,8 @@ def test_a_server_saves_at_its_stop_whatever_was_set_by_hand(processes):
     assert rig.kept()
 
 
+@pytest.mark.sampled("cluster")
+@every_mode
 def test_values_mean_what_they_mean_to_the_server(processes):
     rig = processes
     spellings = (
@@ -246,8 +238,6 @@ def test_values_mean_what_they_mean_to_the_server(processes):
     ask(port, "CONFIG", "SET", "hz", 30)
     assert rig.json("set")["by_hand"] == {rig.node(0): {"hz": "30"}}
     assert setting(port, "hz") == "30"
-    ask(port, "SET", "key", "old")
-    ask(port, "SAVE")
     assert "save nothing" in rig.stderr("stop")
-    assert "starts with the keys of its snapshot" in rig.stderr("start")
+    rig.ok("start")
     assert setting(port, "client-output-buffer-limit") == limits

@@ -11,6 +11,7 @@ import pytest
 import redis
 
 from tests.support.asking import ask
+from tests.support.commands.rigs import every_mode
 from tests.support.waiting import await_end, until
 
 pytestmark = [pytest.mark.servers, pytest.mark.thorough]
@@ -40,6 +41,7 @@ def during_an_fsync(port):
     ("appendfsync", "await_moment"),
     [("everysec", at_any_moment), ("everysec", during_an_fsync), ("always", at_any_moment)],
 )
+@every_mode
 def test_confirmed_writes_that_are_lost(processes, appendfsync, await_moment, record_property):
     """To see the numbers, add `--junitxml FILE`."""
     rig = processes

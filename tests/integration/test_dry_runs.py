@@ -2,16 +2,16 @@
 
 import pytest
 
-from tests.support.commands.rigs import opened
+from tests.support.commands.rigs import MODES, opened
 from tests.support.engine.containers import kinds
 
-pytestmark = pytest.mark.servers
+pytestmark = pytest.mark.sampled("process-valkey-9.1-cluster", "redis-7.0-sentinel", "address-valkey-9.1-standalone")
 
 
-@pytest.fixture(scope="module", params=kinds("dry-runs", processes=["valkey-9.1", "redis-7.0"]))
+@pytest.fixture(scope="module", params=kinds("dry-runs", processes=["valkey-9.1", "redis-7.0"], modes=MODES))
 def shared(request, tmp_path_factory):
-    runtime, version, _ = request.param
-    with opened(runtime, tmp_path_factory.mktemp("state"), version) as rig:
+    runtime, version, _, mode = request.param
+    with opened(runtime, tmp_path_factory.mktemp("state"), version, mode) as rig:
         rig.ok("--nodes", 2, "--replicas", 1)
         rig.fill()
         rig.ok("call", "CONFIG", "SET", "timeout", 77)
@@ -38,6 +38,7 @@ def test_restart(cluster):
     primary, replica = cluster.node(0), cluster.node(1)
     assert list(steps(cluster, "restart").items()) == [
         (replica, "restarts"),
+        *((node["name"], "restarts") for node in cluster.nodes() if node["role"] == "sentinel"),
         (primary, f"hands over to {replica}, and restarts"),
     ]
     warnings = cluster.stderr("restart", "--dry-run")

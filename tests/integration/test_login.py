@@ -19,7 +19,7 @@ import valkey_bootstrap
 from tests.support.asking import ask
 from tests.support.clients.libraries import LIBRARIES, keys_through, printed_by
 from tests.support.commands.real import Command
-from tests.support.commands.rigs import KEYS, opened, port_of
+from tests.support.commands.rigs import KEYS, MODES, every_mode, opened, port_of
 from tests.support.engine.containers import CLUSTER, kinds, run_inside
 from tests.support.needs import VERSIONS, find_server
 from tests.support.waiting import until
@@ -28,8 +28,8 @@ pytestmark = pytest.mark.servers
 
 SECRET = 'horse "battery" \\staple# ürsel'
 SIX = ("--nodes", 6, "--replicas", 1)
-TWO = ("--nodes", 2, "--replicas", 0)
-FOUR = ("--nodes", 4, "--replicas", 1)
+TWO = ("--nodes", 2)
+FOUR = ("--nodes", 4)
 
 
 @pytest.fixture(scope="module")
@@ -47,12 +47,12 @@ def refusal(port: int, password: str | None = None) -> str:
         return str(refused.value)
 
 
-@pytest.fixture(scope="module", params=kinds("login", processes=VERSIONS))
+@pytest.fixture(scope="module", params=kinds("login", processes=VERSIONS, modes=MODES))
 def protected(request, tmp_path_factory, password_file):
-    """A cluster with a password."""
-    runtime, version, _ = request.param
-    with opened(runtime, tmp_path_factory.mktemp("protected") / "state", version) as rig:
-        rig.ok(*FOUR, "--password-file", password_file)
+    """Four servers with a password."""
+    runtime, version, _, mode = request.param
+    with opened(runtime, tmp_path_factory.mktemp("protected") / "state", version, mode) as rig:
+        rig.ok(*FOUR, "--replicas", 1 if mode == "cluster" else 3, "--password-file", password_file)
         yield rig
         rig.ok("delete")
         rig.assert_nothing_left()
@@ -62,14 +62,14 @@ def protected(request, tmp_path_factory, password_file):
 # In CI, test_tls.py has containers with a password.
 @pytest.mark.sampled("process-valkey-9.1")
 def test_clients_without_the_password_are_refused(protected) -> None:
-    for node in protected.json("status")["nodes"]:
-        assert "required" in refusal(port_of(node))
-        assert refusal(port_of(node), password="horse").startswith("invalid username-password")
-        assert ask(port_of(node), "PING", password=SECRET)
+    for port in protected.ports():
+        assert "required" in refusal(port)
+        assert refusal(port, password="horse").startswith("invalid username-password")
+        assert ask(port, "PING", password=SECRET)
 
 
 @pytest.mark.sampled("process-valkey-9.1")
-def test_every_command_uses_the_password(protected, password_file: Path, tmp_path: Path) -> None:
+def test_every_command_uses_the_password(protected, password_file: Path) -> None:
     document = protected.json("status")
     assert document["health"] == "ok"
     kept = Path(document["login"]["password_file"])
@@ -77,11 +77,18 @@ def test_every_command_uses_the_password(protected, password_file: Path, tmp_pat
     assert kept.read_text() == SECRET
     assert (kept.stat().st_mode & 0o777, kept.parent.stat().st_mode & 0o777) == (0o600, 0o700)
     protected.ok("wait")
-    assert [each["cause"] for each in protected.json("doctor")["findings"]] == ["few-primaries"]
+    causes = [each["cause"] for each in protected.json("doctor")["findings"]]
+    assert causes == (["few-primaries"] if protected.mode == "cluster" else [])
     assert "nothing was changed" in protected(*FOUR).stderr
     assert "nothing was changed" in protected(*FOUR, "--password-file", password_file).stderr
     where = document["nodes"][2]["addresses"]["host"]
     protected.ok("status", where, "--exit-code")
+
+
+@pytest.mark.sampled("process-valkey-9.1")
+@pytest.mark.only("-cluster")
+def test_external_servers_need_the_password(protected, password_file: Path, tmp_path: Path) -> None:
+    where = protected.nodes()[2]["addresses"]["host"]
     # With another state root, the servers count as external.
     other = Command(tmp_path / "other")
     assert "give the password with --password-file" in other.fails(5, "status", where)
@@ -95,7 +102,8 @@ def test_another_password_is_refused(protected, tmp_path: Path) -> None:
     assert "(login-differs)" in other.fails(4, *FOUR)
     done = other("status", "--exit-code")
     assert done.returncode == 7
-    assert "0 of 4 nodes" in done.stdout
+    nodes = len(protected.nodes())
+    assert f"{nodes - 4} of {nodes} nodes" in done.stdout
     assert "refuses the login" in done.stdout
     assert "(login-differs)" in protected.fails(4, *FOUR, "--acl-file", acl_file(tmp_path, "someone"))
 
@@ -116,7 +124,7 @@ def test_a_lost_password_can_be_given_again(protected, password_file: Path) -> N
     assert protected("status").stdout.count("refuses the login") + protected("status").stdout.count("NOAUTH") > 0
     done = protected("doctor")
     assert done.returncode == 7
-    assert done.stdout.count("no node accepts the login (login-refused)") == 1
+    assert done.stdout.count("(login-refused)") == 1
     assert done.stdout.count("✗") == 1
     protected.ok("status", "--exit-code", "--password-file", password_file)
     protected.ok(*FOUR, "--password-file", password_file)
@@ -124,6 +132,7 @@ def test_a_lost_password_can_be_given_again(protected, password_file: Path) -> N
 
 
 @pytest.mark.sampled("process-valkey-9.1")
+@pytest.mark.only("-cluster")
 @pytest.mark.parametrize("library", LIBRARIES)
 def test_clients_log_in(protected, library: str) -> None:
     address = "127.0.0.1", port_of(protected.json("status")["nodes"][0])
@@ -132,7 +141,7 @@ def test_clients_log_in(protected, library: str) -> None:
 
 
 @pytest.mark.thorough
-@pytest.mark.only("docker")
+@pytest.mark.only("address-valkey-9.1-cluster")
 @pytest.mark.parametrize("library", ["redis-py", "valkey-py", "ioredis"])
 def test_clients_in_containers_log_in(protected, library):
     argv = keys_through(library, (protected.node(0), protected.ports()[0]), f"{library}-inside", KEYS)
@@ -200,22 +209,26 @@ def test_an_acl_file(command: Command, tmp_path: Path, version: str) -> None:
         ("user default on >x ~* &* +@all\nuser app on needle\n", "line 2: Syntax error"),
     ],
 )
-@pytest.mark.sampled("valkey-9.1", "redis-7.0")
+@pytest.mark.sampled("cluster-valkey-9.1", "sentinel-redis-7.0")
 @pytest.mark.parametrize("version", VERSIONS)
-def test_an_acl_file_that_servers_refuse(command: Command, tmp_path: Path, version: str, text: str, words: str) -> None:
+@every_mode
+def test_an_acl_file_that_servers_refuse(
+    command: Command, tmp_path: Path, version: str, text: str, words: str, mode: str
+) -> None:
     file = tmp_path / "users.acl"
     file.write_text(text)
     own = Command(command.root, {"VALKEY_BOOTSTRAP_PASSWORD": "x", "TMPDIR": str(tmp_path)})
     flags = ("--acl-file", file, "--base-port", "auto", "--server", find_server(version))
-    told = own.fails(5, "--nodes", 1, *flags)
+    told = own.fails(5, "--mode", mode, "--nodes", 1, *flags)
     assert f"it refuses its ACL file: {words}" in told
     assert "needle" not in told
     command.assert_nothing_left()
 
 
-def test_a_user_that_the_acl_file_switches_off(command: Command, tmp_path: Path) -> None:
+@every_mode
+def test_a_user_that_the_acl_file_switches_off(command: Command, tmp_path: Path, mode: str) -> None:
     own = Command(command.root, {"VALKEY_BOOTSTRAP_PASSWORD": "x", "TMPDIR": str(tmp_path)})
-    told = own.fails(5, *SIX, "--acl-file", acl_file(tmp_path, "ops"), "--base-port", "auto")
+    told = own.fails(5, "--mode", mode, *TWO, "--acl-file", acl_file(tmp_path, "ops"), "--base-port", "auto")
     assert "refuses the login" in told
     command.assert_nothing_left()
 
@@ -298,6 +311,8 @@ class Watch:
 MARK = "needle-in-the-haystack"
 
 
+@pytest.mark.sampled("process-sentinel", "docker-cluster")
+@every_mode
 def test_it_is_nowhere_to_be_seen(rig, tmp_path):
     secret_file, said = tmp_path / "secret", []
     secret_file.write_text(MARK)
@@ -330,11 +345,12 @@ def test_it_is_nowhere_to_be_seen(rig, tmp_path):
         said += [json.dumps(each.attrs) for each in rig.containers()]
         said.append(json.dumps(api.inspect_network(rig.network_name)))
         said.append(json.dumps(api.volumes(filters={"label": f"{CLUSTER}={rig.name}"})))
-    assert any(f":{port} [cluster]" in line for line in watch.seen), "the servers were not watched"
+    assert any(re.search(rf"-server \S+:{port}\b", line) for line in watch.seen), "the servers were not watched"
     assert [text for text in (*said, *watch.seen) if MARK in text] == []
     kept = {path for path in command.root.rglob("*") if path.is_file() and MARK.encode() in path.read_bytes()}
     names = {re.sub(r".*secrets", "secrets", str(path.relative_to(command.root))) for path in kept}
     configured = {f"{rig.name}/{rig.node(index)}/valkey.conf" for index in range(2)}
+    configured |= {f"{rig.name}/{name}/sentinel.conf" for name in rig.running() if "sentinel" in name}
     assert names == {"secrets/password"} | (configured if rig.runtime == "process" else set())
     assert {path.stat().st_mode & 0o777 for path in kept} == {0o600}
     rig.ok("delete")

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.asking import ask
-from tests.support.commands.rigs import opened
+from tests.support.commands.rigs import every_mode, opened
 from tests.support.engine.containers import image_of
 from tests.support.external_servers import Servers
 from tests.support.needs import find_server
@@ -44,6 +44,23 @@ def running_servers(rig):
     return sorted(node["server"][: len("valkey 9.1")] for node in rig.nodes())
 
 
+def starting_commands(rig):
+    """Return the commands that start a server in a running deployment."""
+    commands = [("restart",), ("set", "tcp-backlog=100")]
+    if rig.mode == "cluster":
+        commands.append(("add-node",))
+    return commands
+
+
+def start_with_newer_binary(rig, program):
+    """Only clusters can be upgraded, so the other modes get the newer binary at the old path."""
+    if rig.mode == "cluster":
+        rig.ok("upgrade", "--server", find_server("valkey-9.1"))
+    else:
+        program.install("valkey-9.1")
+        rig.ok("start")
+
+
 def forget_program(rig, recorded):
     """Leave a cluster of one node as earlier versions did: another program ran it, and the record names the first."""
     (rig.folder / "valkey0" / "program.json").unlink()
@@ -53,25 +70,28 @@ def forget_program(rig, recorded):
     record.write_text(re.sub(r'"valkey 9\.1\.\d+"', f'"{name}"', record.read_text()))
 
 
-@pytest.mark.sampled("yes")
+@pytest.mark.sampled("cluster-yes", "sentinel-no")
 @pytest.mark.parametrize("appendonly", ["yes", "no"])
+@every_mode
 def test_an_older_program_is_refused_and_another_one_can_be_named(processes, program, appendonly):
     rig = processes
     rig.ok("--nodes", 2, "--replicas", 1, "--server", program.install("valkey-9.1"), f"--set=appendonly={appendonly}")
     rig.fill()
     servers = rig.running()
     program.install("valkey-8.1")
-    for words in (("restart",), ("set", "tcp-backlog=100"), ("add-node",)):
+    for words in starting_commands(rig):
         assert "put valkey 9.1" in rig.error(4, "older-server", *words)
     assert rig.running() == servers
 
     rig.ok("stop")
     told = rig.error(4, "older-server", "start")
     assert ("damaged" in told, rig.running()) == (False, {})
-    rig.ok("upgrade", "--server", find_server("valkey-9.1"))
+    start_with_newer_binary(rig, program)
     assert rig.kept()
 
 
+@pytest.mark.sampled("cluster", "standalone")
+@every_mode
 def test_files_are_not_called_damaged_if_their_writer_was_not_noted(processes, program):
     rig = processes
     rig.ok("--nodes", 1, "--server", program.install("valkey-9.1"))
@@ -79,7 +99,7 @@ def test_files_are_not_called_damaged_if_their_writer_was_not_noted(processes, p
     rig.ok("stop")
     forget_program(rig, program.install("redis-7.0"))
     assert "--lose-data" not in rig.error(4, "older-server", "start")
-    rig.ok("upgrade", "--server", find_server("valkey-9.1"))
+    start_with_newer_binary(rig, program)
     assert rig.kept()
 
 
@@ -118,26 +138,30 @@ def test_nodes_that_lack_a_setting_restart_and_grow_beside_newer_ones(processes,
     assert "put back" not in rig.stderr("upgrade", "--server", find_server("valkey-9.1"))
 
 
+@pytest.mark.sampled("standalone")
+@every_mode
 def test_a_program_that_does_not_start_is_not_noted_as_the_writer(processes, program):
     rig = processes
     rig.ok("--nodes", 1, "--server", program.install("valkey-8.1"))
     rig.fill()
     rig.ok("stop")
-    program.play("Valkey server v=9.1.0", "valkey-9.1", 'grep -q "^cluster-enabled" "$1" && exit 1')
+    program.play("Valkey server v=9.1.0", "valkey-9.1", 'grep -q "/valkey0" "$1" && exit 1')
     assert rig("start").returncode != 0
     program.install("valkey-8.1")
     assert "warning" not in rig.stderr("start")
     assert rig.kept()
 
 
+@pytest.mark.sampled("cluster")
+@every_mode
 def test_running_servers_count_if_their_program_was_not_noted(processes, program):
     rig = processes
     rig.ok("--nodes", 1, "--server", program.install("valkey-9.1"))
     rig.fill()
     forget_program(rig, program.install("valkey-8.1"))
     servers = rig.running()
-    for command in ("restart", "add-node"):
-        rig.error(4, "older-server", command)
+    for words in starting_commands(rig):
+        rig.error(4, "older-server", *words)
     assert rig.running() == servers
 
 

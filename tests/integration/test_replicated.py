@@ -2,10 +2,8 @@
 
 import json
 import re
-import shlex
 import shutil
 import signal
-import subprocess
 import sys
 
 import pytest
@@ -48,29 +46,6 @@ def test_sentinels_replace_a_frozen_primary_and_heal_gives_the_lead_back(rig):
     assert keys_everywhere(cluster) == {"before", "during"}
 
 
-@pytest.mark.docker
-def test_after_a_failover_a_stop_and_removed_containers_the_successor_leads(containers, engine):
-    cluster = blocking.create(**containers.spec(mode="standalone", replicas=1))
-    cluster.kill(0)
-    write(cluster, "late")
-    cluster.stop()
-    for node in cluster.nodes:
-        engine.containers.get(node.name).remove()
-    cluster.start()
-    assert roles(cluster) == "rp"
-    assert keys_everywhere(cluster) == {"late"}
-
-
-@pytest.mark.parametrize("replica_runs", [True, False])
-def test_a_primary_without_its_files_does_not_empty_its_replica(processes, replica_runs):
-    cluster = blocking.create(**processes.spec(mode="standalone", replicas=1))
-    write(cluster, "kept")
-    cluster.stop(*([0] if replica_runs else []))
-    shutil.rmtree(processes.folder / processes.node(0))
-    assert f"{processes.node(1)} takes over from {processes.node(0)}" in processes.stderr("start")
-    assert keys_everywhere(cluster) == {"kept"}
-
-
 def test_damaged_files_of_a_replica_are_replaced_and_those_of_the_primary_are_not(processes):
     cluster = blocking.create(**processes.spec(mode="standalone", replicas=1))
     write(cluster, "kept")
@@ -95,16 +70,6 @@ def test_start_demotes_a_second_primary(processes):
     assert "is a second primary" in cluster.status().nodes[1].health
     assert "was a second primary" in processes.stderr("start")
     assert roles(cluster) == "pr"
-
-
-def test_restart_keeps_keys_that_are_only_in_memory_and_the_primary(processes):
-    cluster = blocking.create(
-        **processes.spec(mode="standalone", replicas=1, settings={"appendonly": "no", "save": ""})
-    )
-    write(cluster, "kept")
-    assert cluster.restart().healthy
-    assert roles(cluster) == "pr"
-    assert keys_everywhere(cluster) == {"kept"}
 
 
 def test_a_fault_without_a_successor_is_refused(processes):
@@ -213,17 +178,6 @@ def test_run_with_a_cluster_leaves_the_users_own_sentinels(command, monkeypatch)
     assert command.ok("run", "--nodes", 1, "--", "sh", "-c", "echo $VALKEY_SENTINELS") == "mine:26379\n"
 
 
-def test_a_primary_with_an_empty_base_file_does_not_empty_its_replica(processes):
-    cluster = blocking.create(**processes.spec(mode="standalone", replicas=1))
-    write(cluster, "kept")
-    cluster.stop(0)
-    for file in (processes.folder / processes.node(0) / "appendonlydir").glob("*.base.rdb"):
-        file.write_bytes(b"")
-    cluster.start()
-    assert roles(cluster) == "rp"
-    assert keys_everywhere(cluster) == {"kept"}
-
-
 def test_the_mode_moves_no_column_of_the_list(command):
     command.ok("create", "shards", "--nodes", 1, "--base-port", "auto")
     before = command.ok("list").splitlines()[1].split()
@@ -231,22 +185,6 @@ def test_the_mode_moves_no_column_of_the_list(command):
     rows = {line.split()[0]: line.split() for line in command.ok("list").splitlines()}
     assert rows["shards"] == [*before, "cluster"]
     assert rows["plain"][-1] == "standalone"
-
-
-@pytest.mark.sampled("valkey-9.1", "redis-7.0")
-def test_the_advised_command_repairs_a_damaged_file(command, server):
-    command.ok("create", "q", "--mode", "standalone", "--base-port", "auto", "--server", server)
-    command.ok("call", "-c", "q", "SET", "kept", "1")
-    command.ok("stop", "q")
-    [file] = command.root.rglob("*.incr.aof")
-    file.write_bytes(file.read_bytes() + b"garbage\r\n")
-    [advised] = re.findall(r"`(\w+-check-aof .*?)`", command.fails(5, "start", "q"))
-    assert advised in command("doctor", "q", "--output", "json").stdout
-
-    # A server is its own checker if it runs under that name.
-    subprocess.run(shlex.split(advised), executable=server, input=b"y\n", check=True, capture_output=True)
-    command.ok("start", "q")
-    assert "kept" in command.ok("call", "-c", "q", "KEYS", "*")
 
 
 def test_an_announced_host_that_sentinels_cannot_reach_is_named(processes):

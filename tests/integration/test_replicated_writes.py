@@ -3,7 +3,6 @@
 The clients of a demoted primary are disconnected, and get no error reply.
 """
 
-import shutil
 from contextlib import ExitStack, contextmanager
 
 import anyio
@@ -215,22 +214,6 @@ def test_a_primary_that_was_replaced_while_frozen_acknowledges_no_write(processe
             writer.read_response()
 
 
-def test_stop_lets_a_replica_catch_up(processes):
-    spec = processes.spec(mode="standalone", replicas=1, settings={"shutdown-timeout": "600"})
-    cluster = blocking.create(**spec)
-    primary, replica = cluster.nodes
-    hold_replication(replica)
-    ask(port(primary), "SET", "late", "1")
-    with processes.start("stop") as stopping:
-        until(lambda: "shutdown_in_milliseconds" in info(primary))
-        resume_replication(replica)
-        _, errors = stopping.communicate()
-    assert stopping.returncode == 0, errors
-    shutil.rmtree(processes.folder / primary.name)
-    cluster.start()
-    assert everywhere(cluster, "late")
-
-
 def test_kill_promotes_the_replica_with_the_most_writes(processes):
     cluster = blocking.create(**processes.spec(mode="standalone", replicas=2))
     primary, lagging, current = cluster.nodes
@@ -262,16 +245,3 @@ def test_a_switchover_outlasts_a_crash_and_a_damaged_note_of_the_old_primary(pro
     (processes.folder / old.name / "primary.json").write_text(damaged)
     assert "takes over" not in processes.stderr("start")
     assert everywhere(cluster, "late")
-
-
-def test_start_does_not_replace_a_running_server_whose_directory_was_deleted(processes):
-    cluster = blocking.create(**processes.spec(mode="standalone", replicas=1))
-    server, replica = cluster.nodes
-    cluster.stop(replica.name)
-    ask(port(server), "SET", "kept", "1")
-    shutil.rmtree(processes.folder / server.name)
-    try:
-        processes.error(4, "data-loss", "start")
-        assert ask(port(server), "EXISTS", "kept")
-    finally:
-        cluster.delete()

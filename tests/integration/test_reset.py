@@ -1,4 +1,4 @@
-"""`reset` brings a cluster back to its original state, whatever was done to it."""
+"""`reset` brings a deployment back to its original state, whatever was done to it."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import redis
 import valkey_bootstrap
 from tests.support.asking import ask
 from tests.support.commands.pace import FAILOVER_TIMEOUT
-from tests.support.commands.rigs import opened
+from tests.support.commands.rigs import MODES, every_mode, opened
 from tests.support.engine.containers import kinds
 from valkey_bootstrap import Cluster, Status
 from valkey_bootstrap.reconcile.loop import run_steps
@@ -24,18 +24,21 @@ pytestmark = pytest.mark.servers
 
 PASSWORD = "only for tests"
 
+only_clusters = pytest.mark.only("-cluster")
+
 
 @pytest.fixture(scope="module")
 def root(tmp_path_factory):
     return tmp_path_factory.mktemp("state")
 
 
-@pytest.fixture(scope="module", params=kinds("reset", processes=["valkey-9.1", "redis-7.0"]))
+@pytest.fixture(scope="module", params=kinds("reset", processes=["valkey-9.1", "redis-7.0"], modes=MODES))
 async def shared(request, root):
-    runtime, version, _ = request.param
-    with opened(runtime, root, version) as rig:
-        settings = {} if version == "redis-7.0" else {"cluster-databases": "4"}
-        async with valkey_bootstrap.cluster(**rig.spec(settings=settings), login=PASSWORD) as cluster:
+    runtime, version, _, mode = request.param
+    with opened(runtime, root, version, mode) as rig:
+        settings = {} if version == "redis-7.0" else {rig.databases_setting: "4"}
+        spec = rig.spec(replicas=1 if mode == "cluster" else 2, settings=settings)
+        async with valkey_bootstrap.cluster(**spec, login=PASSWORD) as cluster:
             yield cluster
 
 
@@ -55,6 +58,15 @@ def call(cluster: Cluster, index: int, *command: str | int) -> object:
     return ask(port(cluster, index), *command, password=PASSWORD)
 
 
+def key_owner(cluster: Cluster) -> int:
+    """Return the index of the planned primary of the key `key`, whose slot is in the last shard."""
+    return cluster.plan.primaries[-1].index
+
+
+def some_replica(cluster: Cluster) -> int:
+    return cluster.plan.replicas[1].index
+
+
 def leads(cluster: Cluster, index: int) -> bool:
     found = call(cluster, index, "ROLE")
     assert isinstance(found, list)
@@ -72,7 +84,7 @@ async def assert_pristine(cluster: Cluster) -> None:
     assert status.healthy, status.agreement.doubts
     assert cluster.plan is not None
     assert status.agreement.layout == cluster.plan.layout
-    for index in range(6):
+    for index in range(len(cluster.plan.servers)):
         assert call(cluster, index, "DBSIZE") == 0
         assert call(cluster, index, "FUNCTION", "LIST") == []
 
@@ -89,20 +101,20 @@ async def test_what_was_stored_is_gone_everywhere(cluster: Cluster) -> None:
     for number in range(100):
         await client.set(f"key{number}", number)
     await client.aclose()
-    for index in range(3):
+    for index in range(len(cluster.plan.primaries)):
         call(cluster, index, "FUNCTION", "LOAD", "#!lua name=f\nredis.register_function('f', function() end)")
-    digest = call(cluster, 4, "SCRIPT", "LOAD", "return 1")
-    assert call(cluster, 4, "SCRIPT", "EXISTS", str(digest)) == [1]
+    digest = call(cluster, some_replica(cluster), "SCRIPT", "LOAD", "return 1")
+    assert call(cluster, some_replica(cluster), "SCRIPT", "EXISTS", str(digest)) == [1]
     await cluster.reset()
     await assert_pristine(cluster)
-    assert call(cluster, 4, "SCRIPT", "EXISTS", str(digest)) == [0]
+    assert call(cluster, some_replica(cluster), "SCRIPT", "EXISTS", str(digest)) == [0]
     assert identity(await cluster.status()) == before
 
 
-@pytest.mark.sampled("process")
+@pytest.mark.sampled("process-valkey-9.1", "process-redis-7.0-cluster")
 async def test_every_database_is_emptied(cluster: Cluster) -> None:
     # Redis has one database in a cluster.
-    more = call(cluster, 0, "CONFIG", "GET", "cluster-databases") == ["cluster-databases", "4"]
+    more = cluster.plan.spec.mode != "cluster" or call(cluster, 0, "CONFIG", "GET", "cluster-databases")
     databases = [0, 3] if more else [0]
     for database in databases:
         with redis.Redis(host="127.0.0.1", port=port(cluster, 0), db=database, password=PASSWORD) as client:
@@ -120,6 +132,7 @@ def keyspace(cluster: Cluster) -> dict[str, object]:
 
 
 @pytest.mark.sampled("process-valkey-9.1")
+@only_clusters
 async def test_a_failover_is_taken_back(cluster: Cluster) -> None:
     before = identity(await cluster.status())
     assert cluster.plan is not None
@@ -135,16 +148,24 @@ async def test_a_failover_is_taken_back(cluster: Cluster) -> None:
 
 
 @pytest.mark.sampled("process-valkey-9.1")
+async def test_a_switchover_is_taken_back(cluster: Cluster) -> None:
+    await cluster.failover(0)
+    await cluster.reset()
+    await assert_pristine(cluster)
+
+
+@pytest.mark.sampled("process-valkey-9.1")
 @pytest.mark.parametrize("action", ["kill", "stop", "pause"])
 async def test_servers_are_revived(cluster: Cluster, action: Action) -> None:
     call(cluster, 1, "CLIENT", "PAUSE", 600_000, "WRITE")
-    for index in (0, 4):
+    for index in (0, some_replica(cluster)):
         await control(cluster, index, action)
     await cluster.reset()
     await assert_pristine(cluster)
 
 
 @pytest.mark.sampled("process-valkey-9.1")
+@only_clusters
 async def test_a_primary_that_was_replaced_leads_again(cluster: Cluster) -> None:
     for index in range(6):
         call(cluster, index, "CONFIG", "SET", "cluster-node-timeout", FAILOVER_TIMEOUT)
@@ -184,6 +205,7 @@ def left(cluster: Cluster) -> None:
 
 @pytest.mark.sampled("process-valkey-9.1")
 @pytest.mark.parametrize("harm", [moved_slots, open_slot, lost_slots, forgotten, left])
+@only_clusters
 async def test_a_cluster_that_fell_apart_is_formed_anew(cluster: Cluster, harm: Callable[[Cluster], None]) -> None:
     harm(cluster)
     await cluster.reset()
@@ -191,6 +213,7 @@ async def test_a_cluster_that_fell_apart_is_formed_anew(cluster: Cluster, harm: 
 
 
 @pytest.mark.sampled("process-valkey-9.1")
+@only_clusters
 async def test_a_server_that_is_reset_late_leaves_no_old_id_behind(cluster: Cluster, monkeypatch) -> None:
     """A server meets a node by itself if that has not connected for some time, as after a kill."""
     old = call(cluster, 2, "CLUSTER", "MYID")
@@ -212,6 +235,7 @@ async def test_a_server_that_is_reset_late_leaves_no_old_id_behind(cluster: Clus
 
 
 @pytest.mark.sampled("process-valkey-9.1")
+@only_clusters
 async def test_a_forgotten_node_gets_an_id_that_is_not_banned(cluster: Cluster) -> None:
     banned = call(cluster, 1, "CLUSTER", "MYID")
     forgotten(cluster)
@@ -228,9 +252,10 @@ async def test_a_server_whose_clients_are_paused_is_revived(cluster: Cluster) ->
 
 @pytest.mark.sampled("process-valkey-9.1")
 async def test_a_server_whose_script_cannot_be_ended_is_revived(cluster: Cluster) -> None:
-    call(cluster, 2, "CONFIG", "SET", "busy-reply-threshold", 100)
-    # After its first write, no command ends a script. This node has the key's slot.
-    with redis.Redis("127.0.0.1", port(cluster, 2), password=PASSWORD, single_connection_client=True) as client:
+    call(cluster, key_owner(cluster), "CONFIG", "SET", "busy-reply-threshold", 100)
+    # After its first write, no command ends a script.
+    owner = port(cluster, key_owner(cluster))
+    with redis.Redis("127.0.0.1", owner, password=PASSWORD, single_connection_client=True) as client:
         connection = client.connection
         connection.send_command("EVAL", "redis.call('set', KEYS[1], 1) while true do end", 1, "key")
         with anyio.fail_after(60):
@@ -242,7 +267,7 @@ async def test_a_server_whose_script_cannot_be_ended_is_revived(cluster: Cluster
 
 @pytest.mark.sampled("process-valkey-9.1")
 async def test_the_client_of_a_script_that_does_not_end_gets_an_error(cluster: Cluster) -> None:
-    call(cluster, 2, "CONFIG", "SET", "busy-reply-threshold", 100)
+    call(cluster, key_owner(cluster), "CONFIG", "SET", "busy-reply-threshold", 100)
     ended: list[Exception] = []
 
     async def run_script() -> None:
@@ -265,12 +290,16 @@ async def test_the_client_of_a_script_that_does_not_end_gets_an_error(cluster: C
 async def test_a_cluster_that_was_found_by_name_is_reset_to_its_record(cluster, root):
     found = await valkey_bootstrap.attach(cluster.name, state_root=str(root))
     assert found.plan is None
-    call(cluster, 0, "CLUSTER", "DELSLOTSRANGE", 0, 99)
+    if cluster.plan.spec.mode == "cluster":
+        lost_slots(cluster)
+    else:
+        call(cluster, 1, "REPLICAOF", "NO", "ONE")
     await found.reset()
     await assert_pristine(cluster)
 
 
 @pytest.mark.sampled("process-valkey-9.1")
+@only_clusters
 async def test_servers_of_others_are_never_emptied(cluster: Cluster, tmp_path: Path) -> None:
     # This state root has no record of the cluster.
     where = str(cluster.nodes[0].addresses.host)
@@ -285,6 +314,7 @@ async def test_servers_of_others_are_never_emptied(cluster: Cluster, tmp_path: P
 
 
 @pytest.mark.sampled("process-valkey-9.1")
+@only_clusters
 async def test_a_node_that_was_added_stays_unless_the_handle_is_older(cluster, root):
     await (await valkey_bootstrap.attach(cluster.name, state_root=str(root))).add_node()
     found = await valkey_bootstrap.attach(cluster.name, state_root=str(root))
@@ -301,16 +331,21 @@ async def test_a_node_that_was_added_stays_unless_the_handle_is_older(cluster, r
 # The command.
 
 
+@pytest.mark.sampled("process-cluster", "docker-standalone")
+@every_mode
 def test_the_command_brings_back_the_first_data_and_keeps_the_shape(rig, tmp_path):
     (tmp_path / "seed.txt").write_text("SET seed 1\n")
-    rig.ok("--nodes", 1, "--from", tmp_path / "seed.txt")
-    rig.ok("scale", "--nodes", 2, "--replicas", 0)
+    if rig.mode == "cluster":
+        rig.ok("--nodes", 1, "--from", tmp_path / "seed.txt")
+        rig.ok("scale", "--nodes", 2, "--replicas", 0)
+    else:
+        rig.ok("--nodes", 2, "--from", tmp_path / "seed.txt")
     rig.fill()
     rig.kill(rig.node(1))
     rig.ok("reset", rig.name)
     rig.assert_well()
-    assert sum(rig.ask(node["name"], "DBSIZE") for node in rig.nodes()) == 1
-    assert len(rig.nodes()) == 2
+    assert sum(rig.ask(name, "DBSIZE") for name in rig.primaries()) == 1
+    assert len(rig.ports()) == 2
 
 
 def test_the_command_asks_for_data_that_an_older_version_has_not_noted(processes):
@@ -334,7 +369,9 @@ def test_the_command_of_run_finds_its_cluster_in_another_state_folder(command, t
     assert name.startswith("vb-")
 
 
-def test_the_command_checks_the_data_of_a_stopped_cluster_before_it_deletes_a_key(processes, tmp_path):
+@pytest.mark.sampled("cluster", "sentinel")
+@every_mode
+def test_the_command_checks_the_seed_before_it_deletes_the_keys_of_stopped_servers(processes, tmp_path):
     processes.ok("--nodes", 2, "--replicas", 1)
     processes.fill()
     processes.ok("stop")

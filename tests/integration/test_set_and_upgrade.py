@@ -18,7 +18,7 @@ import redis
 from tests.support.asking import ask, setting
 from tests.support.clients.checker import Checker
 from tests.support.commands.pace import FAILOVER_TIMEOUT
-from tests.support.commands.rigs import begins, nth, opened
+from tests.support.commands.rigs import begins, every_mode, nth, opened
 from tests.support.engine.containers import image_of
 from tests.support.needs import find_server
 from tests.support.waiting import until
@@ -42,7 +42,8 @@ def to(rig, version):
     return ("--image", image_of(version)) if rig.runtime == "docker" else ("--server", find_server(version))
 
 
-@pytest.mark.sampled("process")
+@pytest.mark.sampled("process-cluster", "process-sentinel")
+@every_mode
 def test_settings_stay_and_are_taken_back(rig):
     rig.ok("--nodes", 2, "--replicas", 1, "--set", "maxmemory=100m", "--set", "notify-keyspace-events=KEA")
     rig.fill()
@@ -73,6 +74,8 @@ def test_settings_stay_and_are_taken_back(rig):
     assert rig.kept()
 
 
+@pytest.mark.sampled("cluster", "standalone")
+@every_mode
 def test_keys_outlive_changes_of_the_append_only_file(processes):
     rig = processes
     rig.ok("--nodes", 1, "--set", "appendonly=no", "--set", "save=")
@@ -94,13 +97,15 @@ def test_keys_outlive_changes_of_the_append_only_file(processes):
     assert rig.ask(rig.node(0), "GET", "later") == "1"
 
 
+@pytest.mark.sampled("standalone")
+@every_mode
 def test_what_would_lose_the_keys_of_one_node_is_refused(processes):
-    processes.ok("--nodes", 2, "--replicas", 1, "--set", "cluster-databases=2")
+    processes.ok("--nodes", 2, "--replicas", 1, "--set", f"{processes.databases_setting}=20")
     processes.kill(processes.node(1))
     processes.error(4, "not-running", "set", "appendonly=no")
-    with redis.Redis(port=processes.ports()[0], db=1) as client:
+    with redis.Redis(port=processes.ports()[0], db=19) as client:
         client.set("key", 1)
-    assert "db1" in processes.error(4, "data-loss", "set", "--unset", "cluster-databases")
+    assert "db19" in processes.error(4, "data-loss", "set", "--unset", processes.databases_setting)
 
 
 def accepts(rig, user, password):
@@ -114,8 +119,9 @@ def accepts(rig, user, password):
     return set(map(one, rig.ports()))
 
 
-@pytest.mark.sampled("docker-none", "process-acl")
+@pytest.mark.sampled("docker-cluster-none", "process-cluster-acl", "process-sentinel-none")
 @pytest.mark.parametrize("login", ["none", "default", "named", "acl"])
+@every_mode
 def test_a_new_password_stands_beside_the_old_one(rig, login, tmp_path):
     user = "app" if login in ("named", "acl") else "default"
     old, new, third = (tmp_path / name for name in ("old", "new", "third"))
@@ -141,11 +147,13 @@ def test_a_new_password_stands_beside_the_old_one(rig, login, tmp_path):
     # The replica has to log in again, and a new server gets only the new password.
     rig.ok("call", "--primaries", "CLIENT", "KILL", "TYPE", "replica")
     rig.ok("wait")
-    rig.ok("add-node")
+    rig.start_empty_replica()
     assert (works(old.read_text()), works(new.read_text())) == ({False}, {True})
     assert login != "acl" or accepts(rig, "other", "x") == {True}
 
 
+@pytest.mark.sampled("cluster", "sentinel")
+@every_mode
 def test_a_first_password_that_only_some_servers_got(processes):
     processes.ok("--nodes", 2, "--replicas", 1)
     ports = processes.ports()
@@ -156,18 +164,23 @@ def test_a_first_password_that_only_some_servers_got(processes):
     assert accepts(processes, None, "begun") == {True}
 
 
+@pytest.mark.sampled("cluster", "sentinel")
+@every_mode
 def test_a_handle_keeps_its_changes_at_a_reset(processes):
     with blocking.cluster(**processes.spec(nodes=2, replicas=1, server=find_server("valkey-8.1"))) as cluster:
         cluster.configure({"hz": "20"})
         cluster.change_password("new")
         cluster.change_password("newer")
         cluster.retire_old_password()
-        assert cluster.upgrade(server=find_server("valkey-9.1")).status.healthy
-        cluster.add_node()
+        version = "8.1"
+        if processes.mode == "cluster":
+            version = "9.1"
+            assert cluster.upgrade(server=find_server("valkey-9.1")).status.healthy
+            cluster.add_node()
         processes.kill(processes.node(0))
         cluster.reset()
         assert [answer.reply for answer in cluster.call("CONFIG", "GET", "hz")] == [["hz", "20"]] * 2
-        assert all("valkey_version:9.1" in answer.reply for answer in cluster.call("INFO", "server"))
+        assert all(f"valkey_version:{version}" in answer.reply for answer in cluster.call("INFO", "server"))
         assert (cluster.connection_kwargs()["password"], cluster.settings().by_hand) == ("newer", {})
 
 

@@ -3,12 +3,14 @@
 import pytest
 
 from tests.support.asking import ask
-from tests.support.commands.rigs import KEYS
+from tests.support.commands.rigs import KEYS, every_mode
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.servers
-
 SHARD = ("--nodes", 2, "--replicas", 1, "--set", "appendonly=no")
+
+not_compared_without_cluster_mode = pytest.mark.xfail_for(
+    "standalone", "sentinel", reason="without cluster mode, `start` does not read the snapshots"
+)
 
 
 def fill_and_stop_the_replica(rig):
@@ -20,6 +22,9 @@ def fill_and_stop_the_replica(rig):
     return primary
 
 
+@pytest.mark.sampled("cluster")
+@not_compared_without_cluster_mode
+@every_mode
 def test_the_replica_leads_if_its_primary_has_crashed(rig):
     rig.ok(*SHARD)
     primary, replica = rig.ports()
@@ -35,6 +40,8 @@ def test_the_replica_leads_if_its_primary_has_crashed(rig):
     assert (ask(replica, "GET", "last"), rig.kept()) == ("write", True)
 
 
+@pytest.mark.sampled("cluster", "standalone")
+@every_mode
 def test_a_primary_that_was_emptied_stays_empty(processes):
     rig = processes
     rig.ok(*SHARD)
@@ -45,6 +52,9 @@ def test_a_primary_that_was_emptied_stays_empty(processes):
     assert ask(primary, "DBSIZE") == 0
 
 
+@pytest.mark.sampled("cluster")
+@not_compared_without_cluster_mode
+@every_mode
 def test_both_snapshots_are_kept_if_their_order_is_not_known(processes):
     rig = processes
     rig.ok(*SHARD)
@@ -55,6 +65,7 @@ def test_both_snapshots_are_kept_if_their_order_is_not_known(processes):
     ask(primary, "FLUSHALL")
     rig.ok("stop")
     told = rig.stderr("start")
+    assert "its snapshot is kept as" in told
     (kept,) = (rig.folder / "valkey1").glob("kept-*")
     assert f"its snapshot is kept as {kept}" in told
     assert ask(primary, "DBSIZE") == 0
@@ -62,6 +73,8 @@ def test_both_snapshots_are_kept_if_their_order_is_not_known(processes):
     assert ask(primary, "DBSIZE") == KEYS
 
 
+@pytest.mark.sampled("cluster")
+@every_mode
 def test_servers_that_were_only_asked_for_their_keys_stay_in_one_history(processes):
     rig = processes
     rig.ok(*SHARD, "--set", "maxmemory-policy=allkeys-lru")
@@ -70,3 +83,28 @@ def test_servers_that_were_only_asked_for_their_keys_stay_in_one_history(process
     rig.ok("stop")
     assert "Asked 2 stopped servers" in rig.stderr("set", "maxmemory=100mb")
     assert "warning" not in rig.stderr("start")
+
+
+@pytest.mark.sampled("standalone")
+@not_compared_without_cluster_mode
+@every_mode
+def test_the_newer_snapshot_of_a_stopped_replica_counts(processes):
+    rig = processes
+    rig.ok(*SHARD)
+    ask(rig.ports()[0], "SAVE")
+    fill_and_stop_the_replica(rig)
+    rig.kill(rig.node(0))
+    rig.ok("start")
+    assert rig.kept()
+
+
+@pytest.mark.sampled("cluster")
+@not_compared_without_cluster_mode
+@every_mode
+def test_a_server_that_saves_nothing_warns_of_an_old_snapshot(processes):
+    rig = processes
+    rig.ok("--nodes", 1, "--set", "appendonly=NO", "--set", 'save=""')
+    rig.fill()
+    ask(rig.ports()[0], "SAVE")
+    rig.ok("stop")
+    assert "starts with the keys of its snapshot" in rig.stderr("start")

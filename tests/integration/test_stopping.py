@@ -6,7 +6,7 @@ from contextlib import suppress
 import pytest
 
 from tests.support.asking import ask, setting
-from tests.support.commands.rigs import KEYS, opened
+from tests.support.commands.rigs import KEYS, every_mode, opened
 from tests.support.needs import require_root
 
 pytestmark = pytest.mark.servers
@@ -27,16 +27,17 @@ def fill_up(disk):
         (disk / "ballast").write_bytes(bytes(8 << 20))
 
 
+@pytest.mark.sampled("cluster-valkey-9.1", "standalone-valkey-9.1")
 @pytest.mark.root
-@pytest.mark.sampled("valkey-9.1")
 @pytest.mark.parametrize("version", ["valkey-9.1", "valkey-8.1", "redis-7.0"])
-def test_a_full_disk_is_named_at_once(small_disk, version):
-    with opened("process", small_disk / "state", version) as rig:
+@every_mode
+def test_a_full_disk_is_named_at_once(small_disk, version, mode):
+    with opened("process", small_disk / "state", version, mode) as rig:
         rig.ok("--nodes", 1)
         rig.fill()
         servers = rig.running()
         fill_up(small_disk)
-        assert "SHUTDOWN NOSAVE" in rig.error(5, "does-not-end", "stop")
+        assert "SHUTDOWN NOSAVE" in rig.error(5, "does-not-end", "stop", "--node", 0)
         assert "the disk is full" in rig.error(5, "cannot-save", "restart")
         assert "free some space" in rig.error(3, "state-root", "set", "appendonly=no")
         assert (rig.running(), setting(rig.ports()[0], "appendonly")) == (servers, "yes")
@@ -46,6 +47,8 @@ def test_a_full_disk_is_named_at_once(small_disk, version):
         rig.ok("call", "--node", 0, "SHUTDOWN", "NOSAVE")
 
 
+@pytest.mark.sampled("standalone")
+@every_mode
 def test_a_server_that_saves_slowly_is_waited_for(processes):
     rig = processes
     rig.ok("--nodes", 1, "--set", "appendonly=no")

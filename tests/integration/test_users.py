@@ -9,12 +9,12 @@ import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
-from tests.support.commands.rigs import opened
+from tests.support.commands.rigs import every_mode, opened
 from tests.support.needs import VERSIONS
 from valkey_bootstrap import blocking
 
 PAIR = ("--nodes", 2, "--replicas", 1)
-APP = "user app on >app-secret allkeys allcommands (+get %R~other:*)"
+APP = "user app on >app-secret allkeys allchannels allcommands (+get %R~other:*)"
 
 
 @pytest.fixture
@@ -55,12 +55,15 @@ def run_advice(rig, text, containing):
     return rig.stderr(*words[words.index("set" if " set " in command else "call") :])
 
 
-def test_users_of_an_existing_cluster_last(rig, acl):
+@pytest.mark.sampled("process-sentinel", "docker-cluster")
+@every_mode
+def test_users_that_are_set_later_persist(rig, acl):
     rig.ok(*PAIR, "--generate-password")
-    servers = rig.running()
+    # Sentinels may restart, since they read their credentials from a file.
+    servers = {name: pid for name, pid in rig.running().items() if "sentinel" not in name}
     rig.ok("set", "--acl-file", acl("# Comment", APP, "user intern on >intern-secret +ping"))
     assert (logins(rig, "app"), logins(rig, "intern"), logins(rig)) == (2, 2, 0)
-    assert rig.running() == servers
+    assert servers.items() <= rig.running().items()
     assert "secret" not in rig.ok("set") + rig.ok("set", "-o", "json")
 
     # The servers do not name the file before their next start.
@@ -70,16 +73,17 @@ def test_users_of_an_existing_cluster_last(rig, acl):
     rig.ok("set", "--acl-file", acl(APP))
     rig.ok("start")
     assert "by hand" not in rig.stderr("restart")
-    rig.ok("add-node")
-    assert (logins(rig, "app"), logins(rig, "intern"), logins(rig)) == (3, 0, 0)
+    rig.start_empty_replica()
+    assert (logins(rig, "app"), logins(rig, "intern"), logins(rig)) == (len(rig.ports()), 0, 0)
     rig.ok("create", "--acl-file", acl(APP))
     assert "set" in rig.error(4, "login-differs", "create", "--acl-file", acl("user other on"))
 
 
-@pytest.mark.sampled("valkey-9.1", "redis-7.0")
+@pytest.mark.sampled("sentinel-valkey-9.1", "cluster-redis-7.0")
 @pytest.mark.parametrize("version", VERSIONS)
-def test_the_cluster_gets_another_user_of_its_own(tmp_path, acl, version):
-    with opened("process", tmp_path / "state", version) as rig:
+@every_mode
+def test_the_deployment_gets_another_user_of_its_own(tmp_path, acl, version, mode):
+    with opened("process", tmp_path / "state", version, mode) as rig:
         rig.ok(*PAIR, "--generate-password")
         for line, words in {
             "user default off": "is switched off",
@@ -103,8 +107,10 @@ def test_the_cluster_gets_another_user_of_its_own(tmp_path, acl, version):
         assert (logins(rig, "app"), logins(rig)) == (2, 0)
 
 
-def test_permissions_are_stored_as_they_are_written(tmp_path, acl):
-    with opened("process", tmp_path / "state", "redis-7.0") as rig:
+@pytest.mark.sampled("standalone")
+@every_mode
+def test_permissions_are_stored_as_they_are_written(tmp_path, acl, mode):
+    with opened("process", tmp_path / "state", "redis-7.0", mode) as rig:
         rig.ok("--nodes", 1, "--generate-password")
         rig.ok("set", "--acl-file", acl("user\tapp on >app-secret ~* +@read +@write -@dangerous"))
         add_by_hand(rig, "other")
@@ -115,6 +121,8 @@ def test_permissions_are_stored_as_they_are_written(tmp_path, acl):
         assert "app-secret" not in stored
 
 
+@pytest.mark.sampled("standalone")
+@every_mode
 def test_changes_of_several_nodes_come_back_together(processes, acl):
     processes.ok(*PAIR)
     add_by_hand(processes, "one", "--node", 0)
@@ -125,6 +133,8 @@ def test_changes_of_several_nodes_come_back_together(processes, acl):
     assert [logins(processes, user) for user in ("one", "two", "app")] == [2, 2, 0]
 
 
+@pytest.mark.sampled("sentinel")
+@every_mode
 def test_a_default_user_that_has_lost_its_password_is_named(processes):
     processes.ok("--nodes", 1, "--generate-password")
     processes.ok("call", "ACL", "SETUSER", "default", "nopass")
@@ -134,7 +144,9 @@ def test_a_default_user_that_has_lost_its_password_is_named(processes):
     assert logins(processes) == 0
 
 
-def test_users_of_a_stopped_cluster_without_a_password(processes, acl):
+@pytest.mark.sampled("cluster", "sentinel")
+@every_mode
+def test_users_of_a_stopped_deployment_without_a_password(processes, acl):
     processes.ok(*PAIR)
     processes.fill()
     processes.ok("stop")
@@ -148,6 +160,8 @@ def test_users_of_a_stopped_cluster_without_a_password(processes, acl):
     assert (logins(processes, "app"), logins(processes)) == (2, 0)
 
 
+@pytest.mark.sampled("process-cluster", "docker-standalone")
+@every_mode
 def test_changes_by_hand_are_named_and_can_be_kept(rig):
     rig.ok(*PAIR, "--generate-password")
     add_by_hand(rig, "billing")
@@ -162,14 +176,18 @@ def test_changes_by_hand_are_named_and_can_be_kept(rig):
 
     rig.ok("call", "ACL", "DELUSER", "billing")
     add_by_hand(rig, "reports")
-    rig.ok("add-node")
-    assert (logins(rig, "billing"), logins(rig, "reports")) == (0, 3)
+    if rig.mode == "cluster":
+        rig.ok("add-node")
+    servers = len(rig.ports())
+    assert (logins(rig, "billing"), logins(rig, "reports")) == (0, servers)
     assert "warning" not in rig.stderr("set", "--keep-users")
     assert "by hand" not in rig.stderr("stop")
     rig.ok("start")
-    assert (logins(rig, "billing"), logins(rig, "reports")) == (0, 3)
+    assert (logins(rig, "billing"), logins(rig, "reports")) == (0, servers)
 
 
+@pytest.mark.sampled("cluster", "standalone")
+@every_mode
 def test_users_that_differ_between_nodes(processes):
     processes.ok("--nodes", 3)
     add_by_hand(processes, "everywhere")
@@ -187,18 +205,23 @@ def test_users_that_differ_between_nodes(processes):
     assert (logins(processes, "odd"), processes.json("doctor")["findings"]) == (3, [])
 
 
+@pytest.mark.sampled("process-cluster", "docker-standalone")
+@every_mode
 def test_a_saved_deletion_holds_for_new_and_wiped_nodes(rig, acl):
     rig.ok(*PAIR, "--generate-password", "--acl-file", acl(APP))
     rig.ok("call", "ACL", "DELUSER", "app")
     rig.ok("call", "ACL", "SAVE")
     rig.wipe(rig.node(1))
     rig.ok("start")
-    rig.ok("add-node")
-    assert "by hand" not in rig.stderr("restart", "--node", 2)
+    if rig.mode == "cluster":
+        rig.ok("add-node")
+    assert "by hand" not in rig.stderr("restart", "--node", len(rig.ports()) - 1)
     assert logins(rig, "app") == 0
 
 
+@pytest.mark.sampled("cluster-default", "standalone-app", "sentinel-ops")
 @pytest.mark.parametrize("user", ["default", "app", "ops"])
+@every_mode
 def test_a_file_that_does_not_name_default_leaves_it_closed(processes, acl, tmp_path, user):
     (tmp_path / "password").write_text("app-secret")
     flags = ("--nodes", 1, "--user", user, "--password-file", tmp_path / "password", "--acl-file", acl(APP))
@@ -207,6 +230,8 @@ def test_a_file_that_does_not_name_default_leaves_it_closed(processes, acl, tmp_
     processes.ok(*flags)
 
 
+@pytest.mark.sampled("cluster", "sentinel")
+@every_mode
 def test_an_open_default_user_causes_warnings(processes, acl):
     flags = ("--user", "ops", "--generate-password", "--acl-file", acl("user default on nopass ~* +get"))
     warning = "anyone can connect to every node without a password"
@@ -220,6 +245,8 @@ def test_an_open_default_user_causes_warnings(processes, acl):
     assert processes.json("status")["warnings"] == []
 
 
+@pytest.mark.sampled("cluster", "standalone")
+@every_mode
 def test_lines_of_a_seed_file_reach_replicas(processes, tmp_path):
     seed = tmp_path / "seed.txt"
     seed.write_text('acl setuser app on >app-secret ~* +@all\nCONFIG SET timeout 77\nSCRIPT LOAD "return 7"\nSET a b\n')
@@ -236,6 +263,8 @@ def test_lines_of_a_seed_file_reach_replicas(processes, tmp_path):
     assert "valkey0 lacks the ACL, CONFIG and SCRIPT lines" in processes.stderr("load", seed)
 
 
+@pytest.mark.sampled("process-sentinel", "docker-cluster")
+@every_mode
 def test_secrets_in_settings_reach_only_the_servers(rig):
     key = "tls-key-file-pass"
     printed = rig.stderr("--nodes", 1, "--set", f"{key}=first needle", "-vv")

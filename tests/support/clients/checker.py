@@ -24,6 +24,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, dataclass, field
 from typing import Any, Self
 
+from redis import Redis, Sentinel
 from redis.cluster import RedisCluster
 from redis.exceptions import RedisError
 
@@ -81,14 +82,16 @@ class Checker:
     """Runs the client as a process while the `with` block runs.
 
     Args:
-        ports: of nodes on 127.0.0.1. The client connects to the first one, and finds the others.
+        ports: on 127.0.0.1: of a node of a cluster, of all standalone servers, or of the Sentinels.
         keys: how many in all, spread over the slots.
         threads: how many threads use them.
-        options: of redis-py's cluster client, such as ``password``, ``ssl`` and ``ssl_ca_certs``.
+        options: of redis-py's client, such as ``password``, ``ssl`` and ``ssl_ca_certs``.
     """
 
-    def __init__(self, ports: Sequence[int], *, keys: int = 2000, threads: int = 3, **options: Any) -> None:
-        asked = {"ports": list(ports), "keys": keys, "threads": threads, "options": options}
+    def __init__(
+        self, ports: Sequence[int], *, mode: str = "cluster", keys: int = 2000, threads: int = 3, **options: Any
+    ) -> None:
+        asked = {"ports": list(ports), "mode": mode, "keys": keys, "threads": threads, "options": options}
         self._asked = json.dumps(asked) + "\n"
         self._verdict: Verdict | None = None
 
@@ -222,13 +225,47 @@ class _User:
             self.examples.append(words)
 
 
+class _StandaloneClient:
+    """Sends commands to the primary among some servers. After an error, it tries the next server."""
+
+    def __init__(self, ports: Sequence[int], **options: Any) -> None:
+        self._servers = deque(Redis("127.0.0.1", port, retry=None, **options) for port in ports)
+
+    def get(self, name: str) -> Any:
+        return self._execute("GET", name)
+
+    def set(self, name: str, value: int) -> Any:
+        return self._execute("SET", name, value)
+
+    def _execute(self, *command: str | int) -> Any:
+        # A demoted primary still answers reads, so the role is checked in the same transaction.
+        with self._servers[0].pipeline() as transaction:
+            try:
+                (role, *_), reply = transaction.role().execute_command(*command).execute()
+            except RedisError:
+                self._servers.rotate()
+                raise
+        if role != b"master":
+            self._servers.rotate()
+            raise RedisError("the server is a replica")
+        return reply
+
+
+def _connect(mode: str, ports: Sequence[int], **options: Any) -> Any:
+    if mode == "standalone":
+        return _StandaloneClient(ports, **options)
+    if mode == "sentinel":
+        return Sentinel([("127.0.0.1", port) for port in ports], **options).master_for("mymaster")
+    return RedisCluster(host="127.0.0.1", port=ports[0], **options)
+
+
 def main() -> None:
     """Run the client. The first line of stdin is its task, and the second line stops it."""
     asked = json.loads(sys.stdin.readline())
     stop = threading.Event()
     users = [
         _User(
-            RedisCluster(host="127.0.0.1", port=asked["ports"][0], socket_timeout=REPLY_SECONDS, **asked["options"]),
+            _connect(asked["mode"], asked["ports"], socket_timeout=REPLY_SECONDS, **asked["options"]),
             [f"checker-{thread}-{number}" for number in range(asked["keys"] // asked["threads"])],
             thread,
             stop,

@@ -1,29 +1,36 @@
-"""Rigs: the command line for one cluster, with the same helpers for local processes and for containers."""
+"""Rigs: the command line for one deployment, with the same helpers for every runtime and mode."""
 
 import json
 import shutil
 import signal
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
+from typing import get_args
 
+import pytest
 import redis
 
 from tests.support.asking import ask, nodes_known_to, setting
 from tests.support.commands.interface import Commands
 from tests.support.commands.real import Command, end_servers, folder_of
 from tests.support.needs import find_server
-from tests.support.waiting import await_end
+from tests.support.waiting import await_end, until
+from valkey_bootstrap.planning.modes import Mode
 
 QUIET = {"cluster-ping-interval": "0", "repl-diskless-sync-delay": "5", "repl-diskless-load": "disabled"}
 """Settings of the servers while no command changes the cluster."""
 KEYS = 300
+MODES = get_args(Mode)
+
+every_mode = pytest.mark.parametrize("mode", MODES)
+"""Runs a test once in each mode. The fixtures `rig`, `processes` and `containers` then create that mode."""
 
 
 @dataclass(frozen=True)
 class Rig(Commands):
-    """Runs commands on one cluster. Its name, its server and `--base-port auto` are in their environment.
+    """Runs commands on one deployment. Its name, mode, server and `--base-port auto` are in their environment.
 
-    `Processes` and `Containers` add what depends on the runtime: `runtime`, `spec`, `running`, `kill`, `wipe`, `log`,
+    `Processes` and `Containers` add what depends on the runtime: `runtime`, `running`, `kill`, `wipe`, `log`,
     `assert_only` and `assert_nothing_left`.
     """
 
@@ -77,6 +84,33 @@ class Rig(Commands):
         del environment[f"VALKEY_BOOTSTRAP_{variable}"]
         return replace(self, command=replace(self.command, environment=environment))
 
+    def in_mode(self, mode):
+        """The same rig for another mode. Containers take long to start, so they get only one Sentinel."""
+        environment = dict(self.command.environment)
+        if mode != self.mode:
+            environment["VALKEY_BOOTSTRAP_MODE"] = mode
+        if mode == "sentinel" and self.runtime == "docker":
+            environment["VALKEY_BOOTSTRAP_SENTINELS"] = "1"
+        return replace(self, command=replace(self.command, environment=environment))
+
+    @property
+    def mode(self):
+        return self.command.environment.get("VALKEY_BOOTSTRAP_MODE", "cluster")
+
+    @property
+    def databases_setting(self):
+        """The setting for the number of databases."""
+        return "cluster-databases" if self.mode == "cluster" else "databases"
+
+    def spec(self, **fields):
+        """The arguments with which the API creates the deployment."""
+        spec = {"name": self.name, "base_port": "auto", **self.where}
+        for field, convert in {"server": str, "image": str, "pull": str, "mode": str, "sentinels": int}.items():
+            value = self.command.environment.get(f"VALKEY_BOOTSTRAP_{field.upper()}")
+            if value is not None:
+                spec[field] = convert(value)
+        return {**spec, **fields}
+
     @property
     def where(self):
         """The arguments with which the API finds clusters of this rig."""
@@ -94,7 +128,12 @@ class Rig(Commands):
         return {node["name"]: node for node in self.nodes()}
 
     def ports(self):
-        return [port_of(node) for node in self.nodes()]
+        """The ports of the servers, without those of Sentinels."""
+        return [port_of(node) for node in self.nodes() if node["role"] != "sentinel"]
+
+    def primaries(self):
+        """The names of the nodes that are primaries now."""
+        return [node["name"] for node in self.nodes() if node["role"] == "primary"]
 
     def ids(self):
         return {node["name"]: node["id"] for node in self.nodes()}
@@ -109,14 +148,31 @@ class Rig(Commands):
         return ask(port_of(self.by_name()[node]), *words)
 
     def client(self):
-        return redis.RedisCluster(host="127.0.0.1", port=self.ports()[0])
+        if self.mode == "cluster":
+            return redis.RedisCluster(host="127.0.0.1", port=self.ports()[0])
+        [port] = [port_of(node) for node in self.nodes() if node["role"] == "primary"]
+        return redis.Redis(host="127.0.0.1", port=port)
 
     def fill(self):
         write_keys(self.client())
 
+    def await_replicas(self):
+        """Wait until every replica has as many keys as its primary."""
+        nodes = self.by_name()
+        pairs = [(port_of(node), port_of(nodes[node["primary"]])) for node in nodes.values() if node["primary"]]
+        until(lambda: all(ask(replica, "DBSIZE") == ask(primary, "DBSIZE") for replica, primary in pairs))
+
     def kept(self):
         """Whether all keys of `fill` have their values."""
         return has_keys(self.client())
+
+    def start_empty_replica(self):
+        """Start a replica without any files. Only clusters can add a node, so the other modes wipe their second one."""
+        if self.mode == "cluster":
+            self.ok("add-node")
+        else:
+            self.wipe(self.node(1))
+            self.ok("start")
 
     def assert_well(self):
         """Check that the cluster is healthy, all nodes agree, and no change left a trace. Return the nodes."""
@@ -124,6 +180,9 @@ class Rig(Commands):
         assert (status["health"], status["unfinished"]) == ("ok", None), status["doubts"]
         nodes = {node["name"]: node for node in status["nodes"]}
         self.assert_only(set(nodes))
+        if self.mode != "cluster":
+            assert_one_primary(nodes)
+            return nodes
         for port in map(port_of, nodes.values()):
             assert_knows(nodes_known_to(port), nodes)
             # Older servers lack one of these settings.
@@ -135,11 +194,6 @@ class Processes(Rig):
     """A rig whose servers are local processes."""
 
     runtime = "process"
-
-    def spec(self, **fields):
-        """The arguments with which the API creates the cluster."""
-        server = self.command.environment["VALKEY_BOOTSTRAP_SERVER"]
-        return {"name": self.name, "base_port": "auto", "server": server, **self.where, **fields}
 
     @property
     def folder(self):
@@ -174,7 +228,7 @@ class Processes(Rig):
 
 
 @contextmanager
-def opened(runtime, root, version="valkey-9.1"):
+def opened(runtime, root, version="valkey-9.1", mode="cluster"):
     """Provide a rig with this state root. Servers that a failed test leaves are removed afterwards."""
     from tests.support.engine.containers import make, ready_engine, remove
 
@@ -184,7 +238,7 @@ def opened(runtime, root, version="valkey-9.1"):
         given = {"NAME": "valkey", "SERVER": find_server(version), "BASE_PORT": "auto"}
         rig = Processes(Command(root, {f"VALKEY_BOOTSTRAP_{key}": value for key, value in given.items()}), "valkey")
     try:
-        yield rig
+        yield rig.in_mode(mode)
     finally:
         remove(rig) if runtime == "docker" else end_servers(rig.command)
 
@@ -209,6 +263,18 @@ def assert_knows(known, nodes):
     for line in known.values():
         assert line.flags <= {"myself", "master", "slave", "nofailover"}
         assert not [slot for slot in line.slots if slot.startswith("[")]
+
+
+def assert_one_primary(nodes):
+    """Check that all replicas and Sentinels name the same primary."""
+    [primary] = [port_of(node) for node in nodes.values() if node["role"] == "primary"]
+    for node in nodes.values():
+        if node["role"] == "replica":
+            _, _, port, link, _ = ask(port_of(node), "ROLE")
+            assert (port, link) == (primary, "connected")
+        elif node["role"] == "sentinel":
+            _, port = ask(port_of(node), "SENTINEL", "GET-MASTER-ADDR-BY-NAME", "mymaster")
+            assert int(port) == primary
 
 
 def port_of(node):

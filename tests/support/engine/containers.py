@@ -68,11 +68,6 @@ class Containers(Rig):
     engine: docker.DockerClient
     runtime = "docker"
 
-    def spec(self, **fields):
-        """The arguments with which the API creates the cluster."""
-        image = self.command.environment["VALKEY_BOOTSTRAP_IMAGE"]
-        return {"name": self.name, "base_port": "auto", "image": image, "pull": "never", **self.where, **fields}
-
     @cached_property
     def network_name(self) -> str:
         """The name of the cluster's network."""
@@ -309,19 +304,23 @@ def announced_by(strategy: str | None, request: pytest.FixtureRequest) -> Announ
     return Announced(strategy, request.getfixturevalue("host_name") if strategy == "host-name" else "")
 
 
-def kinds(group, *, processes=("valkey-9.1",), containers=("valkey-9.1",), strategies=("fixed-address",)):
+def kinds(group, *, processes=("valkey-9.1",), containers=("valkey-9.1",), strategies=("fixed-address",), modes=()):
     """Parameters (runtime, version, strategy) for a fixture whose cluster the tests of a module share.
 
     Their ids are like `process-redis-7.0` and `docker-gateway-valkey-9.1`. Tests with the same one run on one worker.
+    With `modes`, each parameter and each id ends with a mode.
     """
-    found = [("process", version, None) for version in processes]
-    found += [("docker", version, strategy) for strategy in strategies for version in containers]
+    combinations = [("process", version, None) for version in processes]
+    combinations += [("docker", version, strategy) for strategy in strategies for version in containers]
+    if modes:
+        combinations = [(*combination, mode) for combination in combinations for mode in modes]
     params = []
-    for runtime, version, strategy in found:
-        name = "-".join(filter(None, (runtime, strategy, version)))
+    for combination in combinations:
+        runtime, version, strategy, *mode = combination
+        name = "-".join(filter(None, (runtime, strategy, version, *mode)))
         marks = [pytest.mark.xdist_group(f"{group}-{name}")]
         marks += [pytest.mark.docker] * (runtime == "docker") + [pytest.mark.root] * (strategy == "host-name")
-        params.append(pytest.param((runtime, version, strategy), id=name, marks=marks))
+        params.append(pytest.param(combination, id=name, marks=marks))
     return params
 
 

@@ -1,0 +1,140 @@
+"""A server whose data files are missing or corrupt empties no other server, in any mode."""
+
+import re
+import shlex
+import shutil
+import subprocess
+
+import pytest
+
+from tests.support.asking import ask
+from tests.support.commands.rigs import KEYS, every_mode, opened
+from tests.support.needs import VERSIONS, find_server
+from valkey_bootstrap.planning.configuration import append_only_index
+from valkey_bootstrap.planning.spec import ClusterSpec
+from valkey_bootstrap.runtimes import runtime_for
+
+
+def create_with_keys(rig, *flags, shards=1):
+    """Create primaries with one replica each, and write keys. Only a cluster can have several `shards`."""
+    rig.ok("--nodes", 2 * shards if rig.mode == "cluster" else 2, "--replicas", 1, *flags)
+    rig.fill()
+    rig.await_replicas()
+
+
+def assert_no_key_is_lost(rig):
+    rig.assert_well()
+    assert rig.kept()
+    assert sum(ask(port, "DBSIZE") for port in rig.ports()) == 2 * KEYS
+
+
+def aof_directory(rig, index):
+    return rig.folder / rig.node(index) / "appendonlydir"
+
+
+@pytest.mark.sampled("cluster-stopped-yes", "standalone-running-yes", "sentinel-stopped-yes")
+@pytest.mark.parametrize("appendonly", ["yes", "no"])
+@pytest.mark.parametrize("replica", ["running", "stopped"])
+@every_mode
+def test_a_replica_replaces_a_primary_without_its_directory(processes, replica, appendonly):
+    rig = processes
+    create_with_keys(rig, "--set", f"appendonly={appendonly}")
+    rig.ok("stop", *(("--node", 0) if replica == "running" else ()))
+    shutil.rmtree(rig.folder / rig.node(0))
+    assert f"over from {rig.node(0)}" in rig.stderr("start")
+    assert_no_key_is_lost(rig)
+
+
+@pytest.mark.sampled("cluster", "standalone")
+@every_mode
+def test_a_replica_replaces_a_primary_that_crashed_before_its_first_snapshot(processes):
+    create_with_keys(processes, "--set", "appendonly=no")
+    processes.kill(processes.node(0))
+    processes.ok("start")
+    assert_no_key_is_lost(processes)
+
+
+@pytest.mark.sampled("standalone")
+@every_mode
+def test_a_replica_replaces_a_primary_with_an_empty_base_file(processes):
+    rig = processes
+    create_with_keys(rig)
+    rig.ok("stop", "--node", 0)
+    [base] = aof_directory(rig, 0).glob("*.base.rdb")
+    base.write_bytes(b"")
+    rig.ok("start")
+    assert rig.primaries() == [rig.node(1)]
+    assert_no_key_is_lost(rig)
+
+
+@pytest.mark.sampled("docker-cluster-0", "process-sentinel-0", "process-standalone-1")
+@pytest.mark.parametrize("index", [0, 1])
+@every_mode
+async def test_a_node_with_a_corrupt_manifest_gets_a_full_sync(rig, index):
+    create_with_keys(rig)
+    rig.ok("stop")
+    runtime = runtime_for(ClusterSpec(**rig.spec()), rig.runtime)
+    await runtime.put(rig.name, rig.node(index), {append_only_index({}): b"neither a file nor a number"})
+    rig.ok("start")
+    assert_no_key_is_lost(rig)
+    assert "damaged" not in rig.stderr("restart", "--node", index)
+    assert rig.kept()
+
+
+@pytest.mark.sampled("cluster-kill", "standalone-kill", "sentinel-stop")
+@pytest.mark.parametrize("ending", ["stop", "kill"])
+@every_mode
+def test_the_aof_of_a_running_primary_is_deleted(processes, ending):
+    rig = processes
+    create_with_keys(rig, shards=3)
+    shutil.rmtree(aof_directory(rig, 0))
+    if ending == "stop":
+        rig.ok("stop")
+    else:
+        rig.kill(rig.node(0))
+    rig.ok("start")
+    assert_no_key_is_lost(rig)
+
+
+@pytest.mark.sampled("standalone")
+@every_mode
+def test_start_does_not_replace_a_running_server_whose_directory_was_deleted(processes):
+    rig = processes
+    rig.ok("--nodes", 2, "--replicas", 1)
+    primary, _ = rig.ports()
+    rig.ok("stop", "--node", 1)
+    ask(primary, "SET", "kept", "1")
+    shutil.rmtree(rig.folder / rig.node(0))
+    rig.error(4, "data-loss", "start")
+    assert ask(primary, "EXISTS", "kept")
+
+
+def start_with_corrupt_aof(rig):
+    """Return the command that `start` advises for a single server whose AOF ends with garbage."""
+    rig.ok("--nodes", 1)
+    rig.fill()
+    rig.ok("stop")
+    [file] = aof_directory(rig, 0).glob("*.incr.aof")
+    file.write_bytes(file.read_bytes() + b"garbage\r\n")
+    [advised] = re.findall(r"`(\w+-check-aof .*?)`", rig.fails(5, "start"))
+    return advised
+
+
+@pytest.mark.sampled("standalone")
+@pytest.mark.xfail_for("cluster", reason="if no node of a cluster runs, the doctor advises the `start` that has failed")
+@every_mode
+def test_the_doctor_advises_the_same_repair_as_start(processes):
+    assert start_with_corrupt_aof(processes) in processes("doctor", "--output", "json").stdout
+
+
+@pytest.mark.sampled("standalone-valkey-9.1", "cluster-redis-7.0")
+@pytest.mark.parametrize("version", VERSIONS)
+@every_mode
+def test_the_advised_command_repairs_a_corrupt_aof(tmp_path, version, mode):
+    with opened("process", tmp_path / "state", version, mode) as rig:
+        advised = start_with_corrupt_aof(rig)
+        # A server is its own checker if it runs under that name.
+        server = find_server(version)
+        subprocess.run(shlex.split(advised), executable=server, input=b"y\n", check=True, capture_output=True)
+        rig.ok("start")
+        assert rig.kept()
