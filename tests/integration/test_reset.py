@@ -13,6 +13,7 @@ import redis
 import valkey_bootstrap
 from tests.support.asking import ask
 from tests.support.commands.pace import FAILOVER_TIMEOUT
+from tests.support.commands.real import Command
 from tests.support.commands.rigs import MODES, every_mode, opened
 from tests.support.engine.containers import kinds
 from valkey_bootstrap import Cluster, Status
@@ -67,10 +68,11 @@ def some_replica(cluster: Cluster) -> int:
     return cluster.plan.replicas[1].index
 
 
-def leads(cluster: Cluster, index: int) -> bool:
-    found = call(cluster, index, "ROLE")
-    assert isinstance(found, list)
-    return bool(found[0] == "master")
+def is_primary(cluster: Cluster, index: int) -> bool:
+    try:
+        return call(cluster, index, "ROLE")[0] == "master"
+    except redis.ConnectionError:  # a Sentinel closes all connections when it changes a role
+        return False
 
 
 async def control(cluster: Cluster, index: int, action: Action) -> None:
@@ -139,7 +141,7 @@ async def test_a_failover_is_taken_back(cluster: Cluster) -> None:
     for index in (3, 4, 5):
         call(cluster, index, "CLUSTER", "FAILOVER", "TAKEOVER")
     with anyio.fail_after(60):
-        while not all(leads(cluster, index) for index in (3, 4, 5)):
+        while not all(is_primary(cluster, index) for index in (3, 4, 5)):
             await anyio.sleep(0.02)
     await cluster.wait()
     await cluster.reset()
@@ -165,15 +167,17 @@ async def test_servers_are_revived(cluster: Cluster, action: Action) -> None:
 
 
 @pytest.mark.sampled("process-valkey-9.1")
-@only_clusters
 async def test_a_primary_that_was_replaced_leads_again(cluster: Cluster) -> None:
-    for index in range(6):
-        call(cluster, index, "CONFIG", "SET", "cluster-node-timeout", FAILOVER_TIMEOUT)
+    mode = cluster.plan.spec.mode
+    if mode == "cluster":
+        for index in range(6):
+            call(cluster, index, "CONFIG", "SET", "cluster-node-timeout", FAILOVER_TIMEOUT)
     await control(cluster, 0, "kill")
-    assert cluster.plan is not None
-    heir = next(node.index for node in cluster.plan.nodes if node.primary == cluster.nodes[0].name)
+    replicas = [node.index for node in cluster.plan.replicas if node.primary == cluster.nodes[0].name]
+    if mode == "standalone":
+        call(cluster, replicas[0], "REPLICAOF", "NO", "ONE")
     with anyio.fail_after(60):
-        while not leads(cluster, heir):
+        while not any(is_primary(cluster, index) for index in replicas):
             await anyio.sleep(0.05)
     await cluster.reset()
     await assert_pristine(cluster)
@@ -386,3 +390,19 @@ def test_the_command_checks_the_seed_before_it_deletes_the_keys_of_stopped_serve
     seed.write_text("SET seed 1\n")
     processes.ok("reset", processes.name, "--from", seed)
     assert processes.ask(processes.node(0), "DBSIZE") == 1
+
+
+@pytest.mark.sampled("sentinel-healthy")
+@pytest.mark.parametrize("replica", ["healthy", "hanging"])
+@every_mode
+def test_the_command_kills_no_server_if_the_password_is_wrong(processes, tmp_path, replica):
+    rig = processes
+    password = tmp_path / "password"
+    password.write_text(PASSWORD)
+    rig.ok("--nodes", 2, "--replicas", 1, "--password-file", password)
+    servers = rig.running()
+    if replica == "hanging":
+        ask(rig.ports()[1], "CLIENT", "PAUSE", 600_000, "ALL", password=PASSWORD)
+    wrong = Command(rig.command.root, {"VALKEY_BOOTSTRAP_PASSWORD": "wrong"})
+    assert "(login-differs)" in wrong.fails(4, "reset", rig.name)
+    assert rig.running() == servers

@@ -17,6 +17,7 @@ from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.forming.formation import Deadline, Formation
 from valkey_bootstrap.operations.forming.plans import plan_again, plan_with, prepared
+from valkey_bootstrap.operations.security.protection import load_secrets
 from valkey_bootstrap.operations.servers.long_waits import finish_anyway
 from valkey_bootstrap.operations.servers.stopping import delete_nodes
 from valkey_bootstrap.operations.servers.taken_ports import find_taken_host_ports
@@ -254,8 +255,10 @@ async def _repair(formation: Formation, cluster: Managed, servers: Mapping[str, 
     """Make all servers work, give them their planned roles, and return the views of the last poll."""
     steering = steering_of(cluster)
     runtime = cluster.runtime
-    # This comes first, since `start` would wait for a blocked server at each of its polls.
-    running = [name for name, server in servers.items() if server.state == "running"]
+    running = {name for name, server in servers.items() if server.state == "running"}
+    # This refuses a wrong password, with which healthy servers would seem to hang.
+    await load_secrets(formation.plan, cluster, formation.clients.only(cluster.running_servers), starting=())
+    # `start` would wait for a blocked server at each of its polls.
     views = await _unblock(formation.clients.only(running), cluster)
     started = await steering.start(formation, runtime, disposable=True)
     frozen = [name for name, server in servers.items() if server.state == "paused"]
