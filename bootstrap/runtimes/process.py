@@ -144,9 +144,10 @@ class ProcessRuntime:
         try:
             return find_server(self._given_server)
         except RuntimeUnavailable as error:
-            upgrade = f"`valkey-bootstrap upgrade {record.name} --server PATH`"
             error.message = f'the server of "{record.name}" is gone: {record.server} was at {record.server_path}'
-            error.hint = f"put it back, or name another one: {upgrade}"
+            error.hint = "put it back, or install another one on the PATH"
+            if record.discovery.has_slots:
+                error.hint = f"put it back, or name another one: `valkey-bootstrap upgrade {record.name} --server PATH`"
             raise
 
     @_in_a_thread

@@ -86,6 +86,7 @@ def test_an_older_program_is_refused_and_another_one_can_be_named(processes, pro
     rig.ok("stop")
     told = rig.error(4, "older-server", "start")
     assert ("damaged" in told, rig.running()) == (False, {})
+    assert (" upgrade " in told) == (rig.mode == "cluster")
     start_with_newer_binary(rig, program)
     assert rig.kept()
 

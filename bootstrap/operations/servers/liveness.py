@@ -107,6 +107,9 @@ def _death_hint(cause: str, plan: Plan, *, fresh: bool) -> str:
         module_place = "on this machine"
         server_flag = "--server"
         free_space = "free some disk space; or choose another folder with --state-root"
+    use_writer = f"put the server that wrote them back as {plan.server.path}"
+    if plan.spec.mode == "cluster":
+        use_writer = f"name the server that wrote them: `valkey-bootstrap upgrade {plan.name} {server_flag} ...`"
     hints = {
         "no-tls": use_tls,
         "module": f"give --module the path of an executable file {module_place} that was built for this server",
@@ -114,8 +117,7 @@ def _death_hint(cause: str, plan: Plan, *, fresh: bool) -> str:
         "disk-full": free_space,
         "nodes-conf-unsaved": free_space,
         "acl-file": "correct the file of --acl-file: each line is `user NAME` with its rules",
-        "foreign-files": f"name the server that wrote them: `valkey-bootstrap upgrade {plan.name} {server_flag} ...`; "
-        "it needs the same modules",
+        "foreign-files": f"{use_writer}; it needs the same modules",
         "died": "the log above says why",
     }
     return hints.get(cause, "")

@@ -202,7 +202,11 @@ def unreadable_error(program: ServerInfo, unreadable: Mapping[str, str], record:
     flag, placeholder = ("--server", "PATH") if record.network is None else ("--image", "IMAGE")
     upgrade = f"valkey-bootstrap upgrade {record.name} {flag}"
     hint = f"name a server that can: `{upgrade} {placeholder}`"
-    if writer.path != record.server_path:
+    if not record.discovery.has_slots:
+        # Only clusters can be upgraded.
+        needed = "a server that can" if writer.is_same(program) else writer
+        hint = f"put {needed} back as {record.server_path}"
+    elif writer.path != record.server_path:
         hint = f"go on with the server that wrote it: `{upgrade} {shlex.quote(writer.path)}`"
     elif not writer.is_same(program):
         hint = f"put {writer} back as {writer.path}; or {hint}"
