@@ -27,7 +27,7 @@ from tests.support.waiting import until
 pytestmark = pytest.mark.servers
 
 SECRET = 'horse "battery" \\staple# ürsel'
-SIX = ("--nodes", 6, "--replicas", 1)
+SIX = ("--nodes", 6)
 TWO = ("--nodes", 2)
 FOUR = ("--nodes", 4)
 
@@ -158,12 +158,22 @@ def acl_file(folder: Path, *users: str) -> Path:
     return path
 
 
-@pytest.mark.sampled("valkey-9.1")
+@pytest.mark.sampled("cluster-valkey-9.1")
 @pytest.mark.parametrize("version", VERSIONS)
-def test_a_user_with_a_name(command: Command, version: str) -> None:
+@every_mode
+def test_a_user_with_a_name(command: Command, version: str, mode: str) -> None:
     command.ok(
-        *SIX, "--user", "app", "--generate-password", "--base-port", "auto", "--server", find_server(version)
-    )  # fmt: skip
+        "--mode",
+        mode,
+        *SIX,
+        "--user",
+        "app",
+        "--generate-password",
+        "--base-port",
+        "auto",
+        "--server",
+        find_server(version),
+    )
     document = command.json("status")
     secret = Path(document["login"]["password_file"]).read_text()
     assert document["login"]["user"] == "app"
@@ -171,19 +181,23 @@ def test_a_user_with_a_name(command: Command, version: str) -> None:
     first = port_of(document["nodes"][0])
     assert "required" in refusal(first)
     assert refusal(first, password=secret).startswith("invalid username-password")
-    argv = keys_through("ioredis", ("127.0.0.1", first), "app", KEYS)
-    assert printed_by(argv, KEYS_PASSWORD=secret, KEYS_USER="app") == f"{KEYS}\n"
+    with redis.Redis(port=first, username="app", password=secret) as client:
+        assert client.ping()
+    if mode == "cluster":
+        argv = keys_through("ioredis", ("127.0.0.1", first), "app", KEYS)
+        assert printed_by(argv, KEYS_PASSWORD=secret, KEYS_USER="app") == f"{KEYS}\n"
     assert command.json("doctor")["findings"] == []
     assert "with --user app, not web" in command.fails(4, *SIX, "--user", "web", "--generate-password")
 
 
-@pytest.mark.sampled("valkey-9.1")
+@pytest.mark.sampled("cluster-valkey-9.1")
 @pytest.mark.parametrize("version", VERSIONS)
-def test_an_acl_file(command: Command, tmp_path: Path, version: str) -> None:
+@every_mode
+def test_an_acl_file_with_saved_changes(command: Command, tmp_path: Path, version: str, mode: str) -> None:
     flags = ("--user", "ops", "--acl-file", acl_file(tmp_path, "ops", "app"), "--server", find_server(version))
     own = Command(command.root, {"VALKEY_BOOTSTRAP_PASSWORD": "ops-secret"})
-    own.ok(*SIX, *flags, "--base-port", "auto")
-    nodes = command.json("status")["nodes"]
+    own.ok("--mode", mode, *SIX, *flags, "--base-port", "auto")
+    nodes = [node for node in command.json("status")["nodes"] if node["role"] != "sentinel"]
     for node in nodes:
         with redis.Redis(port=port_of(node), username="ops", password="ops-secret", decode_responses=True) as client:
             assert sorted(client.acl_users()) == ["app", "default", "ops"]
