@@ -219,8 +219,9 @@ class Runtime(Protocol):
     async def are_running(self, name: str, nodes: Collection[str]) -> Mapping[str, bool | None]:
         """Return for each of these nodes whether its server runs, and so holds its port.
 
-        Unlike `Record.running`, this includes servers that cannot be controlled from here: a process in another PID
-        namespace, or a renamed container. It is None for a local process without evidence, such as a deleted directory.
+        Unlike `Record.running`, this includes servers that cannot be controlled from here: a process that was started
+        manually or in another PID namespace, or a renamed container. It is None for a local process without evidence,
+        such as a deleted directory.
         """
 
     async def port_holders(self, ports: Collection[int]) -> Mapping[int, str]:

@@ -165,6 +165,28 @@ def running(folders: Sequence[Path]) -> dict[Path, int]:
     return found
 
 
+def started_manually(directories: Sequence[Path]) -> set[Path]:
+    """Return the node directories in which a user has started a server with the node's configuration file.
+
+    Such a server works in the directory, and listens at a port, unlike a shell or a child that saves data.
+    """
+    if not directories:
+        return set()
+    import psutil
+
+    by_path = {str(directory.resolve()): directory for directory in directories}
+    started = set()
+    for process in psutil.process_iter():
+        with suppress(psutil.Error, OSError):
+            directory = by_path.get(process.cwd())
+            if directory is None:
+                continue
+            connections = getattr(process, "net_connections" if psutil.version_info >= (6,) else "connections")
+            if any(connection.status == psutil.CONN_LISTEN for connection in connections("tcp")):
+                started.add(directory)
+    return started
+
+
 def _folder_of(process: psutil.Process) -> Path | None:
     """Return the node's folder that a process would have if it were a server. Return None for a zombie.
 

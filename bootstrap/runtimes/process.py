@@ -161,7 +161,8 @@ class ProcessRuntime:
     @_in_a_thread
     def are_running(self, name: str, nodes: Collection[str]) -> Mapping[str, bool | None]:
         directories = [self._folder(name) / node for node in nodes]
-        visible = daemons.running(directories)
+        visible = set(daemons.running(directories))
+        visible |= daemons.started_manually([each for each in directories if each not in visible])
         return {each.name: each in visible or daemons.has_locked_log(each) for each in directories}
 
     @_in_a_thread

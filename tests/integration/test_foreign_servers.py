@@ -8,10 +8,11 @@ import anyio
 import pytest
 
 from tests.support.asking import ask, setting
+from tests.support.commands.rigs import every_mode
 from tests.support.external_servers import Server
 from tests.support.needs import find_server
 from tests.support.network.free_ports import free_block
-from tests.support.waiting import await_end
+from tests.support.waiting import await_end, until
 from valkey_bootstrap import blocking
 from valkey_bootstrap.errors import PortTaken
 
@@ -194,3 +195,29 @@ def test_a_command_in_another_pid_namespace_tells_the_servers_apart(processes, f
     processes.ok("stop")
     foreign_at(port)
     assert set_key_from_namespace().returncode == 5
+
+
+@pytest.mark.sampled("standalone")
+@every_mode
+def test_a_server_that_was_started_manually_from_a_nodes_directory_is_that_node(processes):
+    processes.ok("--nodes", 1)
+    [port] = processes.ports()
+    processes.fill()
+    processes.ok("stop", "--node", 0)
+    directory = processes.folder / processes.node(0)
+    argv = [find_server("valkey-9.1"), directory / "valkey.conf"]
+    with subprocess.Popen(argv, stdout=subprocess.DEVNULL) as server:
+        try:
+            until(lambda: processes.nodes()[0]["health"] == "ok")
+            assert str(ask(port, "DBSIZE")) in processes.ok("call", "DBSIZE")
+        finally:
+            server.kill()
+
+
+def test_a_shell_in_a_nodes_directory_does_not_vouch_for_another_server(processes, foreign_at):
+    processes.ok("--mode", "standalone")
+    [port] = processes.ports()
+    processes.ok("stop")
+    foreign = foreign_at(port)
+    with subprocess.Popen(["/bin/sh"], cwd=processes.folder / processes.node(0), stdin=subprocess.PIPE):
+        assert holder(foreign) in processes.ok("status")
