@@ -32,7 +32,7 @@ def evicted(told):
     return int(re.search(r"evicted (\d+) keys", told)[1])
 
 
-@pytest.mark.sampled("cluster", "standalone")
+@pytest.mark.sampled("cluster")
 @every_mode
 def test_a_cache_may_become_smaller_but_not_empty(processes):
     rig = processes

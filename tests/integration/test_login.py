@@ -60,7 +60,7 @@ def protected(request, tmp_path_factory, password_file):
 
 
 # In CI, test_tls.py has containers with a password.
-@pytest.mark.sampled("process-valkey-9.1")
+@pytest.mark.sampled("process-valkey-9.1-cluster", "process-valkey-9.1-sentinel")
 def test_clients_without_the_password_are_refused(protected) -> None:
     for port in protected.ports():
         assert "required" in refusal(port)
@@ -68,7 +68,7 @@ def test_clients_without_the_password_are_refused(protected) -> None:
         assert ask(port, "PING", password=SECRET)
 
 
-@pytest.mark.sampled("process-valkey-9.1")
+@pytest.mark.sampled("process-valkey-9.1-cluster", "process-valkey-9.1-sentinel")
 def test_every_command_uses_the_password(protected, password_file: Path) -> None:
     document = protected.json("status")
     assert document["health"] == "ok"
@@ -96,7 +96,7 @@ def test_external_servers_need_the_password(protected, password_file: Path, tmp_
         other.ok(verb, where, "--password-file", password_file)
 
 
-@pytest.mark.sampled("process-valkey-9.1")
+@pytest.mark.sampled("process-valkey-9.1-cluster", "process-valkey-9.1-sentinel")
 def test_another_password_is_refused(protected, tmp_path: Path) -> None:
     other = Command(protected.command.root, {**protected.command.environment, "VALKEY_BOOTSTRAP_PASSWORD": "battery"})
     assert "(login-differs)" in other.fails(4, *FOUR)
@@ -108,14 +108,14 @@ def test_another_password_is_refused(protected, tmp_path: Path) -> None:
     assert "(login-differs)" in protected.fails(4, *FOUR, "--acl-file", acl_file(tmp_path, "someone"))
 
 
-@pytest.mark.sampled("process-valkey-9.1")
+@pytest.mark.sampled("process-valkey-9.1-cluster", "process-valkey-9.1-sentinel")
 def test_a_server_that_ended_is_started_with_the_password(protected) -> None:
     protected.kill(protected.node(2))
     protected.ok(*FOUR)
     assert protected.json("status")["health"] == "ok"
 
 
-@pytest.mark.sampled("process-valkey-9.1")
+@pytest.mark.sampled("process-valkey-9.1-cluster", "process-valkey-9.1-sentinel")
 @pytest.mark.only("process")
 def test_a_lost_password_can_be_given_again(protected, password_file: Path) -> None:
     kept = Path(protected.json("status")["login"]["password_file"])

@@ -6,7 +6,7 @@ import subprocess
 import pytest
 import redis
 
-from tests.support.commands.rigs import begins
+from tests.support.commands.rigs import begins, port_of
 from tests.support.needs import program, require_root
 from valkey_bootstrap import blocking
 
@@ -28,7 +28,7 @@ def address():
 
 
 def sentinel_is_open(rig, host="127.0.0.1"):
-    with redis.Redis(host, rig.ports()[-1], protocol=2) as client:
+    with redis.Redis(host, port_of(rig.nodes()[-1]), protocol=2) as client:
         try:
             return client.execute_command("SENTINEL", "SET", "mymaster", "quorum", 1) == b"OK"
         except redis.AuthenticationError:

@@ -166,7 +166,7 @@ async def test_servers_are_revived(cluster: Cluster, action: Action) -> None:
     await assert_pristine(cluster)
 
 
-@pytest.mark.sampled("process-valkey-9.1")
+@pytest.mark.sampled("process-valkey-9.1-cluster", "process-valkey-9.1-standalone")
 async def test_a_primary_that_was_replaced_leads_again(cluster: Cluster) -> None:
     mode = cluster.plan.spec.mode
     if mode == "cluster":
@@ -247,14 +247,14 @@ async def test_a_forgotten_node_gets_an_id_that_is_not_banned(cluster: Cluster) 
     assert banned not in identity(await cluster.status())
 
 
-@pytest.mark.sampled("process-valkey-9.1")
+@pytest.mark.sampled("process-valkey-9.1-cluster", "process-valkey-9.1-sentinel")
 async def test_a_server_whose_clients_are_paused_is_revived(cluster: Cluster) -> None:
     call(cluster, 0, "CLIENT", "PAUSE", 600_000, "ALL")
     await cluster.reset()
     await assert_pristine(cluster)
 
 
-@pytest.mark.sampled("process-valkey-9.1")
+@pytest.mark.sampled("process-valkey-9.1-cluster", "process-valkey-9.1-standalone")
 async def test_a_server_whose_script_cannot_be_ended_is_revived(cluster: Cluster) -> None:
     call(cluster, key_owner(cluster), "CONFIG", "SET", "busy-reply-threshold", 100)
     # After its first write, no command ends a script.
@@ -269,7 +269,7 @@ async def test_a_server_whose_script_cannot_be_ended_is_revived(cluster: Cluster
     await assert_pristine(cluster)
 
 
-@pytest.mark.sampled("process-valkey-9.1")
+@pytest.mark.sampled("process-valkey-9.1-cluster")
 async def test_the_client_of_a_script_that_does_not_end_gets_an_error(cluster: Cluster) -> None:
     call(cluster, key_owner(cluster), "CONFIG", "SET", "busy-reply-threshold", 100)
     ended: list[Exception] = []

@@ -127,7 +127,7 @@ def test_a_life_of_a_cluster(tmp_path, server):
 @pytest.mark.parametrize("mode", ["standalone", "sentinel"])
 def test_a_life_of_a_primary_with_a_replica(tmp_path, mode, server):
     with created(server, tmp_path / "state", "--mode", mode, "--replicas", 1) as rig:
-        first, second, *_sentinels = rig.ports()
+        first, second = rig.ports()
         keys = write_all_types(first)
 
         def assert_primary_with_all_keys(port):

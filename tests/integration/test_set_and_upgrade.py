@@ -74,7 +74,7 @@ def test_settings_stay_and_are_taken_back(rig):
     assert rig.kept()
 
 
-@pytest.mark.sampled("cluster", "standalone")
+@pytest.mark.sampled("standalone")
 @every_mode
 def test_keys_outlive_changes_of_the_append_only_file(processes):
     rig = processes
@@ -152,7 +152,7 @@ def test_a_new_password_stands_beside_the_old_one(rig, login, tmp_path):
     assert login != "acl" or accepts(rig, "other", "x") == {True}
 
 
-@pytest.mark.sampled("cluster", "sentinel")
+@pytest.mark.sampled("sentinel")
 @every_mode
 def test_a_first_password_that_only_some_servers_got(processes):
     processes.ok("--nodes", 2, "--replicas", 1)

@@ -230,7 +230,7 @@ def test_a_file_that_does_not_name_default_leaves_it_closed(processes, acl, tmp_
     processes.ok(*flags)
 
 
-@pytest.mark.sampled("cluster", "sentinel")
+@pytest.mark.sampled("cluster")
 @every_mode
 def test_an_open_default_user_causes_warnings(processes, acl):
     flags = ("--user", "ops", "--generate-password", "--acl-file", acl("user default on nopass ~* +get"))
@@ -245,7 +245,7 @@ def test_an_open_default_user_causes_warnings(processes, acl):
     assert processes.json("status")["warnings"] == []
 
 
-@pytest.mark.sampled("cluster", "standalone")
+@pytest.mark.sampled("cluster")
 @every_mode
 def test_lines_of_a_seed_file_reach_replicas(processes, tmp_path):
     seed = tmp_path / "seed.txt"
