@@ -225,14 +225,14 @@ def test_a_failed_test_shows_what_the_servers_logged(suite: Suite) -> None:
         "test_it.py",
         """
         def test_fails(valkey_cluster):
-            valkey_cluster.call("BGREWRITEAOF")
+            valkey_cluster.call("SAVE")
             assert not valkey_cluster.status().healthy, "as it should not be"
 
         def test_nothing_happened(valkey_cluster):
             assert False, "nothing was logged"
 
         def test_mistaken(valkey_cluster):
-            valkey_cluster.call("BGREWRITEAOF")
+            valkey_cluster.call("SAVE")
             valkey_cluster.no_such_method()
 
         def test_without_a_cluster():
