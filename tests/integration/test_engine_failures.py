@@ -125,7 +125,8 @@ def test_a_full_disk(theirs: Containers, own: OwnEngine, left: int) -> None:
     assert "error: Docker has no space left to " in told
     assert "(no-space)" in told
     assert "`docker system df`" in told.partition("hint: ")[2]
-    assert "Nothing is left" in told
+    # An engine that never had a network fails at the first step, so that there is nothing to remove.
+    assert "Nothing is left" in told or "to create the network" in told, told
 
 
 @pytest.mark.thorough

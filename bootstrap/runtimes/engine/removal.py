@@ -101,7 +101,9 @@ def _try_to_remove_network(api: APIClient, network: str) -> bool:
     except APIError as error:
         if "active endpoints" in said_by(error):
             return False
-        raise
+        # With a full disk, the engine may report an error although it has removed the network.
+        if "no space left" not in said_by(error) or api.networks(ids=[network]):
+            raise
     return True
 
 
