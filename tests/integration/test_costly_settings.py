@@ -7,7 +7,7 @@ import pytest
 import redis
 
 from tests.support.asking import ask, setting
-from tests.support.commands.rigs import every_mode, opened, port_of
+from tests.support.commands.rigs import every_mode, opened, primary_ports
 from valkey_bootstrap import blocking
 
 pytestmark = pytest.mark.servers
@@ -25,7 +25,7 @@ def fill_megabytes(rig, keys):
 
 
 def key_count(rig):
-    return sum(ask(port_of(node), "DBSIZE") for node in rig.nodes() if node["role"] == "primary")
+    return sum(ask(port, "DBSIZE") for port in primary_ports(rig.nodes()))
 
 
 def evicted(told):
@@ -185,9 +185,8 @@ def test_fewer_databases_need_an_answer_from_every_running_server(processes):
 @pytest.mark.parametrize("mode", ["standalone", "sentinel"])
 def test_fewer_databases_leave_no_snapshot_on_plain_servers_that_save_nothing(processes):
     """A node of a cluster may have the snapshot of a full sync, so it has to write a new one."""
-    databases = processes.databases_setting
-    processes.ok("--nodes", 1, "--set", f"{databases}=16", "--set", "appendonly=no", "--set", "save=")
-    processes.ok("set", f"{databases}=2")
+    processes.ok("--nodes", 1, "--set", "appendonly=no", "--set", "save=")
+    processes.ok("set", "databases=2")
     assert list(processes.folder.rglob("*.rdb")) == []
 
 

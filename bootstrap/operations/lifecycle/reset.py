@@ -263,7 +263,7 @@ async def _repair(formation: Formation, cluster: Managed, servers: Mapping[str, 
     started = await steering.start(formation, runtime, disposable=True)
     frozen = [name for name, server in servers.items() if server.state == "paused"]
     if started or frozen:
-        # A server that was frozen may be blocked, too.
+        # A server that was frozen may be blocked, too. One that refuses the password counts only once others answer.
         views = await _unblock(formation.clients, cluster)
         if _hanging(views):
             started += await steering.start(formation, runtime, disposable=True)

@@ -14,7 +14,7 @@ from docker.errors import APIError, NotFound
 from valkey_bootstrap.errors import BootstrapError
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.runtimes.engine import labels
-from valkey_bootstrap.runtimes.engine.failures import API_SECONDS, engine_errors, said_by
+from valkey_bootstrap.runtimes.engine.failures import API_SECONDS, engine_errors, no_space, said_by
 from valkey_bootstrap.runtimes.engine.inventory import list_containers
 from valkey_bootstrap.runtimes.engine.sidecar import PROBE
 
@@ -102,7 +102,7 @@ def _try_to_remove_network(api: APIClient, network: str) -> bool:
         if "active endpoints" in said_by(error):
             return False
         # With a full disk, the engine may report an error although it has removed the network.
-        if "no space left" not in said_by(error) or api.networks(ids=[network]):
+        if not no_space(said_by(error)) or api.networks(ids=[network]):
             raise
     return True
 

@@ -150,7 +150,7 @@ class Rig(Commands):
     def client(self):
         if self.mode == "cluster":
             return redis.RedisCluster(host="127.0.0.1", port=self.ports()[0])
-        [port] = [port_of(node) for node in self.nodes() if node["role"] == "primary"]
+        [port] = primary_ports(self.nodes())
         return redis.Redis(host="127.0.0.1", port=port)
 
     def fill(self):
@@ -267,7 +267,7 @@ def assert_knows(known, nodes):
 
 def assert_one_primary(nodes):
     """Check that all replicas and Sentinels name the same primary."""
-    [primary] = [port_of(node) for node in nodes.values() if node["role"] == "primary"]
+    [primary] = primary_ports(nodes.values())
     for node in nodes.values():
         if node["role"] == "replica":
             _, _, port, link, _ = ask(port_of(node), "ROLE")
@@ -279,6 +279,10 @@ def assert_one_primary(nodes):
 
 def port_of(node):
     return int(node["addresses"]["host"].rpartition(":")[2])
+
+
+def primary_ports(nodes):
+    return [port_of(node) for node in nodes if node["role"] == "primary"]
 
 
 def slots(node):
