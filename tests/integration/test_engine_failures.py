@@ -120,13 +120,15 @@ def test_an_engine_that_dies_during_a_pull(theirs: Containers, own: OwnEngine, t
 @pytest.mark.sampled("[0]")
 @pytest.mark.parametrize("left", [0, 16, 40, 80])
 def test_a_full_disk(theirs: Containers, own: OwnEngine, left: int) -> None:
+    # An engine that never had a cluster would fail at the first step, with nothing to remove.
+    theirs.ok(*SOME)
+    theirs.ok("delete")
     own.fill(left)
     told = refused(theirs, 3, *SOME)
     assert "error: Docker has no space left to " in told
     assert "(no-space)" in told
     assert "`docker system df`" in told.partition("hint: ")[2]
-    # An engine that never had a network fails at the first step, so that there is nothing to remove.
-    assert "Nothing is left" in told or "to create the network" in told, told
+    assert "Nothing is left" in told, told
 
 
 @pytest.mark.thorough

@@ -102,8 +102,8 @@ def test_another_password_is_refused(protected, tmp_path: Path) -> None:
     assert "(login-differs)" in other.fails(4, *FOUR)
     done = other("status", "--exit-code")
     assert done.returncode == 7
-    nodes = len(protected.nodes())
-    assert f"{nodes - 4} of {nodes} nodes" in done.stdout
+    sentinels = {"process": 3, "docker": 1}[protected.runtime] if protected.mode == "sentinel" else 0
+    assert f"{sentinels} of {4 + sentinels} nodes" in done.stdout
     assert "refuses the login" in done.stdout
     assert "(login-differs)" in protected.fails(4, *FOUR, "--acl-file", acl_file(tmp_path, "someone"))
 
@@ -124,7 +124,8 @@ def test_a_lost_password_can_be_given_again(protected, password_file: Path) -> N
     assert protected("status").stdout.count("refuses the login") + protected("status").stdout.count("NOAUTH") > 0
     done = protected("doctor")
     assert done.returncode == 7
-    assert done.stdout.count("(login-refused)") == 1
+    title = "no node accepts the login" if protected.mode == "cluster" else "the servers need a password"
+    assert done.stdout.count(f"{title} (login-refused)") == 1
     assert done.stdout.count("✗") == 1
     protected.ok("status", "--exit-code", "--password-file", password_file)
     protected.ok(*FOUR, "--password-file", password_file)

@@ -41,7 +41,8 @@ def test_a_replica_replaces_a_primary_without_its_directory(processes, replica, 
     create_with_keys(rig, "--set", f"appendonly={appendonly}")
     rig.ok("stop", *(("--node", 0) if replica == "running" else ()))
     shutil.rmtree(rig.folder / rig.node(0))
-    assert f"over from {rig.node(0)}" in rig.stderr("start")
+    verb = "took" if rig.mode == "cluster" else "takes"
+    assert f"{rig.node(1)} {verb} over from {rig.node(0)}" in rig.stderr("start")
     assert_no_key_is_lost(rig)
 
 
@@ -71,7 +72,7 @@ def test_a_replica_replaces_a_primary_with_an_empty_base_file(processes):
 @pytest.mark.parametrize("index", [0, 1])
 @every_mode
 async def test_a_node_with_a_corrupt_manifest_gets_a_full_sync(rig, index):
-    create_with_keys(rig)
+    create_with_keys(rig, shards=3 if rig.runtime == "process" else 1)
     rig.ok("stop")
     runtime = runtime_for(ClusterSpec(**rig.spec()), rig.runtime)
     await runtime.put(rig.name, rig.node(index), {append_only_index({}): b"neither a file nor a number"})
@@ -105,8 +106,11 @@ def test_start_does_not_replace_a_running_server_whose_directory_was_deleted(pro
     rig.ok("stop", "--node", 1)
     ask(primary, "SET", "kept", "1")
     shutil.rmtree(rig.folder / rig.node(0))
-    rig.error(4, "data-loss", "start")
-    assert ask(primary, "EXISTS", "kept")
+    try:
+        rig.error(4, "data-loss", "start")
+        assert ask(primary, "EXISTS", "kept")
+    finally:
+        rig.ok("delete")
 
 
 def start_with_corrupt_aof(rig):

@@ -8,7 +8,7 @@ import pytest
 from tests.support.asking import ask, nodes_known_to
 from tests.support.clients.checker import Checker
 from tests.support.commands.pace import FAILOVER_TIMEOUT
-from tests.support.commands.rigs import every_mode, has_keys, write_keys
+from tests.support.commands.rigs import KEYS, every_mode, has_keys, write_keys
 from tests.support.external_servers import Servers
 from tests.support.waiting import until
 from valkey_bootstrap import blocking
@@ -65,8 +65,12 @@ def test_a_clean_stop_and_start_keeps_the_primary(processes, stopped, appendonly
 def test_a_failover_outlasts_a_stop_and_removed_containers(containers):
     rig = containers
     rig.ok(*PAIR)
-    rig.ok("stop", "--node", 0)
-    rig.ok("failover", rig.node(1))
+    if rig.mode == "cluster":
+        # Without its only primary, a cluster elects no successor.
+        rig.ok("stop", "--node", 0)
+        rig.ok("failover", rig.node(1))
+    else:
+        rig.ok("kill", rig.node(0))
     ask(rig.ports()[1], "SET", "late", "1")
     rig.ok("stop")
     for container in rig.containers():
@@ -106,6 +110,7 @@ def test_restart_keeps_keys_that_are_only_in_memory(processes):
     rig.ok("restart")
     rig.assert_well()
     assert rig.kept()
+    assert [ask(port, "DBSIZE") for port in rig.ports()] == [KEYS, KEYS]
     # Without cluster mode, clients may know only the address of the primary, so it gets its role back.
     assert rig.primaries() == [rig.node(1 if rig.mode == "cluster" else 0)]
 

@@ -37,7 +37,9 @@ def test_a_full_disk_is_named_at_once(small_disk, version, mode):
         rig.fill()
         servers = rig.running()
         fill_up(small_disk)
-        assert "SHUTDOWN NOSAVE" in rig.error(5, "does-not-end", "stop", "--node", 0)
+        # A stop of all nodes ends the Sentinels first, and they stay stopped when it fails.
+        nodes = ("--node", 0) if mode == "sentinel" else ()
+        assert "SHUTDOWN NOSAVE" in rig.error(5, "does-not-end", "stop", *nodes)
         assert "the disk is full" in rig.error(5, "cannot-save", "restart")
         assert "free some space" in rig.error(3, "state-root", "set", "appendonly=no")
         assert (rig.running(), setting(rig.ports()[0], "appendonly")) == (servers, "yes")

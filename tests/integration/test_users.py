@@ -44,6 +44,11 @@ def logins(rig, user=None):
     return count
 
 
+def running_servers(rig):
+    """Return the process ids without those of Sentinels, which restart to read their credentials from a file."""
+    return {name: pid for name, pid in rig.running().items() if "sentinel" not in name}
+
+
 def add_by_hand(rig, user, *flags):
     rig.ok("call", *flags, "ACL", "SETUSER", user, "on", f">{user}-secret", "~*", "+@all")
 
@@ -59,11 +64,10 @@ def run_advice(rig, text, containing):
 @every_mode
 def test_users_that_are_set_later_persist(rig, acl):
     rig.ok(*PAIR, "--generate-password")
-    # Sentinels may restart, since they read their credentials from a file.
-    servers = {name: pid for name, pid in rig.running().items() if "sentinel" not in name}
+    servers = running_servers(rig)
     rig.ok("set", "--acl-file", acl("# Comment", APP, "user intern on >intern-secret +ping"))
     assert (logins(rig, "app"), logins(rig, "intern"), logins(rig)) == (2, 2, 0)
-    assert servers.items() <= rig.running().items()
+    assert running_servers(rig) == servers
     assert "secret" not in rig.ok("set") + rig.ok("set", "-o", "json")
 
     # The servers do not name the file before their next start.
@@ -74,7 +78,7 @@ def test_users_that_are_set_later_persist(rig, acl):
     rig.ok("start")
     assert "by hand" not in rig.stderr("restart")
     rig.start_empty_replica()
-    assert (logins(rig, "app"), logins(rig, "intern"), logins(rig)) == (len(rig.ports()), 0, 0)
+    assert (logins(rig, "app"), logins(rig, "intern"), logins(rig)) == (3 if rig.mode == "cluster" else 2, 0, 0)
     rig.ok("create", "--acl-file", acl(APP))
     assert "set" in rig.error(4, "login-differs", "create", "--acl-file", acl("user other on"))
 
@@ -178,7 +182,7 @@ def test_changes_by_hand_are_named_and_can_be_kept(rig):
     add_by_hand(rig, "reports")
     if rig.mode == "cluster":
         rig.ok("add-node")
-    servers = len(rig.ports())
+    servers = 3 if rig.mode == "cluster" else 2
     assert (logins(rig, "billing"), logins(rig, "reports")) == (0, servers)
     assert "warning" not in rig.stderr("set", "--keep-users")
     assert "by hand" not in rig.stderr("stop")
