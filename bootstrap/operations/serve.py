@@ -12,18 +12,17 @@ import anyio
 from valkey_bootstrap.concurrency import to_the_end
 from valkey_bootstrap.errors import Conflict, NodeFailed, NotConverged
 from valkey_bootstrap.events import Observer, Reporter
+from valkey_bootstrap.operations.context import Deadline, ManagedContext, OperationContext, begin_operation
 from valkey_bootstrap.operations.forming.created import Created
-from valkey_bootstrap.operations.forming.formation import Deadline, Formation
-from valkey_bootstrap.operations.forming.plans import plan_with, prepared, refuse_differences
 from valkey_bootstrap.operations.lifecycle.create import CreateOptions, create
 from valkey_bootstrap.operations.lifecycle.start import start
 from valkey_bootstrap.operations.maintain.costly_settings import NewSettings, weigh
+from valkey_bootstrap.operations.plans import plan_with, prepared, refuse_differences
 from valkey_bootstrap.operations.security.protection import open_deployment, with_stored_login
 from valkey_bootstrap.operations.servers.unsaved_users import warn_of_lost_users
 from valkey_bootstrap.operations.state.cluster_state import read_state
-from valkey_bootstrap.operations.state.frame import Change, changing
 from valkey_bootstrap.operations.state.table import Condition, Intent
-from valkey_bootstrap.operations.steering import steering_of
+from valkey_bootstrap.operations.steering import start_if_stopped, steering_of
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.plan import Node
 from valkey_bootstrap.planning.secret_values import SecretValues
@@ -105,15 +104,15 @@ async def _bring_up(
         if record is None or record.underway is None:
             return await create(spec, access, runtime=runtime, observer=observer, options=options)
         cluster = await open_deployment(record, runtime, access)
-        async with changing(cluster, Intent("serve"), reporter) as change:
-            upgrades_first = Condition.UPGRADING in change.admission.finish_first
+        async with begin_operation(cluster, Intent("serve"), reporter, timeout=options.timeout) as ctx:
+            upgrades_first = Condition.UPGRADING in ctx.admission.finish_first
             if not upgrades_first:
-                await _start_as_recorded(change, options.timeout)
+                await _start_as_recorded(ctx)
         if upgrades_first:
             from valkey_bootstrap.operations.maintain.upgrade import finish_upgrade
 
             # The old server may not be able to read the files of the nodes that have the new one.
-            await finish_upgrade(change.cluster, reporter, timeout=options.timeout)
+            await finish_upgrade(ctx.cluster, reporter, timeout=options.timeout)
             return await start(cluster, observer, timeout=options.timeout)
     except (NodeFailed, NotConverged) as error:
         # With the servers that run, users can find out what is wrong, and repair it. Some may only need more time to
@@ -188,19 +187,19 @@ async def _weigh_settings(cluster: Managed, new: ClusterSpec, reporter: Reporter
     unset = [key for key in cluster.spec.settings if usual_name(key) not in new_values]
     if given or unset:
         refuse_unwritable(given)
-        await weigh(cluster, NewSettings(given, unset, new.modules, as_flags), reporter, timeout=timeout)
+        ctx = OperationContext(cluster, reporter, Deadline.after(timeout))
+        async with ctx.connected():
+            await weigh(ctx, NewSettings(given, unset, new.modules, as_flags))
     for cost in costs_of_start(new, kept):
         reporter.warn(cost.with_advice(as_flags))
 
 
-async def _start_as_recorded(change: Change[Managed], timeout: float) -> None:
+async def _start_as_recorded(ctx: ManagedContext) -> None:
     """Start the servers of a cluster whose last change was interrupted. The command that finishes it needs them."""
-    cluster = change.cluster
+    cluster = ctx.cluster
     plan = await prepared(await plan_with(cluster), cluster.runtime)
-    await change.finish_other_work()
-    async with cluster.clients() as clients:
-        formation = Formation.of(cluster, plan, clients, change.reporter, Deadline.after(timeout))
-        await steering_of(cluster).start(formation, cluster.runtime)
+    await ctx.finish_other_work()
+    await start_if_stopped(ctx.with_plan(plan).for_step())
 
 
 async def _as_it_is(name: str, runtime: Runtime, access: Access, reporter: Reporter) -> Created:

@@ -77,15 +77,6 @@ class Clients:
         found._locks = self._locks
         return found
 
-    def preferring(self, others: Clients) -> Clients:
-        """Return clients for the same nodes, which share the connections of `others` where these have one."""
-        shared = [name for name in self.names if name in others.names]
-        found = Clients(
-            {**self._clients, **{name: others._clients[name] for name in shared}}, self.addresses, self._poller
-        )
-        found._locks = self._locks | {name: others._locks[name] for name in shared}
-        return found
-
     async def poll(self) -> Views:
         """Poll all nodes: ask each one for its state. A node that cannot be asked is `Silent` in the result."""
         return await self._poll(self.names)

@@ -113,6 +113,11 @@ class Deployment(LoginFields):
         return tuple(node.name for node in self.nodes)
 
     @property
+    def running_nodes(self) -> frozenset[str]:
+        """The nodes that ran when the record was read. External servers all count as running."""
+        return frozenset(self.names)
+
+    @property
     def discovery(self) -> Discovery:
         """The mode of the servers, and how clients find them."""
         return Discovery()
@@ -198,6 +203,10 @@ class Managed(Deployment):
     @property
     def discovery(self) -> Discovery:
         return self.record.discovery
+
+    @property
+    def running_nodes(self) -> frozenset[str]:
+        return self.record.running
 
     @property
     def running_servers(self) -> frozenset[str]:

@@ -8,7 +8,6 @@ import re
 import shlex
 import signal
 from collections.abc import Callable
-from dataclasses import replace
 from pathlib import Path
 from subprocess import CompletedProcess
 from typing import Any
@@ -18,7 +17,8 @@ import pytest
 
 from tests.support.commands.in_memory import Memory
 from valkey_bootstrap.errors import PortTaken
-from valkey_bootstrap.operations.forming.formation import Deadline, form_and_prove
+from valkey_bootstrap.operations.context import Deadline
+from valkey_bootstrap.operations.forming.formation import form_and_prove
 from valkey_bootstrap.planning.plan import Facts, Plan, PlannedNode
 from valkey_bootstrap.planning.ports import ENDED, taken_error
 from valkey_bootstrap.testing import FakeRuntime
@@ -280,10 +280,12 @@ def test_a_timeout_says_what_the_nodes_report(command: Memory, monkeypatch: pyte
 
 def test_a_creation_that_ran_out_of_time_asks_for_more(command: Memory, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("valkey_bootstrap.operations.observe.timeout_causes.SETTLE_SECONDS", 0)
-    monkeypatch.setattr(
-        "valkey_bootstrap.operations.steering.cluster.form_and_prove",
-        lambda formation: form_and_prove(replace(formation, deadline=Deadline(at=0, seconds=2))),
-    )
+
+    async def form_too_late(ctx):
+        ctx.deadline = Deadline(at=0, seconds=2)
+        return await form_and_prove(ctx)
+
+    monkeypatch.setattr("valkey_bootstrap.operations.steering.cluster.form_and_prove", form_too_late)
     told = command.fails(6, "--nodes", 6)
     assert "was not ready after 2 s: 0/6 nodes know all 6" in told
     assert "hint: allow more time with --timeout" in told

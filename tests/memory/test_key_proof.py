@@ -6,6 +6,7 @@ import pytest
 
 from valkey_bootstrap.operations.maintain.restart import RollingRestart
 from valkey_bootstrap.operations.state import table
+from valkey_bootstrap.operations.steering import converge
 from valkey_bootstrap.testing.answers import USED_MEMORY
 
 SIX = ("--nodes", 6, "--replicas", 1)
@@ -14,16 +15,15 @@ CACHE = ("--set", "maxmemory-policy=allkeys-lru")
 
 def during_the_restart(monkeypatch, action):
     """Do something once, after the command has begun and before the first server stops."""
-    settle = RollingRestart.settle
     left = [action]
 
-    async def settle_and_act(self, tell):
-        views = await settle(self, tell)
+    async def converge_and_act(*args, **more):
+        views = await converge(*args, **more)
         if left:
             left.pop()()
         return views
 
-    monkeypatch.setattr(RollingRestart, "settle", settle_and_act)
+    monkeypatch.setattr("valkey_bootstrap.operations.maintain.restart.converge", converge_and_act)
 
 
 def test_a_shard_that_has_become_empty_is_an_error(command, monkeypatch):

@@ -11,11 +11,13 @@ import anyio
 from valkey_bootstrap.concurrency import run_per_node, running_loop
 from valkey_bootstrap.errors import NodeFailed, SpecError
 from valkey_bootstrap.events import FLOOR, Observer, Reporter
+from valkey_bootstrap.operations.context import Deadline, OperationContext
 from valkey_bootstrap.operations.forming.created import Created, announce_plan
-from valkey_bootstrap.operations.forming.formation import Deadline, Formation, form_and_prove, refusal, until_loaded
+from valkey_bootstrap.operations.forming.formation import form_and_prove, refusal, until_loaded
 from valkey_bootstrap.operations.forming.forwarded_ports import without_forwarded
 from valkey_bootstrap.operations.forming.newcomers import copy_users
 from valkey_bootstrap.operations.lookup.server_addresses import ServerAddress
+from valkey_bootstrap.operations.observe.polling import poll_until
 from valkey_bootstrap.operations.security.open_nodes import warn_if_open
 from valkey_bootstrap.planning.addressing import NodeAddresses, external_addresses
 from valkey_bootstrap.planning.build import plan_members
@@ -25,11 +27,11 @@ from valkey_bootstrap.planning.site import ASSUMED_SERVER, ServerInfo
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.clients import Clients, open_clients
-from valkey_bootstrap.reconcile.deployment import Access, deployment_of_others
+from valkey_bootstrap.reconcile.deployment import Access, Deployment, deployment_of_others
 from valkey_bootstrap.reconcile.rules.admission import Fault, admit
 from valkey_bootstrap.reconcile.rules.shards import with_present_slots
 from valkey_bootstrap.reconcile.rules.views import LATE, NodeView, Silent, Views, answering_nodes
-from valkey_bootstrap.runtimes.dialling import LocalVantage, resolve
+from valkey_bootstrap.runtimes.dialling import resolve
 
 _APPEAR_POLL_SECONDS = 0.25
 _HANDSHAKE_SECONDS = 2.0
@@ -80,11 +82,10 @@ async def form(
                 reporter.emit("note.made", message=assumption)
         if by_shards and exists:
             await copy_users(clients, reporter, managed=False)
-        formation = Formation(
-            plan, clients, access, reporter, deadline, (LocalVantage(),), managed=False, by_shards=by_shards
-        )
-        views, formed = await form_and_prove(formation, _command(targets, plan))
-    nodes = tuple(Node(node.name, node.index, node.host, node.zone, node.addresses) for node in plan.nodes)
+        nodes = tuple(Node(node.name, node.index, node.host, node.zone, node.addresses) for node in plan.nodes)
+        ctx = OperationContext(Deployment(reporter.cluster, None, access, nodes), reporter, deadline).with_plan(plan)
+        ctx.all_clients = clients
+        views, formed = await form_and_prove(ctx, _command(targets, plan), by_shards=by_shards)
     deployment = deployment_of_others(reporter.cluster, access, nodes)
     without_slots = [shard.primary for shard in plan.layout.shards if not shard.slots]
     if without_slots:
@@ -127,7 +128,7 @@ async def _await_servers(clients: Clients, reporter: Reporter, deadline: Deadlin
     total = len(clients.names)
     absent = dict.fromkeys(clients.names, "does not answer")
     with reporter.phase("appear", "Waiting for the servers", "All servers are there", total=total) as phase:
-        with anyio.move_on_after(deadline.at - anyio.current_time()):
+        with anyio.move_on_after(deadline.remaining):
             while True:
                 silent = {name: view for name, view in (await clients.poll()).items() if isinstance(view, Silent)}
                 absent = {name: view.reason for name, view in silent.items() if view.code in ("unreachable", *LATE)}
@@ -150,10 +151,9 @@ async def _survey(
     """Plan the cluster from the replies of the servers. Also return whether any already belongs to a cluster."""
     names = {str(target.address): target for target in targets}
     ips, unresolved = await _resolve(names)
-    views = await clients.poll_patiently()
-    with anyio.move_on_after(deadline.at - anyio.current_time()):
-        views = await until_loaded(clients, views)
-    views = await _after_handshakes(clients, views)
+    views = await until_loaded(clients, await clients.poll_patiently(), deadline.remaining)
+    # Until its handshake is complete, a server with keys would count as a stranger.
+    views, _ = await poll_until(clients, _open_handshake, _HANDSHAKE_SECONDS, first=views)
     shard_of = _shard_of(targets)
     plan = plan_members(
         _members(targets, ips, views), replicas, _oldest_server(views), name="cluster", shard_of=shard_of
@@ -175,13 +175,9 @@ async def _survey(
     return plan, not all(view.blank for view in answering_nodes(views).values())
 
 
-async def _after_handshakes(clients: Clients, views: Views) -> Views:
-    """Give servers a moment that are just meeting. Until then, one with keys would count as a stranger."""
-    with anyio.move_on_after(_HANDSHAKE_SECONDS):
-        while any(peer.handshake for view in answering_nodes(views).values() for peer in view.peers.values()):
-            await anyio.sleep(_APPEAR_POLL_SECONDS)
-            views = await clients.poll_patiently()
-    return views
+def _open_handshake(views: Views) -> str:
+    meeting = any(peer.handshake for view in answering_nodes(views).values() for peer in view.peers.values())
+    return "servers are still meeting" if meeting else ""
 
 
 def _assumptions_about_machines(targets: Sequence[ServerAddress]) -> tuple[str, ...]:

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+import math
 import shlex
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
-from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple
 
 import anyio
@@ -13,13 +13,15 @@ import anyio
 from valkey_bootstrap.concurrency import beside
 from valkey_bootstrap.errors import Conflict, NodeFailed
 from valkey_bootstrap.events import Reporter
+from valkey_bootstrap.operations.context import D, OperationContext
 from valkey_bootstrap.operations.forming.forwarded_ports import without_forwarded
+from valkey_bootstrap.operations.observe.polling import poll_until, still_loading
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.slots import expand, slots_text
 from valkey_bootstrap.planning.spec import DEFAULT_USER
 from valkey_bootstrap.reconcile.clients import TRIES, Clients
-from valkey_bootstrap.reconcile.deployment import Access, Deployment, Managed
-from valkey_bootstrap.reconcile.loop import poll_seconds, run_steps
+from valkey_bootstrap.reconcile.deployment import Deployment, Managed
+from valkey_bootstrap.reconcile.loop import run_steps
 from valkey_bootstrap.reconcile.probe import read_holders, refused_writes
 from valkey_bootstrap.reconcile.proof import Proof, prove
 from valkey_bootstrap.reconcile.rules.admission import Fault, FaultKind, admit
@@ -41,7 +43,7 @@ from valkey_bootstrap.reconcile.tuning import (
     while_forming,
 )
 from valkey_bootstrap.reconcile.users import users_of
-from valkey_bootstrap.runtimes.base import Vantage
+from valkey_bootstrap.runtimes.dialling import LocalVantage
 
 if TYPE_CHECKING:
     from valkey_bootstrap.operations.observe.timeout_causes import Inquiry
@@ -50,105 +52,49 @@ _COUNT_REPLICAS_SECONDS = 1
 """How long a primary may need after its start to count its replicas (`min-replicas-to-write`)."""
 
 
-@dataclass(slots=True)
-class Deadline:
-    """A point in time, and the seconds that were allowed until then, for the error message."""
-
-    at: float
-    seconds: float
-
-    @classmethod
-    def after(cls, seconds: float) -> Deadline:
-        return cls(anyio.current_time() + seconds, seconds)
-
-    def begin_again(self) -> None:
-        """Allow all seconds from now on."""
-        self.at = anyio.current_time() + self.seconds
-
-
-@dataclass(frozen=True, slots=True)
-class Formation:
-    """Everything that is needed to form a cluster: the plan, connections to its servers, and the deadline."""
-
-    plan: Plan  # with its symbols replaced by `fill_symbols`
-    clients: Clients  # to all nodes, by their control addresses
-    access: Access  # for the addresses that the nodes announce
-    reporter: Reporter
-    deadline: Deadline
-    vantages: Sequence[Vantage]  # the places from which addresses are dialled to find the cause of a failure
-    managed: bool  # whether this tool started the servers
-    fresh: bool = False  # whether the cluster is new, so that its servers have never run before
-    by_shards: bool = False  # see `admit`
-    stalls: StallDetector = field(default_factory=StallDetector)
-
-    @classmethod
-    def of(
-        cls,
-        cluster: Managed,
-        plan: Plan,
-        clients: Clients,
-        reporter: Reporter,
-        deadline: Deadline,
-        *,
-        fresh: bool = False,
-    ) -> Formation:
-        """Return the formation of a managed cluster."""
-        vantages = cluster.runtime.vantages(cluster.record)
-        return cls(plan, clients, cluster.access, reporter, deadline, vantages, managed=True, fresh=fresh)
-
-    def inquiry(self) -> Inquiry:
-        # Imported here, because most formations do not need the doctor.
-        from valkey_bootstrap.operations.observe.timeout_causes import Inquiry
-
-        return Inquiry(self.plan, self.clients, self.access.credentials, self.vantages, self.managed)
-
-
-async def form_and_prove(formation: Formation, command: str = "") -> tuple[Views, bool]:
+async def form_and_prove(ctx: OperationContext[D], command: str = "", *, by_shards: bool = False) -> tuple[Views, bool]:
     """Complete a cluster, and prove that it is ready. Return the last views, and whether it had to be formed.
 
     Some settings are changed meanwhile. For external servers, `command` restores them if this one is killed. A complete
-    cluster is only verified, and no key is written to it.
+    cluster is only verified, and no key is written to it. For `by_shards`, see `admit`.
     """
-    async with _deadline(formation):
-        views, formed = await _form(formation, command)
+    async with _deadline(ctx) as stalls:
+        views = await _poll_when_loaded(ctx.clients, ctx.reporter)
+        await _refuse_unfit_servers(ctx, views, by_shards=by_shards)
+        opening = in_use if _serves(views) else while_forming
+        window = await _window(ctx, command, opening)
+        incomplete = ctx.fresh or not _is_complete(ctx.plan, views)
+        if incomplete:
+            views = await _complete_and_prove(ctx, window, views, stalls)
+        else:
+            views = await _verify_complete(ctx, window, stalls)
     if agree(views).of("open"):
-        views = await _finish_moves(formation, views, command)
-    return views, formed
+        views = await _finish_moves(ctx, views, command)
+    return views, incomplete
 
 
-async def _form(formation: Formation, command: str) -> tuple[Views, bool]:
-    """Do what `form_and_prove` does, without its deadline. Slots may still be half moved afterwards."""
-    views = await _poll_when_loaded(formation.clients, formation.reporter)
-    await _refuse_unfit_servers(formation, views)
-    opening = in_use if _serves(views) else while_forming
-    window = await _window(formation, command, opening)
-    if not formation.fresh and _is_complete(formation.plan, views):
-        return await _verify_complete(formation, window), False
-    return await _complete_and_prove(formation, window, views), True
-
-
-async def _refuse_unfit_servers(formation: Formation, views: Views) -> None:
-    plan = formation.plan
-    suspected = admit(plan, views, managed=formation.managed, by_shards=formation.by_shards)
-    faults = await without_forwarded(suspected, plan.nodes, views, formation.access.connect)
+async def _refuse_unfit_servers(ctx: OperationContext[D], views: Views, *, by_shards: bool) -> None:
+    plan = ctx.plan
+    suspected = admit(plan, views, managed=ctx.cluster.runtime is not None, by_shards=by_shards)
+    faults = await without_forwarded(suspected, plan.nodes, views, ctx.cluster.access.connect)
     if faults:
-        raise refusal(faults, plan.name if formation.managed else "")
+        raise refusal(faults, plan.name if ctx.cluster.runtime else "")
 
 
-async def _verify_complete(formation: Formation, window: Window) -> Views:
+async def _verify_complete(ctx: OperationContext[D], window: Window, stalls: StallDetector) -> Views:
     """Prove a cluster that is complete already, without writing a key. Return the last views."""
     # An interrupted command may have left the temporary settings for forming a cluster.
-    await restore(window, formation.clients, formation.reporter)
-    proof = Proof(exact=False, write=False, stalls=formation.stalls)
-    views = await prove(formation.plan, formation.clients, formation.access.connect, formation.reporter, proof)
-    await check_writes(formation, views)
+    await restore(window, ctx.clients, ctx.reporter)
+    proof = Proof(exact=False, write=False, stalls=stalls)
+    views = await prove(ctx.plan, ctx.clients, ctx.cluster.access.connect, ctx.reporter, proof)
+    await check_writes(ctx, views)
     return views
 
 
-async def _complete_and_prove(formation: Formation, window: Window, views: Views) -> Views:
+async def _complete_and_prove(ctx: OperationContext[D], window: Window, views: Views, stalls: StallDetector) -> Views:
     """Give the nodes what they lack, and prove the cluster. Return the last views."""
-    clients = formation.clients
-    reporter = formation.reporter
+    clients = ctx.clients
+    reporter = ctx.reporter
     nodes = answering_nodes(views)
     holders = await read_holders(clients, views)
     has_keys = any(view.keys for view in nodes.values())
@@ -159,39 +105,39 @@ async def _complete_and_prove(formation: Formation, window: Window, views: Views
     # A new cluster must have exactly the planned shards. In an existing one, nodes and slots may have moved.
     # A cluster that holds keys is in use, so the proof does not write to it.
     proof = Proof(
-        exact=formation.fresh or all(view.blank for view in nodes.values()),
+        exact=ctx.fresh or all(view.blank for view in nodes.values()),
         write=not has_keys,
         moving=True,
         holders=holders,
-        stalls=formation.stalls,
+        stalls=stalls,
     )
     async with fast_window(window, clients, reporter) as tempo:
-        views = await prove(formation.plan, clients, formation.access.connect, reporter, proof, tempo)
+        views = await prove(ctx.plan, clients, ctx.cluster.access.connect, reporter, proof, tempo)
     if not proof.write:
-        await check_writes(formation, views)
+        await check_writes(ctx, views)
     return views
 
 
-async def _window(formation: Formation, command: str, opening: Opening) -> Window:
-    if formation.managed:
-        return own_window(formation.plan, opening)
-    return await foreign_window(formation.clients, formation.reporter, command, opening)
+async def _window(ctx: OperationContext[D], command: str, opening: Opening) -> Window:
+    if ctx.cluster.runtime:
+        return own_window(ctx.plan, opening)
+    return await foreign_window(ctx.clients, ctx.reporter, command, opening)
 
 
-async def hide(formation: Formation, node: str) -> None:
+async def hide(ctx: OperationContext[D], node: str) -> None:
     """Hide the state of a new server from clients; see `hide_state`.
 
     A server with an ACL file may have further users, and its own one may lack permissions that `show_state` would give
     it. Its state is not hidden, and it only reports ``ok`` when that is true, two seconds after its start.
     """
-    clients = formation.clients
-    user = formation.plan.spec.user
+    clients = ctx.clients
+    user = ctx.plan.spec.user
     [answer] = await clients.run(node, ("CONFIG", "GET", "aclfile"))
     if answer != ["aclfile", ""]:
         return
     # A server that got its ACL file while it ran does not name it yet.
-    if formation.fresh or await _may_do_everything(node, clients, user or DEFAULT_USER):
-        await run_steps(clients, formation.reporter, hide_state(node, user))
+    if ctx.fresh or await _may_do_everything(node, clients, user or DEFAULT_USER):
+        await run_steps(clients, ctx.reporter, hide_state(node, user))
 
 
 async def _may_do_everything(node: str, clients: Clients, user: str) -> bool:
@@ -199,18 +145,18 @@ async def _may_do_everything(node: str, clients: Clients, user: str) -> bool:
     return rules.permissions == ALL_PERMISSIONS or hides_state(rules)
 
 
-async def _finish_moves(formation: Formation, views: Views, command: str) -> Views:
+async def _finish_moves(ctx: OperationContext[D], views: Views, command: str) -> Views:
     """Finish slot moves that were interrupted. Return the views of the last poll."""
     from valkey_bootstrap.reconcile.move_slots import settle
 
-    clients = formation.clients
-    reporter = formation.reporter
-    cluster = Deployment(formation.plan.name, None, formation.access, formation.plan.nodes)
+    clients = ctx.clients
+    reporter = ctx.reporter
+    cluster = Deployment(ctx.plan.name, None, ctx.cluster.access, ctx.plan.nodes)
     with reporter.phase("settle", "Finishing interrupted moves", "Finished interrupted moves") as phase:
-        window = await _window(formation, command, in_use)
+        window = await _window(ctx, command, in_use)
         async with patient_window(window, clients, reporter, views):
             while agree(views).of("open"):
-                if not await settle(cluster, clients, views, phase, timeout=formation.deadline.seconds):
+                if not await settle(cluster, clients, views, phase, timeout=ctx.timeout):
                     break
                 views = await clients.poll()
     return views
@@ -225,35 +171,33 @@ async def _poll_when_loaded(clients: Clients, reporter: Reporter) -> Views:
     return views
 
 
-async def until_loaded(clients: Clients, views: Views) -> Views:
-    """Poll again and again while some nodes still load their data. `views` are from the last poll."""
-    while only_loading(views):
-        await anyio.sleep(poll_seconds(len(views)))
-        views = await clients.poll_patiently()
-    return views
+async def until_loaded(clients: Clients, views: Views, seconds: float = math.inf) -> Views:
+    """Poll while nodes still load their data, unless others fail to answer. `views` are from the last poll."""
+    last = await poll_until(clients, lambda now: still_loading(now) if only_loading(now) else "", seconds, first=views)
+    return last.views
 
 
-async def check_writes(formation: Formation, views: Views) -> None:
+async def check_writes(ctx: OperationContext[D], views: Views) -> None:
     """Raise `NodeFailed` if primaries refuse writes. Nothing is written, so this also suits a cluster in use."""
     watcher = ""
-    if not formation.managed:
-        watcher = formation.access.credentials.username or ""
+    if ctx.cluster.runtime is None:
+        watcher = ctx.cluster.access.credentials.username or ""
     tries = 1
     while True:
-        refused = await refused_writes(formation.clients, views, watcher)
+        refused = await refused_writes(ctx.clients, views, watcher)
         if not refused:
             return
         if tries == TRIES:
-            raise _writes_refused(formation, refused)
+            raise _writes_refused(ctx, refused)
         await anyio.sleep(_COUNT_REPLICAS_SECONDS)
         tries += 1
 
 
-def _writes_refused(formation: Formation, refused: Mapping[str, str]) -> NodeFailed:
+def _writes_refused(ctx: OperationContext[D], refused: Mapping[str, str]) -> NodeFailed:
     node, reason = next(iter(refused.items()))
-    doctor = ["valkey-bootstrap", "doctor", formation.reporter.cluster]
-    if not formation.managed:
-        doctor += formation.access.credentials.flags
+    doctor = ["valkey-bootstrap", "doctor", ctx.reporter.cluster]
+    if ctx.cluster.runtime is None:
+        doctor += ctx.cluster.access.credentials.flags
     return NodeFailed(
         f"all servers run, but {node} refuses writes: {reason}",
         code="proof-failed",
@@ -276,18 +220,31 @@ def _is_complete(plan: Plan, views: Views) -> bool:
 
 
 @asynccontextmanager
-async def _deadline(formation: Formation) -> AsyncIterator[None]:
+async def _deadline(ctx: OperationContext[D]) -> AsyncIterator[StallDetector]:
     """Raise an error that says what is missing and why: at the deadline, or earlier if waiting cannot help."""
+    stalls = StallDetector()
 
     async def watch() -> None:
-        await formation.stalls.wait_for_stall()
-        raise await formation.inquiry().lasting_cause(formation.stalls)
+        await stalls.wait_for_stall()
+        raise await _inquiry(ctx).lasting_cause(stalls)
 
-    with anyio.move_on_after(formation.deadline.at - anyio.current_time()) as scope:
+    with anyio.move_on_after(ctx.deadline.remaining) as scope:
         async with beside(watch):
-            yield
+            yield stalls
     if scope.cancelled_caught:
-        raise await formation.inquiry().explain_timeout(formation.deadline.seconds, formation.reporter)
+        raise await _inquiry(ctx).explain_timeout(ctx.timeout, ctx.reporter)
+
+
+def _inquiry(ctx: OperationContext[D]) -> Inquiry:
+    # Imported here, because most formations do not need the doctor.
+    from valkey_bootstrap.operations.observe.timeout_causes import Inquiry
+
+    cluster = ctx.cluster
+    if isinstance(cluster, Managed):
+        return Inquiry(
+            ctx.plan, ctx.clients, cluster.credentials, cluster.runtime.vantages(cluster.record), managed=True
+        )
+    return Inquiry(ctx.plan, ctx.clients, cluster.credentials, [LocalVantage()], managed=False)
 
 
 def refusal(faults: Sequence[Fault], cluster: str = "") -> Conflict | NodeFailed:

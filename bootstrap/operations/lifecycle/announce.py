@@ -5,16 +5,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-import anyio
-
 from valkey_bootstrap.errors import NotConverged, UsageError
 from valkey_bootstrap.events import Observer, Reporter
+from valkey_bootstrap.operations.context import ManagedContext, begin_operation
 from valkey_bootstrap.operations.forming.created import Created
-from valkey_bootstrap.operations.forming.formation import Deadline, Formation
-from valkey_bootstrap.operations.forming.plans import prepared
-from valkey_bootstrap.operations.security.protection import certify, load_secrets
+from valkey_bootstrap.operations.observe.polling import poll_until
+from valkey_bootstrap.operations.plans import prepared
+from valkey_bootstrap.operations.security.protection import certify
 from valkey_bootstrap.operations.servers.new_certificates import renew
-from valkey_bootstrap.operations.state.frame import changing
 from valkey_bootstrap.operations.state.table import Intent
 from valkey_bootstrap.planning.addressing import LOOPBACK, Address, local_addresses
 from valkey_bootstrap.planning.build import build_plan
@@ -25,15 +23,13 @@ from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import (
     Deployment,
-    Managed,
     managed,
 )
-from valkey_bootstrap.reconcile.loop import poll_seconds
 from valkey_bootstrap.reconcile.rules.agreement import Agreement, agree
 from valkey_bootstrap.reconcile.rules.commands import config_set
 from valkey_bootstrap.reconcile.rules.views import Views, answering_nodes
 from valkey_bootstrap.reconcile.tuning import fast_window, in_use, own_window
-from valkey_bootstrap.runtimes.base import Record, Runtime
+from valkey_bootstrap.runtimes.base import Record
 
 
 async def announce(
@@ -45,8 +41,8 @@ async def announce(
     when they are started again. `ports` are in the order of the nodes. Without `host`, the present one stays.
     """
     reporter = Reporter(cluster.name, observer)
-    async with changing(managed(cluster), Intent("announce"), reporter) as change, change.cluster.clients() as clients:
-        deployment = change.cluster
+    async with begin_operation(managed(cluster), Intent("announce"), reporter, timeout=timeout) as ctx:
+        deployment = ctx.cluster
         runtime = deployment.runtime
         record = deployment.record
         spec = deployment.spec
@@ -59,15 +55,14 @@ async def announce(
         )
         plan = await prepared(build_plan(spec, site, kept=replace(record.kept, nodes=nodes)), runtime)
         if spec.tls:
-            formation = Formation.of(deployment, plan, clients, reporter, Deadline.after(timeout))
-            await _renew_certificates(formation, record, runtime)
+            await _renew_certificates(ctx.with_plan(plan).for_step())
         # Recorded first: if this command is killed, the next start of a server announces the new address.
         await runtime.amend(plan)
         total = plural(len(ports), "address", "addresses")
         with reporter.phase("announce", f"Announcing {total}", f"Announced {total}", total=len(ports)):
-            views = await _announce(plan, clients, reporter, timeout)
+            views = await _announce(plan, ctx.clients, reporter, timeout)
         made = await deployment.refreshed()
-        state = await change.final_state()
+        state = await ctx.final_state()
     seconds = reporter.elapsed
     return Created(
         made, plan, views, made=False, changed=True, seconds=seconds, timeline=reporter.timeline, state=state
@@ -96,16 +91,15 @@ def _check_ports(record: Record, ports: Sequence[int], server: ServerInfo) -> No
         )
 
 
-async def _renew_certificates(formation: Formation, record: Record, runtime: Runtime) -> None:
+async def _renew_certificates(ctx: ManagedContext) -> None:
     """Make the running servers load certificates that are valid for the new addresses."""
-    plan = formation.plan
-    running = formation.clients.only(record.running)
-    stored = await load_secrets(plan, Managed.of(record, runtime, formation.access), running, starting=())
+    plan = ctx.plan
+    stored = await ctx.load_secrets()
     # `start` renews the certificates of all others.
-    answering = answering_nodes(await formation.clients.poll_patiently())
+    answering = answering_nodes(await ctx.clients.poll_patiently())
     secrets = await certify(stored, [node for node in plan.nodes if node.name in answering])
-    await renew(formation, record, runtime, secrets, stored)
-    await runtime.store_secrets(plan.name, secrets.files)
+    await renew(ctx, secrets, stored)
+    await ctx.cluster.runtime.store_secrets(plan.name, secrets.files)
 
 
 async def _announce(plan: Plan, clients: Clients, reporter: Reporter, timeout: float) -> Views:
@@ -117,18 +111,18 @@ async def _announce(plan: Plan, clients: Clients, reporter: Reporter, timeout: f
         assert node.addresses.announced is not None, "it was just decided for all nodes"
         settings = client_settings(node.addresses.announced, node.port, plan.server, tls=plan.spec.tls)
         commands[node.name] = [config_set(settings)]
-    agreement = Agreement(None, ())
-    with anyio.move_on_after(timeout):
-        async with fast_window(own_window(plan, in_use), running, reporter):
-            await running.run_checked({name: commands[name] for name in running.names})
-            while True:
-                views = await clients.poll()
-                agreement = agree(views, {name: plan.announced[name] for name in running.names})
-                if not agreement.of("address"):
-                    return views
-                await anyio.sleep(poll_seconds(len(plan.nodes)))
+
+    def old_addresses(now: Views) -> Agreement:
+        agreement = agree(now, {name: plan.announced[name] for name in running.names})
+        return Agreement(None, agreement.of("address"))
+
+    async with fast_window(own_window(plan, in_use), running, reporter):
+        await running.run_checked({name: commands[name] for name in running.names})
+        last = await poll_until(clients, lambda now: ", ".join(old_addresses(now).by_node()), timeout)
+    if not last.missing:
+        return last.views
     raise NotConverged(
         f"some nodes still send clients to the old addresses after {timeout:g} s",
-        nodes=Agreement(None, agreement.of("address")).by_node(),
+        nodes=old_addresses(last.views).by_node(),
         hint=f"see what is wrong: `valkey-bootstrap doctor {plan.name}`",
     )

@@ -13,11 +13,12 @@ import anyio.lowlevel
 from valkey_bootstrap.concurrency import to_the_end
 from valkey_bootstrap.errors import Conflict, PortTaken, Taken
 from valkey_bootstrap.events import FLOOR, Observer, Reporter
+from valkey_bootstrap.operations.context import DEFAULT_TIMEOUT, Deadline, ManagedContext, OperationContext
 from valkey_bootstrap.operations.forming.created import Created, announce_plan
-from valkey_bootstrap.operations.forming.formation import Deadline, Formation
-from valkey_bootstrap.operations.forming.plans import plan_here, prepared
 from valkey_bootstrap.operations.lifecycle.delete import delete_claimed, delete_temporary
 from valkey_bootstrap.operations.lifecycle.rollback import Rollback, rollback
+from valkey_bootstrap.operations.observe.liveness import watching
+from valkey_bootstrap.operations.plans import plan_here, prepared
 from valkey_bootstrap.operations.security.open_nodes import warn_if_open
 from valkey_bootstrap.operations.security.protection import (
     Certificates,
@@ -32,16 +33,14 @@ from valkey_bootstrap.operations.security.protection import (
     with_saved_users,
     with_user,
 )
-from valkey_bootstrap.operations.servers.liveness import watching
 from valkey_bootstrap.operations.servers.new_certificates import renew
 from valkey_bootstrap.operations.state.cluster_state import loading_command, loading_subject
-from valkey_bootstrap.operations.state.frame import Change, admit
 from valkey_bootstrap.operations.state.table import Condition, Intent
 from valkey_bootstrap.operations.steering import steering_of
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.secret_values import SecretValues
 from valkey_bootstrap.planning.spec import ClusterSpec, given_ports
-from valkey_bootstrap.reconcile.deployment import Access, Managed, existing_record, record_of
+from valkey_bootstrap.reconcile.deployment import Access, existing_record, record_of
 from valkey_bootstrap.reconcile.rules.views import Views
 from valkey_bootstrap.runtimes import choose_runtime
 from valkey_bootstrap.runtimes.base import Record, Runtime, Secrets
@@ -131,11 +130,12 @@ async def create_claimed(
         reporter.emit("note.made", message=f'replacing the cluster "{spec.name}" of a program that was killed')
         await delete_claimed(runtime, spec.name)
         record = None
-    creation = _Creation(spec, access, runtime, reporter, options)
-    change = await creation.admit(record) if record else None
+    creation = _Creation(spec, access, runtime, reporter, options, Deadline.after(options.timeout))
+    ctx = await creation.admit(record) if record else None
     # The time that this takes depends on the image registry and the connection, so the deadline begins afterwards.
     await runtime.fetch(record, reporter)
-    return await creation.run_on_free_ports(change, Deadline.after(options.timeout))
+    creation.deadline.begin_again()
+    return await creation.run_on_free_ports(ctx)
 
 
 async def plan_creation(
@@ -143,7 +143,9 @@ async def plan_creation(
 ) -> Plan:
     """Return the plan that `create` would follow on this machine, or raise the error that it would raise."""
     if record is not None:
-        await admit(await open_deployment(record, runtime, access), Intent("create"), Reporter(spec.name), dry_run=True)
+        cluster = await open_deployment(record, runtime, access)
+        ctx = OperationContext(cluster, Reporter(spec.name), Deadline.after(DEFAULT_TIMEOUT), dry_run=True)
+        await ctx.admit(Intent("create"))
     values = SecretValues.of((await runtime.stored_secrets(spec.name)).files)
     return await plan_here(values.conceal_spec(spec, record.spec if record else None), runtime, record, given=given)
 
@@ -177,7 +179,7 @@ class _Decided:
 class _Creation:
     """Carries out one call of `create`, while the caller holds the claim on the cluster's name.
 
-    The methods take the `Change` of a cluster that exists, and None for a new one.
+    The methods take the context of a cluster that exists, and None for a new one.
     """
 
     spec: ClusterSpec
@@ -185,23 +187,26 @@ class _Creation:
     runtime: Runtime
     reporter: Reporter
     options: CreateOptions
+    deadline: Deadline
 
-    async def admit(self, record: Record) -> Change[Managed]:
+    async def admit(self, record: Record) -> ManagedContext:
         """Read the state of an existing cluster. Raises `Conflict` if other work has to be finished first."""
         cluster = await open_deployment(record, self.runtime, self.access)
         subject = loading_subject(await self._source_names())
-        return await admit(cluster, Intent(self.options.command, subject), self.reporter)
+        ctx = OperationContext(cluster, self.reporter, self.deadline)
+        await ctx.admit(Intent(self.options.command, subject))
+        return ctx
 
     async def _source_names(self) -> tuple[str, ...]:
         sources = self.options.sources
         return await sources.full_names() if sources else ()
 
-    async def run_on_free_ports(self, change: Change[Managed] | None, deadline: Deadline) -> Created:
+    async def run_on_free_ports(self, ctx: ManagedContext | None) -> Created:
         """Call `run`. If another program takes a planned port or subnet first, call it again with a new plan."""
         busy_ports: dict[int, str] = {}
         for _ in range(PORT_TRIES - 1):
             try:
-                return await self.run(change, deadline, busy_ports)
+                return await self.run(ctx, busy_ports)
             except Taken as error:
                 record = await record_of(self.spec.name, self.runtime)
                 if record is not None:
@@ -209,7 +214,7 @@ class _Creation:
                     # killed command started them a moment ago. The next try finds them running.
                     if not _taken_by_own_servers(error, record):
                         raise
-                    change = await self.admit(record)
+                    ctx = await self.admit(record)
                     continue
                 if isinstance(error, PortTaken):
                     if _user_chose(error.ports, self.spec):
@@ -218,34 +223,32 @@ class _Creation:
                     busy_ports |= error.ports
                 self.reporter.emit("note.made", message=f"{error.message}: taking another one")
         # The error of the last try reaches the user.
-        return await self.run(change, deadline, busy_ports)
+        return await self.run(ctx, busy_ports)
 
-    async def run(self, change: Change[Managed] | None, deadline: Deadline, busy_ports: Mapping[int, str]) -> Created:
+    async def run(self, ctx: ManagedContext | None, busy_ports: Mapping[int, str]) -> Created:
         """Take the steps of a creation. If one fails, a new cluster is removed again."""
-        decided = await self._decide(change, deadline, busy_ports)
+        decided = await self._decide(ctx, busy_ports)
         announce_plan(decided.plan, self.reporter, exists=not decided.new)
         undo = Rollback(made=decided.new, retain=self.options.retain, in_use=self.options.in_use)
         async with rollback(self.runtime, self.spec.name, self.reporter, undo):
             plan = await self._record_cluster(decided)
             secrets = await self._issue_secrets(decided, plan)
-            change = await self._open(change, secrets)
-            await self._record_sources(change, decided)
-            async with change.cluster.clients() as clients:
-                formation = Formation.of(change.cluster, plan, clients, self.reporter, deadline, fresh=decided.fresh)
-                started = await self._start_servers(change, formation, secrets, decided.old_secrets)
+            ctx = await self._open(ctx, plan, secrets)
+            ctx.fresh = decided.fresh
+            await self._record_sources(ctx, decided)
+            async with ctx.connected():
+                started = await self._start_servers(ctx, secrets, decided.old_secrets)
                 async with watching(plan, self.runtime):
-                    views, formed = await steering_of(change.cluster).prove(formation, self.runtime)
-            await self._load_data(change, decided)
+                    views, formed = await steering_of(ctx.cluster).prove(ctx)
+            await self._load_data(ctx, decided)
             changed = started or formed or decided.data is not None
             # The observer may raise here, too. Then the rollback removes the cluster.
-            return await self._report(change, plan, views, new=decided.new, changed=changed)
+            return await self._report(ctx, plan, views, new=decided.new, changed=changed)
 
-    async def _decide(
-        self, change: Change[Managed] | None, deadline: Deadline, busy_ports: Mapping[int, str]
-    ) -> _Decided:
+    async def _decide(self, ctx: ManagedContext | None, busy_ports: Mapping[int, str]) -> _Decided:
         """Make the plan, and check the login, the certificates and the data. Nothing is changed."""
         options = self.options
-        record = change.cluster.record if change else None
+        record = ctx.cluster.record if ctx else None
         fresh = record is None or record.blank
         old_secrets = await self.runtime.stored_secrets(self.spec.name)
         values = SecretValues.of(old_secrets.files)
@@ -258,12 +261,12 @@ class _Creation:
             plan = replace(plan, spec=replace(plan.spec, allow_eviction=True))
         known = replace(old_secrets, files={**old_secrets.files, **values.files})
         secrets = protect(plan.spec, options.login, options.certificates, known, exists=not fresh)
-        if change is not None:
-            secrets = await with_saved_users(secrets, change.cluster)
-        half_loaded = change is not None and change.stored.loading is not None
+        if ctx is not None:
+            secrets = await with_saved_users(secrets, ctx.cluster)
+        half_loaded = ctx is not None and ctx.stored.loading is not None
         data = await self._missing_data(plan, fresh=fresh, half_loaded=half_loaded)
         if data is not None:
-            deadline.begin_again()  # the time for reading the data does not count
+            self.deadline.begin_again()  # the time for reading the data does not count
         return _Decided(plan, record, fresh, old_secrets, secrets, data)
 
     async def _missing_data(self, plan: Plan, *, fresh: bool, half_loaded: bool) -> Data | None:
@@ -316,36 +319,35 @@ class _Creation:
             await self.runtime.store_secrets(plan.name, secrets.files)
         return secrets
 
-    async def _open(self, change: Change[Managed] | None, secrets: Secrets) -> Change[Managed]:
-        """Return the change of the cluster as it is recorded now, with the login of these secrets."""
+    async def _open(self, ctx: ManagedContext | None, plan: Plan, secrets: Secrets) -> ManagedContext:
+        """Return the context of the cluster as it is recorded now, with the login of these secrets."""
         record = await existing_record(self.spec.name, self.runtime)
         cluster = await open_deployment(record, self.runtime, self.access.with_login(credentials_of(secrets)))
-        if change is None:
-            return Change(cluster, self.reporter)
-        return replace(change, cluster=cluster)
+        if ctx is None:
+            return OperationContext(cluster, self.reporter, self.deadline).with_plan(plan)
+        await ctx.switch_to(cluster)
+        return ctx.with_plan(plan)
 
-    async def _record_sources(self, change: Change[Managed], decided: _Decided) -> None:
+    async def _record_sources(self, ctx: ManagedContext, decided: _Decided) -> None:
         """Record the sources before a server starts: after a kill, no command may call the cluster ready."""
         sources = self.options.sources
         if sources is not None and decided.fresh:
-            await change.record(replace(change.stored, loading=await sources.full_names()))
+            await ctx.record(replace(ctx.stored, loading=await sources.full_names()))
 
-    async def _start_servers(
-        self, change: Change[Managed], formation: Formation, secrets: Secrets, old_secrets: Secrets
-    ) -> bool:
+    async def _start_servers(self, ctx: ManagedContext, secrets: Secrets, old_secrets: Secrets) -> bool:
         """Bring the running servers up to date, and start the other ones. Return whether there were any."""
-        plan = formation.plan
-        record = change.cluster.record
-        if not formation.fresh:
-            await use_new_password(plan.spec, secrets, old_secrets, formation.clients.only(record.running))
-            record = await renew(formation, record, self.runtime, secrets, old_secrets)
+        plan = ctx.plan
+        if not ctx.fresh:
+            await use_new_password(plan.spec, secrets, old_secrets, ctx.clients.only(ctx.running))
+            await renew(ctx, secrets, old_secrets)
             # New certificates are stored only after the running servers use them. If this command is killed before
             # that, the next one finds the old certificates and replaces them again.
             await self.runtime.store_secrets(plan.name, secrets.files)
-        await change.finish_other_work()
-        return await steering_of(change.cluster).start_with_secrets(formation, record, self.runtime, secrets) > 0
+        await ctx.finish_other_work()
+        ctx.secrets = secrets
+        return await steering_of(ctx.cluster).start(ctx) > 0
 
-    async def _load_data(self, change: Change[Managed], decided: _Decided) -> None:
+    async def _load_data(self, ctx: ManagedContext, decided: _Decided) -> None:
         if decided.data is None or self.options.sources is None:
             return
         from valkey_bootstrap.operations.transfer.load import LoadOptions, fill
@@ -356,24 +358,24 @@ class _Creation:
             disposable=decided.new and not self.options.retain,
             first_data=True,
         )
-        await fill(change.cluster, decided.data, self.reporter, how)
+        await fill(ctx.cluster, decided.data, self.reporter, how)
         self.options.sources.was_loaded = True
         if decided.fresh:
-            await change.record(replace(change.stored, loading=None))
+            await ctx.record(replace(ctx.stored, loading=None))
         else:
-            await change.note_data_loaded()
+            await ctx.note_data_loaded()
 
-    async def _report(self, change: Change[Managed], plan: Plan, views: Views, *, new: bool, changed: bool) -> Created:
+    async def _report(self, ctx: ManagedContext, plan: Plan, views: Views, *, new: bool, changed: bool) -> Created:
         """Report that the cluster is ready, unless a part of its first data is still missing. Return the result."""
-        await change.prove_keys()
-        unprotected = await warn_if_open(change.cluster, views, self.reporter)
-        state = await change.final_state()
+        await ctx.prove_keys()
+        unprotected = await warn_if_open(ctx.cluster, views, self.reporter)
+        state = await ctx.final_state()
         ready = not state.has(Condition.LOADING)
         seconds = self.reporter.elapsed
         if ready:
             self.reporter.emit("cluster.ready", seconds=round(seconds, 3), created=new, **FLOOR)
         return Created(
-            change.cluster,
+            ctx.cluster,
             plan,
             views,
             made=new,

@@ -8,7 +8,7 @@ import anyio
 
 from valkey_bootstrap.errors import NodeFailed, NotConverged
 from valkey_bootstrap.operations.lookup.find import only, raise_first
-from valkey_bootstrap.operations.state.frame import claim_in_turn
+from valkey_bootstrap.operations.state.locking import claim_in_turn
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.deployment import Deployment, managed
 from valkey_bootstrap.runtimes import Inventory

@@ -15,16 +15,14 @@ from typing import TYPE_CHECKING
 from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.events import Reporter
-from valkey_bootstrap.operations.forming.formation import Deadline, Formation
-from valkey_bootstrap.operations.forming.plans import plan_again, plan_with, prepared
-from valkey_bootstrap.operations.security.protection import load_secrets
-from valkey_bootstrap.operations.servers.long_waits import finish_anyway
+from valkey_bootstrap.operations.context import ManagedContext, begin_operation
+from valkey_bootstrap.operations.plans import plan_again, plan_with, prepared
 from valkey_bootstrap.operations.servers.stopping import delete_nodes
 from valkey_bootstrap.operations.servers.taken_ports import find_taken_host_ports
-from valkey_bootstrap.operations.state.frame import Change, changing
 from valkey_bootstrap.operations.state.preview import Preview, Step
 from valkey_bootstrap.operations.state.table import Intent
-from valkey_bootstrap.operations.steering import steering_of, stop_if_running
+from valkey_bootstrap.operations.steering import start_if_stopped, steering_of
+from valkey_bootstrap.operations.steering.temporary_start import temporarily_started, trial_server
 from valkey_bootstrap.planning.plan import Plan, PlannedNode
 from valkey_bootstrap.planning.ports import taken_error
 from valkey_bootstrap.planning.text import plural
@@ -67,23 +65,22 @@ async def reset(
     with `allow_eviction`, or if the cluster was created with it.
     """
     cluster = managed(deployment, "delete their data")
-    deadline = Deadline.after(timeout)
     intent = Intent("reset" if plan else "reset after attach")
     # A failed test may have left an operation running.
-    async with changing(cluster, intent, reporter, wait_until=deadline.at) as change:
-        await _refuse_taken_ports(change.cluster, plan)
+    async with begin_operation(cluster, intent, reporter, timeout=timeout, wait_for_lock=True) as ctx:
+        await _refuse_taken_ports(ctx.cluster, plan)
         if sources is not None and not sources.was_loaded:
-            await _check_sources(change, sources, timeout)
-            deadline.begin_again()  # the time for reading the data does not count
-            await change.record(replace(change.stored, loading=await sources.full_names()))
-        await change.finish_other_work()
-        cluster, plan = await _restore_nodes(change.cluster, plan, reporter)
-        async with cluster.all_clients() as clients:
-            await _empty_and_repair(cluster, plan, clients, reporter, deadline)
+            await _check_sources(ctx, sources, timeout)
+            ctx.deadline.begin_again()  # the time for reading the data does not count
+            await ctx.record(replace(ctx.stored, loading=await sources.full_names()))
+        await ctx.finish_other_work()
+        cluster, plan = await _restore_nodes(ctx.cluster, plan, reporter)
+        await ctx.switch_to(cluster)
+        await _empty_and_repair(ctx.with_plan(plan))
         if sources is not None:
             await _load(cluster, plan, sources, reporter, timeout, allow_eviction=allow_eviction)
-        if change.stored.loading is not None:
-            await change.record(replace(change.stored, loading=None))
+        if ctx.stored.loading is not None:
+            await ctx.record(replace(ctx.stored, loading=None))
     return cluster
 
 
@@ -95,8 +92,8 @@ async def preview_reset(
     from valkey_bootstrap.operations.transfer.load import LoadOptions, check_commands, loading_steps
 
     own = managed(deployment, "delete their data")
-    async with changing(own, Intent("reset after attach"), reporter, dry_run=True) as change:
-        cluster = change.cluster
+    async with begin_operation(own, Intent("reset after attach"), reporter, dry_run=True) as ctx:
+        cluster = ctx.cluster
         await _refuse_taken_ports(cluster, None)
         steps = await _deleting_steps(cluster)
         if sources is not None:
@@ -130,18 +127,18 @@ async def _deleting_steps(cluster: Managed) -> list[Step]:
     return steps
 
 
-async def _check_sources(change: Change[Managed], sources: Sources, timeout: float) -> None:
+async def _check_sources(ctx: ManagedContext, sources: Sources, timeout: float) -> None:
     """Raise an error for data that the cluster could not take. If no server runs, one is started for that."""
     from valkey_bootstrap.operations.lifecycle.first_data import read_for_plan
     from valkey_bootstrap.operations.transfer.load import LoadOptions, check_commands
 
-    cluster = change.cluster
-    reporter = change.reporter
+    cluster = ctx.cluster
+    reporter = ctx.reporter
     data = await read_for_plan(sources, await plan_with(cluster), cluster.runtime, reporter, timeout)
     check = partial(check_commands, cluster, data, reporter, LoadOptions(timeout))
     if not data.scripts or await check():
         return
-    await change.finish_other_work()
+    await ctx.finish_other_work()
     if cluster.running_servers:
         if await check():
             return
@@ -150,16 +147,8 @@ async def _check_sources(change: Change[Managed], sources: Sources, timeout: flo
             code="no-answer",
             hint=f"give up the keys with `valkey-bootstrap reset {cluster.name} --empty`, and then reset again",
         )
-    plan = await plan_again(cluster, reporter)
-    name = (plan.replicas or plan.primaries)[0].name
-    async with cluster.clients() as clients:
-        formation = Formation.of(cluster, plan, clients, reporter.warnings_only(), Deadline.after(timeout))
-        try:
-            await steering_of(cluster).start(formation, cluster.runtime, only=[name])
-            await check()
-        finally:
-            stop_again = partial(stop_if_running, cluster, [name], reporter)
-            await finish_anyway(stop_again, reporter, until=f"{name} has stopped again")
+    async with temporarily_started(ctx, [trial_server(await ctx.load_plan())]):
+        await check()
 
 
 async def _load(
@@ -194,9 +183,10 @@ async def _restore_nodes(cluster: Managed, plan: Plan | None, reporter: Reporter
     return cluster, plan
 
 
-async def _empty_and_repair(
-    cluster: Managed, plan: Plan, clients: Clients, reporter: Reporter, deadline: Deadline
-) -> None:
+async def _empty_and_repair(ctx: ManagedContext) -> None:
+    cluster = ctx.cluster
+    plan = ctx.plan
+    clients = ctx.all_clients
     # Stopped servers are not polled. On a network of containers, that would only end with a timeout.
     servers = await cluster.runtime.inspect(cluster.name)
     if all(server.state == "running" for server in servers.values()):
@@ -206,8 +196,7 @@ async def _empty_and_repair(
             with suppress(NodeFailed):
                 await _empty(plan, clients, views)
                 return
-    formation = Formation.of(cluster, plan, clients, reporter, deadline)
-    views = await _repair(formation, cluster, servers)
+    views = await _repair(ctx, servers)
     await _empty(plan, clients, views)
 
 
@@ -251,23 +240,22 @@ def _hanging(views: Views) -> list[str]:
     return [name for name, view in silent.items() if not view.loading]
 
 
-async def _repair(formation: Formation, cluster: Managed, servers: Mapping[str, Server]) -> Views:
+async def _repair(ctx: ManagedContext, servers: Mapping[str, Server]) -> Views:
     """Make all servers work, give them their planned roles, and return the views of the last poll."""
-    steering = steering_of(cluster)
-    runtime = cluster.runtime
+    cluster = ctx.cluster
     running = {name for name, server in servers.items() if server.state == "running"}
     # This refuses a wrong password, with which healthy servers would seem to hang.
-    await load_secrets(formation.plan, cluster, formation.clients.only(cluster.running_servers), starting=())
+    await ctx.load_secrets()
     # `start` would wait for a blocked server at each of its polls.
-    views = await _unblock(formation.clients.only(running), cluster)
-    started = await steering.start(formation, runtime, disposable=True)
+    views = await _unblock(ctx.all_clients.only(running), cluster)
+    started = await start_if_stopped(ctx, disposable=True)
     frozen = [name for name, server in servers.items() if server.state == "paused"]
     if started or frozen:
         # A server that was frozen may be blocked, too. One that refuses the password counts only once others answer.
-        views = await _unblock(formation.clients, cluster)
+        views = await _unblock(ctx.all_clients, cluster)
         if _hanging(views):
-            started += await steering.start(formation, runtime, disposable=True)
-    return await steering.restore_plan(formation, cluster, None if started else views)
+            started += await start_if_stopped(ctx, disposable=True)
+    return await steering_of(cluster).restore_plan(ctx, None if started else views)
 
 
 async def _unblock(clients: Clients, cluster: Managed) -> Views:

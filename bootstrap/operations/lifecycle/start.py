@@ -6,16 +6,14 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from valkey_bootstrap.events import Observer, Reporter
+from valkey_bootstrap.operations.context import begin_operation
 from valkey_bootstrap.operations.forming.created import Created
-from valkey_bootstrap.operations.forming.formation import Deadline, Formation
-from valkey_bootstrap.operations.forming.plans import plan_again
 from valkey_bootstrap.operations.lifecycle.create import CreateOptions, create_claimed
 from valkey_bootstrap.operations.lookup.find import find_node
 from valkey_bootstrap.operations.observe.status import Status, make_status, with_stopped
 from valkey_bootstrap.operations.security.protection import open_deployment, own_login
-from valkey_bootstrap.operations.state.frame import changing
 from valkey_bootstrap.operations.state.table import Intent
-from valkey_bootstrap.operations.steering import steering_of
+from valkey_bootstrap.operations.steering import start_if_stopped, steering_of
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.reconcile.deployment import Deployment, existing_record, managed
 
@@ -47,15 +45,12 @@ async def start_some(
 ) -> Status:
     """Start some servers, and wait until they are part of the cluster again. Other servers may stay stopped."""
     intent = Intent("start --node")
-    async with changing(managed(deployment), intent, reporter) as change, change.cluster.clients() as clients:
-        cluster = change.cluster
+    async with begin_operation(managed(deployment), intent, reporter, timeout=timeout) as ctx:
+        cluster = ctx.cluster
         names = {(await find_node(cluster, ref)).name for ref in refs}
-        plan = await plan_again(cluster, reporter)
-        formation = Formation.of(cluster, plan, clients, reporter, Deadline.after(timeout))
-        await change.end_faults_of(names)
-        steering = steering_of(cluster)
-        await steering.start(formation, cluster.runtime, only=names)
-        await steering.join(formation, cluster, names)
-        async with cluster.all_clients() as everyone:
-            views = await with_stopped(cluster, await everyone.poll())
-        return make_status(cluster, await change.final_state(), views)
+        await ctx.load_plan()
+        await ctx.end_faults_of(names)
+        await start_if_stopped(ctx, names)
+        await steering_of(cluster).join(ctx, names)
+        views = await with_stopped(cluster, await ctx.all_clients.poll())
+        return make_status(cluster, await ctx.final_state(), views)

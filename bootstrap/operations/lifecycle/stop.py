@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from valkey_bootstrap.events import Reporter
+from valkey_bootstrap.operations.context import begin_operation
 from valkey_bootstrap.operations.lookup.find import find_node
 from valkey_bootstrap.operations.servers.keeping_keys import save_again
 from valkey_bootstrap.operations.servers.unsaved_settings import warn_of_losses
-from valkey_bootstrap.operations.state.frame import changing
 from valkey_bootstrap.operations.state.table import Intent
 from valkey_bootstrap.operations.steering import steering_of
 from valkey_bootstrap.reconcile.deployment import Deployment, managed
@@ -16,15 +16,14 @@ from valkey_bootstrap.reconcile.deployment import Deployment, managed
 
 async def stop(cluster: Deployment, refs: Sequence[str | int], reporter: Reporter) -> tuple[str, ...]:
     """Stop the running servers of a cluster, or those of `refs`, and return their names."""
-    async with changing(managed(cluster), Intent("stop"), reporter) as change:
-        deployment = change.cluster
+    async with begin_operation(managed(cluster), Intent("stop"), reporter) as ctx:
+        deployment = ctx.cluster
         record = deployment.record
         named = [await find_node(deployment, ref) for ref in refs]
         chosen = {node.name for node in named or deployment.nodes}
         running = [name for name in deployment.names if name in chosen & record.running]
-        async with deployment.clients() as clients:
-            await save_again(deployment, clients, reporter)
-            await warn_of_losses(change, clients.only(running), restarts=False)
+        await save_again(ctx)
+        await warn_of_losses(ctx, ctx.clients.only(running), restarts=False)
         if running and deployment.saves_nothing:
             reporter.warn("these servers save nothing: keys that no running replica has are lost")
         return await steering_of(deployment).stop(deployment, running, reporter)

@@ -13,14 +13,14 @@ from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.errors import BootstrapError, Conflict, UsageError
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.guard import HIDDEN, harmless, is_secret_name, without_secrets
-from valkey_bootstrap.operations.forming.plans import plan_again, plan_with, prepared
-from valkey_bootstrap.operations.maintain.costly_settings import NewSettings, weigh, weigh_running
+from valkey_bootstrap.operations.context import ManagedContext, begin_operation
+from valkey_bootstrap.operations.maintain.costly_settings import NewSettings, weigh
 from valkey_bootstrap.operations.maintain.put_back import OldSettings
 from valkey_bootstrap.operations.maintain.restart import RollingRestart, lone_primaries, refuse_unhealthy, restart_steps
 from valkey_bootstrap.operations.maintain.user_listing import User, list_users
 from valkey_bootstrap.operations.observe.status import require_answers
+from valkey_bootstrap.operations.plans import plan_with, prepared
 from valkey_bootstrap.operations.security.protection import write_configuration
-from valkey_bootstrap.operations.servers.long_waits import finish_anyway
 from valkey_bootstrap.operations.servers.saving import SNAPSHOT, switch_on_appending, write_anew
 from valkey_bootstrap.operations.servers.unsaved_settings import (
     foretell_losses,
@@ -30,9 +30,10 @@ from valkey_bootstrap.operations.servers.unsaved_settings import (
 )
 from valkey_bootstrap.operations.state.cluster_state import ClusterState, is_recorded
 from valkey_bootstrap.operations.state.fault_kinds import MEMORY_SETTINGS
-from valkey_bootstrap.operations.state.frame import Change, changing
 from valkey_bootstrap.operations.state.preview import Preview, Step
 from valkey_bootstrap.operations.state.table import Intent
+from valkey_bootstrap.operations.steering import converge
+from valkey_bootstrap.operations.steering.temporary_start import temporarily_started, trial_server
 from valkey_bootstrap.planning.configuration import (
     relies_on_snapshots,
     saves_every_write,
@@ -150,8 +151,8 @@ def _own(deployment: Deployment) -> Managed:
 
 async def list_settings(deployment: Deployment) -> Settings:
     # This needs the claim, since the servers rewrite their configuration files to show their settings.
-    async with changing(_own(deployment), Intent("set"), Reporter(deployment.name)) as change:
-        return await _listed(change.cluster, change.state)
+    async with begin_operation(_own(deployment), Intent("set"), Reporter(deployment.name)) as ctx:
+        return await _listed(ctx.cluster, ctx.state)
 
 
 async def _listed(cluster: Managed, state: ClusterState) -> Settings:
@@ -178,27 +179,24 @@ async def configure(
     """Give all nodes these settings, take back those of `unset`, and record that."""
     own = _own(deployment)
     request = _checked_request(own, given, unset)
-    async with (
-        changing(own, intent_to_set(request.given, request.unset), reporter) as change,
-        change.cluster.clients() as clients,
-    ):
-        cluster = change.cluster
+    async with begin_operation(own, intent_to_set(request.given, request.unset), reporter, timeout=timeout) as ctx:
+        cluster = ctx.cluster
         request = await _with_marks(cluster, request)
         # An interrupted change of the shape stays recorded.
-        plan = replace(await plan_again(cluster, reporter), underway=cluster.record.underway)
-        before = RollingRestart(change, cluster, plan, clients, timeout)
+        plan = replace(await ctx.load_plan(), underway=cluster.record.underway)
+        before = ctx.with_plan(plan)
         settings = with_changes(cluster.spec.settings, request.given, unset)
         after = await _with_settings(before, settings)
         _refuse_appendonly_while_stopped(cluster, settings)
-        await weigh(cluster, _new_settings(cluster, request), reporter, timeout=timeout)
+        await weigh(ctx, _new_settings(cluster, request))
         _warn_of_risks(cluster, request, reporter)
         await warn_if_served(cluster, reporter)
         if cluster.running_servers:
             await _change_running(before, after, request)
         else:
             await _change_stopped(before, after)
-        await _record_unfinished(change, _other_unfinished(change, request.keys))
-        return await _listed(await cluster.refreshed(), await change.final_state())
+        await _record_unfinished(ctx, _other_unfinished(ctx, request.keys))
+        return await _listed(await cluster.refreshed(), await ctx.final_state())
 
 
 async def preview_configure(
@@ -208,14 +206,14 @@ async def preview_configure(
     own = _own(deployment)
     request = _checked_request(own, given, unset)
     async with (
-        changing(own, intent_to_set(request.given, request.unset), reporter, dry_run=True) as change,
-        change.cluster.clients() as clients,
+        begin_operation(own, intent_to_set(request.given, request.unset), reporter, dry_run=True) as ctx,
+        ctx.cluster.clients() as clients,
     ):
-        cluster = change.cluster
+        cluster = ctx.cluster
         settings = with_changes(cluster.spec.settings, request.given, unset)
         plan = await plan_with(cluster, settings=settings)
         _refuse_appendonly_while_stopped(cluster, settings)
-        await weigh_running(cluster, _new_settings(cluster, request), reporter)
+        await weigh(ctx, _new_settings(cluster, request))
         _warn_of_risks(cluster, request, reporter)
         if not cluster.running_servers:
             reporter.warn("no server runs, so none has checked the settings")
@@ -230,7 +228,7 @@ async def preview_configure(
             views = await clients.poll_patiently()
             refuse_unhealthy(cluster, views, trying, patient=True)
             steps += restart_steps(plan, outdated or trying, views)
-            await foretell_losses(change, survey.running.only(trying), request.keys)
+            await foretell_losses(ctx, survey.running.only(trying), request.keys)
     return Preview(cluster.name, tuple(steps))
 
 
@@ -309,10 +307,10 @@ def intent_to_set(given: Collection[str], unset: Collection[str] = ()) -> Intent
     return Intent("set maxmemory=VALUE")
 
 
-async def _with_settings(before: RollingRestart, settings: Mapping[str, str]) -> RollingRestart:
-    """Return the restart after which servers have these settings."""
+async def _with_settings(before: ManagedContext, settings: Mapping[str, str]) -> ManagedContext:
+    """Return the context in which servers start with these settings."""
     plan = replace(await plan_with(before.cluster, settings=settings), underway=before.plan.underway)
-    return replace(before, plan=await prepared(plan, before.cluster.runtime))
+    return before.with_plan(await prepared(plan, before.cluster.runtime))
 
 
 def _refuse_appendonly_while_stopped(cluster: Managed, settings: Mapping[str, str]) -> None:
@@ -346,11 +344,11 @@ async def warn_if_served(cluster: Managed, reporter: Reporter) -> None:
         )
 
 
-async def _change_running(before: RollingRestart, after: RollingRestart, request: _Request) -> None:
+async def _change_running(before: ManagedContext, after: ManagedContext, request: _Request) -> None:
     """Change the settings of a cluster in which servers run."""
     survey = await _survey_servers(after.cluster, after.clients, request)
     old = await _old_settings(before, request, survey)
-    earlier = await _record_request(after.change, request, survey)
+    earlier = await _record_request(after, request, survey)
     try:
         # 1. One node tries.
         await _write_snapshots(before, after, survey)
@@ -366,20 +364,20 @@ async def _change_running(before: RollingRestart, after: RollingRestart, request
 
 async def _undo(old: OldSettings, earlier: Sequence[UnfinishedSet], request: _Request, error: BootstrapError) -> None:
     """Leave every node as it was. If that fails, too, the change stays recorded as unfinished."""
-    restart = old.restart
+    ctx = old.ctx
     try:
         await old.put_back()
-        await _record_unfinished(restart.change, earlier)
+        await _record_unfinished(ctx, earlier)
     except BootstrapError as second:
-        finish = set_command(restart.cluster.name, request.given, request.unset)
-        restart.reporter.warn(f"not all nodes got their old settings back: {second.message}; to go on: `{finish}`")
+        finish = set_command(ctx.cluster.name, request.given, request.unset)
+        ctx.reporter.warn(f"not all nodes got their old settings back: {second.message}; to go on: `{finish}`")
     else:
         # A refusal has changed nothing.
         if not isinstance(error, UsageError | Conflict):
             error.hint = "; ".join(filter(None, ("all nodes have their old settings", error.hint)))
 
 
-async def _old_settings(before: RollingRestart, request: _Request, survey: _Survey) -> OldSettings:
+async def _old_settings(before: ManagedContext, request: _Request, survey: _Survey) -> OldSettings:
     running = survey.running
     live, _ = await run_per_node(
         running.names, partial(read_settings, clients=running, keys=request.keys - survey.fixed)
@@ -388,7 +386,7 @@ async def _old_settings(before: RollingRestart, request: _Request, survey: _Surv
     return OldSettings(before, runs, {name: values or {} for name, values in live.items()}, survey.fixed)
 
 
-async def _write_snapshots(before: RollingRestart, after: RollingRestart, survey: _Survey) -> None:
+async def _write_snapshots(before: ManagedContext, after: ManagedContext, survey: _Survey) -> None:
     """Write snapshots if servers will start from these, and have not done so. Those that they have may be very old."""
     if relies_on_snapshots(after.plan.spec.settings) and not relies_on_snapshots(before.plan.spec.settings):
         await write_anew(SNAPSHOT, after.cluster, survey.running, after.reporter)
@@ -432,7 +430,7 @@ async def _restarts_needed(
     return _Restarts([], [])
 
 
-async def _try_on_one_node(before: RollingRestart, after: RollingRestart, request: _Request, survey: _Survey) -> _Trial:
+async def _try_on_one_node(before: ManagedContext, after: ManagedContext, request: _Request, survey: _Survey) -> _Trial:
     """Let one node take the settings: by a restart if that is needed, otherwise by `CONFIG SET`."""
     outdated, candidates = await _restarts_needed(after.cluster, after.plan.spec.settings, request, survey)
     if not candidates:
@@ -440,8 +438,8 @@ async def _try_on_one_node(before: RollingRestart, after: RollingRestart, reques
         return _Trial(survey.live)
 
     await _check_restart(before, after, candidates)
-    await warn_of_losses(after.change, survey.running.only(candidates), request.keys)
-    restarted = await after.try_first(candidates, before)
+    await warn_of_losses(after, survey.running.only(candidates), request.keys)
+    restarted = await RollingRestart(after).try_first(candidates, before)
     defaults = await read_settings(restarted[0], after.clients, request.unknown_defaults - survey.fixed) or {}
     return _Trial({**survey.live, **defaults}, restarted, [name for name in outdated if name not in restarted])
 
@@ -471,32 +469,32 @@ async def _refuse_lockout(cluster: Managed, survey: _Survey) -> None:
         raise UsageError(f"{message}; nothing was changed", code="bad-setting")
 
 
-async def _check_restart(before: RollingRestart, after: RollingRestart, names: Collection[str]) -> None:
+async def _check_restart(before: ManagedContext, after: ManagedContext, names: Collection[str]) -> None:
     """Raise `Conflict` unless these nodes can restart safely, with the old settings and with the new ones."""
     views = await after.clients.poll_patiently()
     refuse_unhealthy(after.cluster, views, names, patient=True)
     lone_primaries(after.plan, names, views)
-    await before.check(names, views)
+    await RollingRestart(before).check(names, views)
 
 
-async def _record_request(change: Change[Managed], request: _Request, survey: _Survey) -> list[UnfinishedSet]:
+async def _record_request(ctx: ManagedContext, request: _Request, survey: _Survey) -> list[UnfinishedSet]:
     """Record that the new settings have not reached all nodes. Return what stays unfinished if their trial fails."""
     # An earlier command that was killed during its own trial has changed nothing that lasts.
-    begun = [each for each in change.stored.unfinished_sets if is_recorded(each, change.cluster)]
+    begun = [each for each in ctx.stored.unfinished_sets if is_recorded(each, ctx.cluster)]
     runs = {name: view.run for name, view in survey.views.items()}
     unfinished = UnfinishedSet(request.given, request.unset, runs)
-    await _record_unfinished(change, [*_other_unfinished(change, request.keys), unfinished])
+    await _record_unfinished(ctx, [*_other_unfinished(ctx, request.keys), unfinished])
     return begun
 
 
-async def _record_settings(after: RollingRestart, trial: _Trial, survey: _Survey) -> None:
+async def _record_settings(after: ManagedContext, trial: _Trial, survey: _Survey) -> None:
     # Once the record says so, a server starts from its append-only file. So that file has to be written first.
     if trial.live.get("appendonly", "").lower() == "yes":
         await switch_on_appending(after.cluster, survey.running, after.reporter)
     await after.cluster.runtime.amend(after.plan)
 
 
-async def _change_other_nodes(after: RollingRestart, survey: _Survey, trial: _Trial) -> None:
+async def _change_other_nodes(after: ManagedContext, survey: _Survey, trial: _Trial) -> None:
     """Give all running nodes the live values and the new configuration file, and restart the outdated nodes."""
     running = survey.running
     if trial.live:
@@ -506,10 +504,10 @@ async def _change_other_nodes(after: RollingRestart, survey: _Survey, trial: _Tr
             await running.run_checked({name: [config_set(trial.live)] for name in running.names})
     await write_configuration(after.plan, after.cluster, running)
     if trial.outdated:
-        await after.run(trial.outdated)
+        await RollingRestart(after).run(trial.outdated)
     elif survey.fixed and not trial.restarted:
         # A killed command may have restarted the last server, and not have seen it join.
-        await after.settle()
+        await converge(after)
 
 
 async def _fixed_keys(name: str, clients: Clients, keys: Collection[str]) -> set[str]:
@@ -531,29 +529,27 @@ async def _suggest_setting(name: str, clients: Clients, misspelt: str) -> str:
     return f"did you mean {similar[0]}?" if similar else ""
 
 
-async def _change_stopped(before: RollingRestart, after: RollingRestart) -> None:
+async def _change_stopped(before: ManagedContext, after: ManagedContext) -> None:
     """Let one server start with the new settings, stop it again, and record them."""
     plan = after.plan
-    name = (plan.replicas or plan.primaries)[0].name
+    name = trial_server(plan)
     with after.reporter.phase("trial", f"Trying {name}", f"Tried {name}"):
         try:
-            await after.start([name])
-            await after.change.check_keys()
+            async with temporarily_started(after, [name]):
+                await after.check_keys()
         except BootstrapError as error:
             error.hint = "nothing was changed"
             # Docker's own commands start a container with the file that it has.
             await write_configuration(before.plan, before.cluster, before.clients.only([name]))
             raise
-        finally:
-            await finish_anyway(partial(after.stop, [name]), after.reporter, until=f"{name} has stopped again")
     await after.cluster.runtime.amend(plan)
 
 
-def _other_unfinished(change: Change[Managed], keys: Collection[str]) -> list[UnfinishedSet]:
+def _other_unfinished(ctx: ManagedContext, keys: Collection[str]) -> list[UnfinishedSet]:
     """Return what interrupted commands have left, without the settings that this command takes over."""
     taken = set(map(usual_name, keys))
     left = []
-    for earlier in change.stored.unfinished_sets:
+    for earlier in ctx.stored.unfinished_sets:
         given = {key: value for key, value in earlier.given.items() if usual_name(key) not in taken}
         unset = tuple(key for key in earlier.unset if usual_name(key) not in taken)
         if given or unset:
@@ -561,6 +557,6 @@ def _other_unfinished(change: Change[Managed], keys: Collection[str]) -> list[Un
     return left
 
 
-async def _record_unfinished(change: Change[Managed], unfinished: Sequence[UnfinishedSet]) -> None:
-    if tuple(unfinished) != change.stored.unfinished_sets:
-        await change.record(replace(change.stored, unfinished_sets=tuple(unfinished)))
+async def _record_unfinished(ctx: ManagedContext, unfinished: Sequence[UnfinishedSet]) -> None:
+    if tuple(unfinished) != ctx.stored.unfinished_sets:
+        await ctx.record(replace(ctx.stored, unfinished_sets=tuple(unfinished)))

@@ -2,36 +2,30 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Collection, Mapping
-from contextlib import asynccontextmanager
+from collections.abc import Collection, Mapping
+from contextlib import AsyncExitStack
 from dataclasses import dataclass, replace
 from functools import partial
-
-import anyio
 
 from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.errors import BootstrapError, Conflict, UsageError
 from valkey_bootstrap.events import Reporter
-from valkey_bootstrap.operations.forming.formation import Deadline, Formation
-from valkey_bootstrap.operations.forming.plans import plan_with, prepared
+from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.observe.status import require_answers
-from valkey_bootstrap.operations.servers.long_waits import finish_anyway
+from valkey_bootstrap.operations.plans import plan_with, prepared
 from valkey_bootstrap.operations.servers.saving import APPEND_ONLY, SNAPSHOT, write_anew
-from valkey_bootstrap.operations.steering import steering_of, stop_if_running
+from valkey_bootstrap.operations.steering.temporary_start import temporarily_started
 from valkey_bootstrap.planning.configuration import relies_on_snapshots, saves_every_write
+from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.setting_costs import Case, Cost, Stake, Wording, find_costs, judged_settings, tightened
 from valkey_bootstrap.planning.settings import with_changes
 from valkey_bootstrap.planning.slots import gaps
-from valkey_bootstrap.planning.text import listing, plural
+from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.reconcile.census import selected_databases, take_census
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Managed
-from valkey_bootstrap.reconcile.loop import poll_seconds
 from valkey_bootstrap.reconcile.rules.census import Census, leaders
-from valkey_bootstrap.reconcile.rules.views import answering_nodes
 from valkey_bootstrap.reconcile.tuning import read_settings
-
-_FOLLOW_SECONDS = 4.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,35 +48,34 @@ class NewSettings:
         return replace(case, settings=with_changes(case.settings, self.given, self.unset))
 
 
-async def weigh(cluster: Managed, new: NewSettings, reporter: Reporter, *, timeout: float) -> None:
+async def weigh(ctx: ManagedContext, new: NewSettings) -> None:
     """Refuse settings that would delete everything or lock this tool out, and warn of what others cost.
 
-    Only a server can tell what its files hold. So stopped servers run for a moment, if their keys are at stake.
+    Only a server can tell what its files hold. So stopped servers run for a moment if their keys are at stake, except
+    in a dry run.
     """
-    async with cluster.clients() as clients:
-        census = await take_census(clients.only(cluster.record.running))
-        cases = await _cases(census, cluster, clients, new)
-        at_stake = {key for case in cases for key in tightened(case, new.applied_to(case))}
-        needed = _needed_servers(cluster, census, at_stake)
-        async with _running_for_a_moment(needed, cluster, new, at_stake, reporter, timeout=timeout):
-            running = clients.only({*cluster.record.running, *needed})
-            removes_databases = _removes_databases(cluster, at_stake)
-            if removes_databases:
-                # A census omits servers that are unresponsive or still load their keys.
-                await require_answers(cluster, running)
-            if needed or removes_databases:
-                cases = await _cases(await take_census(running), cluster, clients, new)
-            _refuse_or_warn([new.applied_to(case) for case in cases], new, reporter)
-            if removes_databases:
-                await _rewrite_data_files(cluster, running, reporter)
-
-
-async def weigh_running(cluster: Managed, new: NewSettings, reporter: Reporter) -> None:
-    """Do what `weigh` does, for a dry run: no server is started, and no file is written."""
-    async with cluster.clients() as clients:
-        census = await take_census(clients.only(cluster.record.running))
-        cases = await _cases(census, cluster, clients, new)
-    _refuse_or_warn([new.applied_to(case) for case in cases], new, reporter)
+    cluster = ctx.cluster
+    clients = ctx.clients
+    census = await take_census(clients.only(ctx.running))
+    cases = await _cases(census, cluster, clients, new)
+    at_stake = {key for case in cases for key in tightened(case, new.applied_to(case))}
+    removes_databases = _removes_databases(cluster, at_stake)
+    needed = [] if ctx.dry_run else _needed_servers(cluster, census, at_stake)
+    async with AsyncExitStack() as stack:
+        if needed:
+            trial = ctx.with_plan(await _plan_without(at_stake, cluster, new))
+            servers = plural(len(needed), "stopped server")
+            with ctx.reporter.phase("look", f"Asking {servers} for their keys", f"Asked {servers}"):
+                await stack.enter_async_context(temporarily_started(trial, needed, in_sync=removes_databases))
+        running = clients.only({*ctx.running, *needed})
+        if removes_databases:
+            # A census omits servers that are unresponsive or still load their keys.
+            await require_answers(cluster, running)
+        if needed or removes_databases:
+            cases = await _cases(await take_census(running), cluster, clients, new)
+        _refuse_or_warn([new.applied_to(case) for case in cases], new, ctx.reporter)
+        if removes_databases and not ctx.dry_run:
+            await _rewrite_data_files(cluster, running, ctx.reporter)
 
 
 def _recorded_case(cluster: Managed) -> Case:
@@ -127,47 +120,13 @@ def _needed_servers(cluster: Managed, census: Census, at_stake: Collection[str])
     return [name for name in cluster.addresses if name not in record.running | record.empty]
 
 
-@asynccontextmanager
-async def _running_for_a_moment(
-    names: list[str], cluster: Managed, new: NewSettings, at_stake: set[str], reporter: Reporter, *, timeout: float
-) -> AsyncIterator[None]:
-    """Let stopped servers run during the block. They get the new settings, except those that are `at_stake`."""
-    if not names:
-        yield
-        return
+async def _plan_without(at_stake: set[str], cluster: Managed, new: NewSettings) -> Plan:
+    """Return the plan with the new settings, except those that are `at_stake`."""
     # With the old values of the other settings, the servers may not start or not answer.
     harmless = {key: value for key, value in new.given.items() if key not in at_stake}
     settings = with_changes(cluster.spec.settings, harmless, set(new.unset) - at_stake)
     _refuse(find_costs([replace(_recorded_case(cluster), settings=settings)], harmless), new)
-    plan = await prepared(await plan_with(cluster, settings=settings, modules=tuple(new.modules)), cluster.runtime)
-    steering = steering_of(cluster)
-    stop_again = partial(stop_if_running, cluster, names, reporter)
-    servers = plural(len(names), "stopped server")
-    try:
-        with reporter.phase("look", f"Asking {servers} for their keys", f"Asked {servers}"):
-            async with cluster.clients() as clients:
-                formation = Formation.of(cluster, plan, clients, reporter.warnings_only(), Deadline.after(timeout))
-                await steering.start(formation, cluster.runtime, only=names)
-                if relies_on_snapshots(settings) or _removes_databases(cluster, at_stake):
-                    running = clients.only({*names, *cluster.record.running})
-                    async with steering.hurried(plan, running, reporter):
-                        await _await_replicas(running)
-        yield
-    finally:
-        await finish_anyway(stop_again, reporter, until=f"{listing(names, 3)} stopped again")
-
-
-async def _await_replicas(clients: Clients) -> None:
-    """Give replicas a moment to follow their primaries.
-
-    Otherwise their snapshots could not be compared any more, and they would report keys that were deleted since.
-    """
-    with anyio.move_on_after(_FOLLOW_SECONDS):
-        while True:
-            nodes = answering_nodes(await clients.poll())
-            if not any(view.link == "down" for view in nodes.values()):
-                return
-            await anyio.sleep(poll_seconds(len(nodes)))
+    return await prepared(await plan_with(cluster, settings=settings, modules=tuple(new.modules)), cluster.runtime)
 
 
 def _refuse_or_warn(cases: list[Case], new: NewSettings, reporter: Reporter) -> None:

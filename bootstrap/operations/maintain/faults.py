@@ -14,6 +14,7 @@ from typing import Any
 from valkey_bootstrap.concurrency import together
 from valkey_bootstrap.errors import Conflict, UsageError
 from valkey_bootstrap.events import PhaseReporter, Reporter
+from valkey_bootstrap.operations.context import ManagedContext, begin_operation
 from valkey_bootstrap.operations.lookup.find import find_node
 from valkey_bootstrap.operations.observe.polling import poll_until
 from valkey_bootstrap.operations.servers.broken_promises import (
@@ -22,7 +23,6 @@ from valkey_bootstrap.operations.servers.broken_promises import (
     warn_of_refused_writes,
 )
 from valkey_bootstrap.operations.state.fault_kinds import KINDS, FaultKind, Victims
-from valkey_bootstrap.operations.state.frame import Change, changing
 from valkey_bootstrap.operations.state.table import Intent
 from valkey_bootstrap.operations.steering import steering_of
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
@@ -88,10 +88,10 @@ class FaultRequest:
 async def cause(deployment: Deployment, request: FaultRequest, reporter: Reporter) -> Fault:
     """Cause a fault, and wait for its effect if the request says so."""
     own = managed(deployment, f"{request.kind} them")
-    async with changing(own, Intent(request.kind), reporter) as change, change.cluster.all_clients() as all_clients:
-        cluster = change.cluster
+    async with begin_operation(own, Intent(request.kind), reporter, timeout=request.timeout) as ctx:
+        cluster = ctx.cluster
         # Each poll would wait for the nodes that earlier faults have made silent.
-        clients = all_clients.only(cluster.record.running - change.state.lost_nodes)
+        clients = ctx.all_clients.only(cluster.record.running - ctx.state.lost_nodes)
         kind = KINDS[request.kind](cluster, clients)
 
         steering = steering_of(cluster)
@@ -109,9 +109,9 @@ async def cause(deployment: Deployment, request: FaultRequest, reporter: Reporte
         successors: Mapping[str, str] = {}
         with reporter.phase("fault", f"Breaking {names}", f"{names}: {kind.effect}") as phase:
             await together(partial(_secure_last_writes, name, victims, clients, phase) for name in lost_primaries)
-            await _record_and_cause(change, request, kind, victims)
+            await _record_and_cause(ctx, request, kind, victims)
             if request.wait and kind.loses_nodes:
-                successors = await steering.await_loss(kind, victims, phase, request.timeout)
+                successors = await steering.await_loss(ctx.for_step(), kind, victims, partial(phase.progress, 0))
         return Fault(request.kind, tuple(victims.names), successors, reporter.elapsed)
 
 
@@ -174,7 +174,7 @@ async def _secure_last_writes(name: str, victims: Victims, clients: Clients, pha
         late = behind(views)
         return f"{listing(late)} has not received all writes" if late else ""
 
-    last = await poll_until(clients.only(replicas), missing_writes, phase, COPY_SECONDS)
+    last = await poll_until(clients.only(replicas), missing_writes, COPY_SECONDS, partial(phase.progress, 0))
     confirmed = replicas.keys() - behind(last.views)
     # This also counts the replicas that do not answer.
     has_replica = bool(replicas) or any(peer.primary == primary.id for peer in primary.peers.values())
@@ -185,17 +185,17 @@ async def _secure_last_writes(name: str, victims: Victims, clients: Clients, pha
 # The fault itself.
 
 
-async def _record_and_cause(change: Change[Managed], request: FaultRequest, kind: FaultKind, victims: Victims) -> None:
+async def _record_and_cause(ctx: ManagedContext, request: FaultRequest, kind: FaultKind, victims: Victims) -> None:
     """Record the fault first, so that `heal` finds it however this command ends."""
-    without_fault = change.stored
+    without_fault = ctx.stored
     undo = await kind.settings_to_restore(victims)
     fault = InjectedFault(request.kind, tuple(victims.names), time.time(), undo)
-    await change.record(_with_fault(without_fault, fault, victims))
+    await ctx.record(_with_fault(without_fault, fault, victims))
     try:
         await kind.cause(victims)
     except UsageError:
         # The fault is impossible here, and nothing was changed.
-        await change.record(without_fault)
+        await ctx.record(without_fault)
         raise
 
 

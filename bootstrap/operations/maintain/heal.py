@@ -7,14 +7,12 @@ from dataclasses import replace
 from functools import partial
 
 from valkey_bootstrap.events import Observer, Reporter
-from valkey_bootstrap.operations.forming.plans import plan_again
+from valkey_bootstrap.operations.context import begin_operation
 from valkey_bootstrap.operations.lifecycle.start import start
-from valkey_bootstrap.operations.maintain.restart import RollingRestart
 from valkey_bootstrap.operations.observe.status import Status, make_status
 from valkey_bootstrap.operations.state.cluster_state import read_state
-from valkey_bootstrap.operations.state.frame import changing
 from valkey_bootstrap.operations.state.table import Intent
-from valkey_bootstrap.operations.steering import steering_of
+from valkey_bootstrap.operations.steering import converge, start_if_stopped, steering_of
 from valkey_bootstrap.planning.layout import Layout, Shard, make_layout
 from valkey_bootstrap.reconcile.deployment import Deployment, Managed, managed
 from valkey_bootstrap.reconcile.probe import refused_writes
@@ -28,26 +26,26 @@ async def heal(deployment: Deployment, observer: Observer | None, *, timeout: fl
     own = managed(deployment, "heal them")
     reporter = Reporter(own.name, observer)
     await _return_held_slots(own, observer, timeout)
-    async with changing(own, Intent("heal"), reporter) as change, change.cluster.all_clients() as clients:
-        cluster = change.cluster
-        rolling = RollingRestart(change, cluster, await plan_again(cluster, reporter), clients, timeout)
+    async with begin_operation(own, Intent("heal"), reporter, timeout=timeout) as ctx:
+        cluster = ctx.cluster
+        plan = await ctx.load_plan()
         with reporter.phase("heal", "Healing", "Healed") as phase:
             tell = partial(phase.progress, 0)
             # A primary that still has its usual settings when a node asks for its data sends it up to a second later.
-            working = clients.only(cluster.record.running - change.state.lost_nodes)
-            async with steering_of(cluster).hurried(rolling.plan, working, reporter):
-                await change.finish_other_work()
-                await rolling.start(None)
+            working = ctx.clients.only(cluster.record.running - ctx.state.lost_nodes)
+            async with steering_of(cluster).hurried(plan, working, reporter):
+                await ctx.finish_other_work()
+                await start_if_stopped(ctx.for_step(quiet=True))
                 # First the nodes that come back must learn who leads: their own data is older.
-                views = await rolling.settle(tell)
+                views = await converge(ctx, tell=tell)
             present = current_layout(answering_nodes(views))
-            earlier = layout_before(change.stored.before_faults.shards, present)
+            earlier = layout_before(ctx.stored.before_faults.shards, present)
             if earlier != present:
-                views = await rolling.reach(earlier, tell)
-        if change.stored.before_faults != BeforeFaults():
-            await change.record(replace(change.stored, before_faults=BeforeFaults()))
-        refusals = await refused_writes(clients, views, cluster.watcher)
-        return make_status(cluster, await change.final_state(), views, refusals)
+                views = await converge(ctx, earlier, tell)
+        if ctx.stored.before_faults != BeforeFaults():
+            await ctx.record(replace(ctx.stored, before_faults=BeforeFaults()))
+        refusals = await refused_writes(ctx.all_clients, views, cluster.watcher)
+        return make_status(cluster, await ctx.final_state(), views, refusals)
 
 
 async def _return_held_slots(cluster: Managed, observer: Observer | None, timeout: float) -> None:

@@ -14,9 +14,10 @@ from secrets import token_urlsafe
 from valkey_bootstrap.concurrency import run_per_node, together
 from valkey_bootstrap.errors import NodeFailed, UsageError
 from valkey_bootstrap.events import Reporter
-from valkey_bootstrap.operations.forming.plans import plan_again, plan_with, prepared
+from valkey_bootstrap.operations.context import ManagedContext, begin_operation
 from valkey_bootstrap.operations.maintain.configure import warn_if_served
 from valkey_bootstrap.operations.observe.status import require_answers
+from valkey_bootstrap.operations.plans import plan_with, prepared
 from valkey_bootstrap.operations.security.acl_file import file_with
 from valkey_bootstrap.operations.security.protection import (
     OLD_PASSWORD_FILE,
@@ -30,7 +31,6 @@ from valkey_bootstrap.operations.security.protection import (
     write_configuration,
 )
 from valkey_bootstrap.operations.servers.unsaved_users import compare_users
-from valkey_bootstrap.operations.state.frame import Change, changing
 from valkey_bootstrap.operations.state.preview import Preview, Step
 from valkey_bootstrap.operations.state.table import Intent
 from valkey_bootstrap.operations.steering import steering_of
@@ -52,14 +52,14 @@ async def change_password(deployment: Deployment, password: str | None, reporter
     """Let all nodes accept a new password beside the old one, and use it themselves. None generates one."""
     own = managed(deployment, "change their password")
     with_user(own.spec, Login(password))
-    async with changing(own, _intent(password), reporter) as change:
-        plan = await plan_again(change.cluster, reporter)
-        await warn_if_served(change.cluster, reporter)
-        if change.cluster.spec.user is None:
-            return await _set_first_password(change, password)
-        await _add_password(change, plan, password)
-        cluster = await with_stored_login(change.cluster)
-        await steering_of(cluster).pass_on_login(plan, cluster, reporter)
+    async with begin_operation(own, _intent(password), reporter) as ctx:
+        plan = await ctx.load_plan()
+        await warn_if_served(ctx.cluster, reporter)
+        if ctx.cluster.spec.user is None:
+            return await _set_first_password(ctx, password)
+        await _add_password(ctx, plan, password)
+        cluster = await with_stored_login(ctx.cluster)
+        await _update_sentinels(ctx.with_plan(plan), cluster)
         return cluster
 
 
@@ -70,10 +70,10 @@ async def preview_password(
     own = managed(deployment, "change their password")
     with_user(own.spec, Login(password))
     intent = Intent("set --retire-old") if retire else _intent(password)
-    async with changing(own, intent, reporter, dry_run=True) as change, change.cluster.clients() as clients:
-        await require_answers(change.cluster, clients)
-    user = change.cluster.spec.user
-    if retire and not change.stored.two_passwords:
+    async with begin_operation(own, intent, reporter, dry_run=True) as ctx, ctx.cluster.clients() as clients:
+        await require_answers(ctx.cluster, clients)
+    user = ctx.cluster.spec.user
+    if retire and not ctx.stored.two_passwords:
         return Preview(own.name, ())
     if retire:
         text = "loses its old password; clients that are logged in stay so"
@@ -90,27 +90,27 @@ def _intent(password: str | None) -> Intent:
     return Intent("set --password-file", digest(password))
 
 
-async def _add_password(change: Change[Managed], plan: Plan, password: str | None) -> None:
-    cluster = change.cluster
+async def _add_password(ctx: ManagedContext, plan: Plan, password: str | None) -> None:
+    cluster = ctx.cluster
     runtime = cluster.runtime
     async with cluster.clients() as clients:
         await require_answers(cluster, clients)
         files = (await load_secrets(plan, cluster, clients, starting=())).files
         present = files[PASSWORD_FILE].decode()
-        new = _new_password(change, present, password)
+        new = _new_password(ctx, present, password)
         total = plural(len(clients.names), "node")
-        with change.reporter.phase("password", "Adding the password", f"Added the password on {total}"):
+        with ctx.reporter.phase("password", "Adding the password", f"Added the password on {total}"):
             await _change_user(cluster, clients, f"#{digest(new)}")
             if new != present:
-                await change.record(replace(change.stored, two_passwords=True))
+                await ctx.record(replace(ctx.stored, two_passwords=True))
                 await runtime.store_secrets(cluster.name, {OLD_PASSWORD_FILE: present.encode()})
                 await runtime.store_secrets(cluster.name, {PASSWORD_FILE: new.encode()})
             await _run_everywhere(clients, [("CONFIG", "SET", "masterauth", new)])
             await write_configuration(plan, cluster, clients)
 
 
-def _new_password(change: Change[Managed], present: str, given: str | None) -> str:
-    if change.stored.two_passwords:
+def _new_password(ctx: ManagedContext, present: str, given: str | None) -> str:
+    if ctx.stored.two_passwords:
         # This call repeats the one that added the second password.
         return present
     return given or token_urlsafe(PASSWORD_BYTES)
@@ -118,18 +118,20 @@ def _new_password(change: Change[Managed], present: str, given: str | None) -> s
 
 async def retire_old_password(deployment: Deployment, reporter: Reporter) -> Managed:
     """Let no node accept the password from before `change_password`. Clients that are logged in stay so."""
-    async with changing(managed(deployment, "change their password"), Intent("set --retire-old"), reporter) as change:
-        runtime = change.cluster.runtime
-        name = change.cluster.name
-        plan = await plan_again(change.cluster, reporter)
+    async with begin_operation(
+        managed(deployment, "change their password"), Intent("set --retire-old"), reporter
+    ) as ctx:
+        runtime = ctx.cluster.runtime
+        name = ctx.cluster.name
+        plan = await ctx.load_plan()
         stored = await runtime.stored_secrets(name)
         new = newest_of_two_passwords(stored)
         if new is None:
             reporter.warn(f'"{name}" has no old password')
-            return change.cluster
+            return ctx.cluster
         old = digest(stored.files[OLD_PASSWORD_FILE].decode())
         has_acl_file = ACL_FILE in stored.files
-        cluster = await with_stored_login(change.cluster)
+        cluster = await with_stored_login(ctx.cluster)
         async with cluster.clients() as clients:
             await require_answers(cluster, clients)
             total = plural(len(clients.names), "node")
@@ -141,14 +143,14 @@ async def retire_old_password(deployment: Deployment, reporter: Reporter) -> Man
                     await _run_everywhere(clients, [("CONFIG", "SET", "requirepass", new)])
                 await runtime.store_secrets(name, {OLD_PASSWORD_FILE: b""})
                 await write_configuration(plan, cluster, clients)
-                await change.record(replace(change.stored, two_passwords=False))
-        await steering_of(cluster).pass_on_login(plan, cluster, reporter)
+                await ctx.record(replace(ctx.stored, two_passwords=False))
+        await _update_sentinels(ctx.with_plan(plan), cluster)
         return cluster
 
 
-async def _set_first_password(change: Change[Managed], password: str | None) -> Managed:
+async def _set_first_password(ctx: ManagedContext, password: str | None) -> Managed:
     """Protect a cluster that had no password. Servers cannot accept clients with and without one at the same time."""
-    cluster = change.cluster
+    cluster = ctx.cluster
     runtime = cluster.runtime
     stored = await runtime.stored_secrets(cluster.name)
     begun = stored.files.get(PASSWORD_FILE, b"").decode()
@@ -158,32 +160,32 @@ async def _set_first_password(change: Change[Managed], password: str | None) -> 
         await run_per_node(clients.names, lambda name: clients.run(name, ("AUTH", DEFAULT_USER, begun or new)))
         await require_answers(cluster, clients)
         total = plural(len(clients.names), "node")
-        with change.reporter.phase("password", "Setting the password", f"Set the password on {total}"):
+        with ctx.reporter.phase("password", "Setting the password", f"Set the password on {total}"):
             await runtime.store_secrets(cluster.name, {PASSWORD_FILE: new.encode()})
             # This is over as soon as the record has a user.
-            await change.record(replace(change.stored, first_password=True))
+            await ctx.record(replace(ctx.stored, first_password=True))
             await _run_everywhere(clients, [("CONFIG", "SET", "masterauth", new, "requirepass", new)])
             await _save_users(cluster, clients)
             plan = await prepared(await plan_with(cluster, user=DEFAULT_USER), runtime)
             await runtime.amend(plan)
             cluster = await with_stored_login(await cluster.refreshed())
             await write_configuration(plan, cluster, clients)
-    await steering_of(cluster).pass_on_login(plan, cluster, change.reporter)
-    change.reporter.warn("new connections need the password from now on")
+    await _update_sentinels(ctx.with_plan(plan), cluster)
+    ctx.reporter.warn("new connections need the password from now on")
     for warning in open_sentinel_warnings(plan.spec, plan.announcement):
-        change.reporter.warn(warning)
+        ctx.reporter.warn(warning)
     return cluster
 
 
 async def protect_sentinels(deployment: Deployment, reporter: Reporter) -> Managed:
     """Let the Sentinels ask for the servers' password. Every call restarts those that run, so it can be repeated."""
-    async with changing(managed(deployment, "change their password"), _SENTINEL_AUTH, reporter) as change:
-        _require_sentinels_and_password(change.cluster)
-        plan = await plan_again(change.cluster, reporter)
+    async with begin_operation(managed(deployment, "change their password"), _SENTINEL_AUTH, reporter) as ctx:
+        _require_sentinels_and_password(ctx.cluster)
+        plan = await ctx.load_plan()
         plan = replace(plan, spec=replace(plan.spec, sentinel_auth=True))
-        await change.cluster.runtime.amend(plan)
-        cluster = await with_stored_login(await change.cluster.refreshed())
-        await steering_of(cluster).pass_on_login(plan, cluster, reporter)
+        await ctx.cluster.runtime.amend(plan)
+        cluster = await with_stored_login(await ctx.cluster.refreshed())
+        await _update_sentinels(ctx.with_plan(plan), cluster)
         reporter.warn("clients need the password for the Sentinels from now on")
         stopped = [name for name in cluster.sentinels if name not in cluster.record.running]
         if stopped and cluster.running_servers:
@@ -194,10 +196,16 @@ async def protect_sentinels(deployment: Deployment, reporter: Reporter) -> Manag
 async def preview_protect_sentinels(deployment: Deployment, reporter: Reporter) -> Preview:
     """Do the checks of `protect_sentinels`, and return what would change."""
     own = managed(deployment, "change their password")
-    async with changing(own, _SENTINEL_AUTH, reporter, dry_run=True) as change:
-        _require_sentinels_and_password(change.cluster)
+    async with begin_operation(own, _SENTINEL_AUTH, reporter, dry_run=True) as ctx:
+        _require_sentinels_and_password(ctx.cluster)
     text = "asks for the servers' password; it restarts if it runs"
     return Preview(own.name, tuple(Step(name, text) for name in own.sentinels))
+
+
+async def _update_sentinels(ctx: ManagedContext, cluster: Managed) -> None:
+    """Give running Sentinels the credentials that `cluster` has now."""
+    await ctx.switch_to(cluster)
+    await steering_of(cluster).pass_on_login(ctx)
 
 
 def _require_sentinels_and_password(cluster: Managed) -> None:

@@ -6,10 +6,12 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
 from valkey_bootstrap.concurrency import run_per_node
+from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.maintain.restart import RollingRestart
 from valkey_bootstrap.operations.security.protection import write_configuration
 from valkey_bootstrap.operations.servers.saving import switch_on_appending
 from valkey_bootstrap.operations.servers.unsaved_settings import outdated_nodes
+from valkey_bootstrap.operations.steering import start_if_stopped
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.rules.commands import config_set
 from valkey_bootstrap.reconcile.tuning import read_settings, run_ids
@@ -20,30 +22,30 @@ class OldSettings:
     """What the running servers had before a `set`.
 
     Args:
-        restart: the restart after which servers have the old recorded settings.
+        ctx: the context whose plan has the old recorded settings.
         runs: node name -> the `run_id` of its server.
         live: node name -> its values of the requested settings that `CONFIG SET` changes.
         fixed: the other requested settings.
     """
 
-    restart: RollingRestart
+    ctx: ManagedContext
     runs: Mapping[str, str]
     live: Mapping[str, Mapping[str, str]]
     fixed: Collection[str]
 
     async def put_back(self) -> None:
         """Undo whatever part of the change was made. Evicted keys do not come back."""
-        restart = self.restart
-        cluster = await restart.cluster.refreshed()
-        running = restart.clients.only(cluster.record.running)
+        ctx = self.ctx
+        cluster = await ctx.cluster.refreshed()
+        running = ctx.clients.only(cluster.record.running)
         # Once the record says so, a server starts from its append-only file. So that file has to be written first.
         appending = [name for name, values in self.live.items() if values.get("appendonly") == "yes"]
-        await switch_on_appending(cluster, running.only(appending), restart.reporter)
+        await switch_on_appending(cluster, running.only(appending), ctx.reporter)
         await self._set_old_values(running)
-        if cluster.spec.settings == restart.plan.spec.settings:
+        if cluster.spec.settings == ctx.plan.spec.settings:
             return
-        await cluster.runtime.amend(restart.plan)
-        await write_configuration(restart.plan, cluster, running)
+        await cluster.runtime.amend(ctx.plan)
+        await write_configuration(ctx.plan, cluster, running)
         await self._restart_again(running)
 
     async def _set_old_values(self, running: Clients) -> None:
@@ -58,12 +60,12 @@ class OldSettings:
 
     async def _restart_again(self, running: Clients) -> None:
         """Start the servers that did not come up with the new settings, and restart those that did."""
-        restart = self.restart
+        ctx = self.ctx
         stopped = self.runs.keys() - set(running.names)
         if stopped:
-            await restart.start(stopped)
+            await start_if_stopped(ctx.for_step(quiet=True), stopped)
         runs = await run_ids(running)
         restarted = running.only([name for name, run in runs.items() if run != self.runs.get(name)])
-        outdated = await outdated_nodes(restart.cluster, restarted, restart.plan.spec.settings, self.fixed)
+        outdated = await outdated_nodes(ctx.cluster, restarted, ctx.plan.spec.settings, self.fixed)
         if stopped or outdated:
-            await restart.run(outdated)
+            await RollingRestart(ctx).run(outdated)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import NamedTuple
 
@@ -11,23 +11,21 @@ import anyio
 
 from valkey_bootstrap.errors import BootstrapError, Conflict
 from valkey_bootstrap.events import Reporter
-from valkey_bootstrap.operations.forming.formation import Deadline, Formation
-from valkey_bootstrap.operations.forming.plans import plan_again, plan_with
+from valkey_bootstrap.operations.context import ManagedContext, begin_operation
 from valkey_bootstrap.operations.lookup.find import find_node
 from valkey_bootstrap.operations.maintain.going_back import drop_newer_files, end_without_saving
+from valkey_bootstrap.operations.observe.polling import Tell
 from valkey_bootstrap.operations.observe.status import Status, make_status, not_healthy
-from valkey_bootstrap.operations.security.protection import load_secrets
+from valkey_bootstrap.operations.plans import plan_with
 from valkey_bootstrap.operations.servers.broken_promises import replicas_left, warn_of_refused_writes
 from valkey_bootstrap.operations.servers.keeping_keys import save_again
-from valkey_bootstrap.operations.servers.long_waits import Tell, finish_anyway
+from valkey_bootstrap.operations.servers.long_waits import finish_anyway
 from valkey_bootstrap.operations.servers.programs import check_program
 from valkey_bootstrap.operations.servers.unsaved_settings import foretell_losses, warn_of_losses
-from valkey_bootstrap.operations.state.frame import Change, changing
 from valkey_bootstrap.operations.state.preview import Preview, Step
 from valkey_bootstrap.operations.state.table import Intent
-from valkey_bootstrap.operations.steering import steering_of, stop_if_running
+from valkey_bootstrap.operations.steering import converge, start_if_stopped, steering_of, stop_if_running
 from valkey_bootstrap.planning.configuration import NODES_FILE, saves_nothing
-from valkey_bootstrap.planning.layout import Layout
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.clients import Clients
@@ -43,34 +41,33 @@ _PASSING: tuple[DoubtKind, ...] = ("belief", "replication", "hidden", "link", "f
 
 async def restart(deployment: Deployment, refs: Sequence[str | int], reporter: Reporter, *, timeout: float) -> Status:
     """Restart all servers of a cluster, or those of `refs`, which need not answer."""
-    async with (
-        changing(managed(deployment), Intent("restart"), reporter) as change,
-        change.cluster.all_clients() as clients,
-    ):
-        cluster = change.cluster
+    async with begin_operation(managed(deployment), Intent("restart"), reporter, timeout=timeout) as ctx:
+        clients = ctx.all_clients
+        cluster = ctx.cluster
         views = await clients.poll_patiently()
         names = await _nodes_to_restart(cluster, refs, views)
-        rolling = RollingRestart(change, cluster, await plan_again(cluster, reporter), clients, timeout)
+        await ctx.load_plan()
+        rolling = RollingRestart(ctx)
         await rolling.check(names, views)
-        await warn_of_losses(change, clients.only(answering_nodes(views).keys() & names))
+        await warn_of_losses(ctx, clients.only(answering_nodes(views).keys() & names))
         views = await rolling.run(names)
-        return make_status(cluster, await change.final_state(), views)
+        return make_status(cluster, await ctx.final_state(), views)
 
 
 async def preview_restart(deployment: Deployment, refs: Sequence[str | int], reporter: Reporter) -> Preview:
     """Do the checks of `restart`, and return what would happen to each node."""
     async with (
-        changing(managed(deployment), Intent("restart"), reporter, dry_run=True) as change,
-        change.cluster.all_clients() as clients,
+        begin_operation(managed(deployment), Intent("restart"), reporter, dry_run=True) as ctx,
+        ctx.cluster.all_clients() as clients,
     ):
-        cluster = change.cluster
+        cluster = ctx.cluster
         views = await clients.poll_patiently()
         names = await _nodes_to_restart(cluster, refs, views)
         plan = await plan_with(cluster)
         await check_program(plan, names, cluster.record, cluster.runtime, clients, reporter)
         steps = restart_steps(plan, names, views)
         await _warn_of_refused_writes(names, views, clients, reporter)
-        await foretell_losses(change, clients.only(answering_nodes(views).keys() & names))
+        await foretell_losses(ctx, clients.only(answering_nodes(views).keys() & names))
     return Preview(cluster.name, steps)
 
 
@@ -181,109 +178,100 @@ async def _warn_of_refused_writes(names: Collection[str], views: Views, clients:
 
 @dataclass(frozen=True, slots=True)
 class RollingRestart:
-    """Restarts servers so that they run as `plan` says. `timeout` counts for each of them.
+    """Restarts servers so that they run as the plan of the context says. Its timeout counts for each of them.
 
-    The runtime of `cluster` starts the servers. `upgrades` says that the user has asked for another program.
+    `upgrades` says that the user has asked for another program.
     """
 
-    change: Change[Managed]
-    cluster: Managed
-    plan: Plan
-    clients: Clients
-    timeout: float
+    ctx: ManagedContext
     upgrades: bool = False
 
     @property
-    def reporter(self) -> Reporter:
-        return self.change.reporter
-
-    @property
     def _what_it_serves(self) -> str:
-        return "slots" if self.cluster.discovery.has_slots else "keys"
+        return "slots" if self.ctx.cluster.discovery.has_slots else "keys"
 
     async def check(self, names: Collection[str], views: Views) -> None:
         """Say before a server stops what would be lost or missing, such as keys, a password or a certificate."""
-        runtime = self.cluster.runtime
-        record = self.cluster.record
+        runtime = self.ctx.cluster.runtime
+        record = self.ctx.cluster.record
         if not self.upgrades:
-            await check_program(self.plan, names, record, runtime, self.clients, self.reporter)
-        await save_again(self.cluster, self.clients, self.reporter)
-        alone = lone_primaries(self.plan, record.running.intersection(names), views)
+            await check_program(self.ctx.plan, names, record, runtime, self.ctx.all_clients, self.ctx.reporter)
+        await save_again(self.ctx)
+        alone = lone_primaries(self.ctx.plan, record.running.intersection(names), views)
         if len(alone) == 1:
-            self.reporter.warn(
+            self.ctx.reporter.warn(
                 f"{listing(alone)} has no replica: its {self._what_it_serves} are not available during the restart"
             )
         elif alone:
-            self.reporter.warn(f"{listing(alone)} have no replica: their slots are not available during the restart")
-        await _warn_of_refused_writes(names, views, self.clients, self.reporter)
-        await load_secrets(self.plan, self.cluster, self.clients.only(self.cluster.running_servers), starting=())
+            self.ctx.reporter.warn(
+                f"{listing(alone)} have no replica: their slots are not available during the restart"
+            )
+        await _warn_of_refused_writes(names, views, self.ctx.all_clients, self.ctx.reporter)
+        await self.ctx.load_secrets()
 
     async def run(self, names: Collection[str]) -> Views:
         """Restart servers, and return the views of the last poll. A primary first hands over to its best replica."""
-        at_once, following = restart_order(names, await self.clients.poll_patiently())
+        at_once, following = restart_order(names, await self.ctx.all_clients.poll_patiently())
         total = plural(len(names), "server")
-        with self.reporter.phase("restart", f"Restarting {total}", f"Restarted {total}", total=len(names)) as phase:
+        with self.ctx.reporter.phase("restart", f"Restarting {total}", f"Restarted {total}", total=len(names)) as phase:
             views = await self._restart(at_once, partial(phase.progress, 0))
             for number, name in enumerate(following, len(at_once)):
                 views = await self._in_turn(name, partial(phase.progress, number))
         return views
 
-    async def try_first(self, names: Collection[str], before: RollingRestart) -> list[str]:
+    async def try_first(self, names: Collection[str], before: ManagedContext) -> list[str]:
         """Restart the first of these servers, and return its name. If that fails, it runs again as it did `before`.
 
         Several servers are the first if they do not work now.
         """
-        at_once, following = restart_order(names, await self.clients.poll_patiently())
+        at_once, following = restart_order(names, await self.ctx.all_clients.poll_patiently())
         first = at_once or following[:1]
-        with self.reporter.phase("trial", f"Trying {listing(first)}", f"Tried {listing(first)}") as phase:
+        with self.ctx.reporter.phase("trial", f"Trying {listing(first)}", f"Tried {listing(first)}") as phase:
             tell = partial(phase.progress, 0)
             if not at_once:
-                await before.settle(tell)
+                await converge(before, tell=tell)
             # An older server may not understand the file that a newer one writes.
-            known = {name: await self.cluster.runtime.read(self.plan.name, name, NODES_FILE) for name in first}
+            known = {name: await self.ctx.cluster.runtime.read(self.ctx.plan.name, name, NODES_FILE) for name in first}
             try:
                 if at_once:
                     await self._restart(at_once, tell)
                 else:
                     await self._in_turn(first[0], tell)
             except BootstrapError as error:
-                await finish_anyway(partial(before.put_back, known, tell), self.reporter, _until_running(first))
+                put_back = partial(replace(self, ctx=before).put_back, known, tell)
+                await finish_anyway(put_back, self.ctx.reporter, _until_running(first))
                 error.hint = f"{listing(first)} runs as before, and no other node was touched"
                 raise
         return first
-
-    async def settle(self, tell: Tell = lambda _: None) -> Views:
-        """Wait until every node agrees."""
-        return await self.reach(None, tell)
 
     async def put_back(self, known: Mapping[str, bytes], tell: Tell) -> None:
         """Start nodes with the `nodes.conf` that they had, and record that no change is underway."""
         names = list(known)
         if self.upgrades:
-            await end_without_saving(names, self.plan.server, self.cluster, self.clients)
-        await self.stop(names)
+            await end_without_saving(names, self.ctx.plan.server, self.ctx.cluster, self.ctx.all_clients)
+        await stop_if_running(self.ctx, names)
         for name, content in known.items():
             if content:
-                await self.cluster.runtime.put(self.plan.name, name, {NODES_FILE: content})
+                await self.ctx.cluster.runtime.put(self.ctx.plan.name, name, {NODES_FILE: content})
         if self.upgrades:
-            await drop_newer_files(names, self.plan.server, self.cluster, self.clients)
+            await drop_newer_files(names, self.ctx.plan.server, self.ctx.cluster, self.ctx.all_clients)
         await self._restart(names, tell)
-        await self.cluster.runtime.amend(self.plan)
+        await self.ctx.cluster.runtime.amend(self.ctx.plan)
 
     async def _in_turn(self, name: str, tell: Tell) -> Views:
-        before = await self.clients.poll_patiently()
+        before = await self.ctx.all_clients.poll_patiently()
         views = await self._hand_over(name, before, tell)
         # Clients may have written the first keys meanwhile.
-        alone = lone_primaries(self.plan, [name], views)
+        alone = lone_primaries(self.ctx.plan, [name], views)
         began = anyio.current_time()
         views = await self._restart([name], tell)
         if alone:
-            self.reporter.warn(
+            self.ctx.reporter.warn(
                 f"the {self._what_it_serves} of {name} were not available for {anyio.current_time() - began:.1f} s"
             )
         nodes = answering_nodes(before)
-        if steering_of(self.cluster).returns_the_lead and name in nodes and nodes[name].slots:
-            return await self.reach(current_layout(nodes), tell)
+        if steering_of(self.ctx.cluster).returns_the_lead and name in nodes and nodes[name].slots:
+            return await converge(self.ctx, current_layout(nodes), tell)
         return views
 
     async def _hand_over(self, name: str, views: Views, tell: Tell) -> Views:
@@ -296,37 +284,21 @@ class RollingRestart:
             return views
         # The old primary need not be in sync again: it stops now, and may be too old to read a full copy.
         handed_over = promoted(current_layout(nodes), replica)
-        return await self.reach(handed_over, tell, may_remain=("replication", "hidden"))
+        return await converge(self.ctx, handed_over, tell, may_remain=("replication", "hidden"))
 
     async def _restart(self, names: Sequence[str], tell: Tell) -> Views:
         """Restart servers at the same time, and wait until every node agrees."""
         if names:
             tell(listing(names, 3))
-            await self.change.check_keys()
+            await self.ctx.check_keys()
             # An interruption must not leave a server stopped.
-            await finish_anyway(partial(self._stop_and_start, names), self.reporter, _until_running(names))
-        return await self.settle(tell)
-
-    async def stop(self, names: Sequence[str]) -> None:
-        await stop_if_running(self.cluster, names, self.reporter)
+            await finish_anyway(partial(self._stop_and_start, names), self.ctx.reporter, _until_running(names))
+        return await converge(self.ctx, tell=tell)
 
     async def _stop_and_start(self, names: Sequence[str]) -> None:
-        await self.change.end_faults_of(names)
+        await self.ctx.end_faults_of(names)
         try:
-            await self.stop(names)
+            await stop_if_running(self.ctx, names)
         finally:
             # If one of them does not stop, the others run again.
-            await self.start(names)
-
-    async def start(self, names: Collection[str] | None) -> None:
-        """Start those of these servers, or of all, that do not run, and wait until they answer."""
-        formation = self._formation(self.reporter.warnings_only())
-        await steering_of(self.cluster).start(formation, self.cluster.runtime, only=names)
-
-    async def reach(self, layout: Layout | None, tell: Tell, may_remain: Collection[DoubtKind] = ()) -> Views:
-        """See `Steering.reach`."""
-        formation = self._formation(self.reporter)
-        return await steering_of(self.cluster).reach(formation, self.cluster, layout, tell, may_remain)
-
-    def _formation(self, reporter: Reporter) -> Formation:
-        return Formation.of(self.cluster, self.plan, self.clients, reporter, Deadline.after(self.timeout))
+            await start_if_stopped(self.ctx.for_step(quiet=True), names)

@@ -10,19 +10,20 @@ from typing import Any
 
 from valkey_bootstrap.errors import BootstrapError, Conflict, RuntimeUnavailable, UsageError
 from valkey_bootstrap.events import Reporter
-from valkey_bootstrap.operations.forming import plans
-from valkey_bootstrap.operations.forming.plans import plan_with, prepared
+from valkey_bootstrap.operations import plans
+from valkey_bootstrap.operations.context import ManagedContext, begin_operation
 from valkey_bootstrap.operations.maintain.restart import (
     RollingRestart,
     refuse_unhealthy,
     restart_steps,
 )
 from valkey_bootstrap.operations.observe.status import Status, make_status
+from valkey_bootstrap.operations.plans import plan_with, prepared
 from valkey_bootstrap.operations.security.protection import write_configuration
 from valkey_bootstrap.operations.servers.programs import Succession
 from valkey_bootstrap.operations.servers.unsaved_settings import warn_of_losses
-from valkey_bootstrap.operations.state.frame import Change, changing
 from valkey_bootstrap.operations.state.table import Condition, Intent
+from valkey_bootstrap.operations.steering import converge
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.configuration import ANNOUNCE_HOSTNAME, ENDPOINT_TYPE
 from valkey_bootstrap.planning.plan import FORMAT_VERSION, Plan, PlannedNode, UnfinishedChange
@@ -96,14 +97,14 @@ async def upgrade(
     """Restart all nodes that run another server. The record names the old one until all have the new one."""
     own = managed(deployment, "upgrade them")
     intent = Intent("upgrade")
-    async with changing(own, intent, reporter, dry_run=dry_run) as change, change.cluster.clients() as clients:
-        cluster = change.cluster
+    async with begin_operation(own, intent, reporter, timeout=timeout, dry_run=dry_run) as ctx:
+        cluster = ctx.cluster
         upgraded = _with_new_server(cluster, target)
         if not dry_run:
             await upgraded.runtime.fetch(cluster.record, reporter)
-        survey = await _survey_servers(upgraded, target, clients)
+        survey = await _survey_servers(upgraded, target, ctx.clients)
         old = await _with_old_server(cluster)
-        _refuse_unsafe(change, survey, lacks_server=old is None or _needs_other_server(cluster.record, survey))
+        _refuse_unsafe(ctx, survey, lacks_server=old is None or _needs_other_server(cluster.record, survey))
         steps = restart_steps(survey.plan, survey.outdated, survey.views)
         if survey.outdated:
             survey.succession.warn_if_irreversible(reporter)
@@ -112,17 +113,17 @@ async def upgrade(
             return Upgrade(cluster.name, server, steps)
 
         plan = await prepared(survey.plan, upgraded.runtime)
-        after = RollingRestart(change, upgraded, plan, clients, timeout, upgrades=True)
+        after = ctx.with_plan(plan, upgraded)
         await _check_restarts(after, survey)
         old_plan = await prepared(await _plan_as_recorded(old or upgraded, cluster.record), cluster.runtime)
-        mixed = replace(after, plan=_beside_older(after.plan, old_plan))
+        mixed = after.with_plan(_beside_older(after.plan, old_plan))
 
         await _record_underway(cluster, old_plan, target, survey.plan.server)
-        before = replace(after, cluster=old, plan=old_plan) if old else None
+        before = ctx.with_plan(old_plan, old) if old else None
         remaining = await _try_on_one_node(before, mixed, survey)
         views = await _upgrade_other_nodes(mixed, after, remaining)
         await cluster.runtime.amend(after.plan)
-        return Upgrade(cluster.name, server, steps, make_status(cluster, await change.final_state(), views))
+        return Upgrade(cluster.name, server, steps, make_status(cluster, await ctx.final_state(), views))
 
 
 async def finish_upgrade(cluster: Managed, reporter: Reporter, *, timeout: float) -> None:
@@ -183,13 +184,13 @@ def _needs_other_server(record: Record, survey: _Survey) -> bool:
     return not all(reads_format(recorded, written) for written in survey.succession.stored.values())
 
 
-def _refuse_unsafe(change: Change[Managed], survey: _Survey, *, lacks_server: bool) -> None:
+def _refuse_unsafe(ctx: ManagedContext, survey: _Survey, *, lacks_server: bool) -> None:
     """Raise `Conflict` if the cluster is not healthy, or if the new server cannot take its place.
 
     `lacks_server` says that stopped nodes cannot be started in any other way.
     """
-    cluster = change.cluster
-    may_be_silent = survey.outdated if lacks_server or change.state.has(Condition.UPGRADING) else ()
+    cluster = ctx.cluster
+    may_be_silent = survey.outdated if lacks_server or ctx.state.has(Condition.UPGRADING) else ()
     refuse_unhealthy(cluster, survey.views, may_be_silent, patient=True)
     new = survey.plan.server
     unreadable = survey.succession.unreadable()
@@ -212,10 +213,10 @@ def _file_names(paths: Collection[str]) -> set[str]:
     return {PurePath(path).name for path in paths}
 
 
-async def _check_restarts(after: RollingRestart, survey: _Survey) -> None:
+async def _check_restarts(after: ManagedContext, survey: _Survey) -> None:
     """Say what would be lost or missing when the outdated nodes restart."""
-    await after.check(survey.outdated, survey.views)
-    await warn_of_losses(after.change, after.clients.only(survey.running.keys() & survey.outdated))
+    await RollingRestart(after, upgrades=True).check(survey.outdated, survey.views)
+    await warn_of_losses(after, after.clients.only(survey.running.keys() & survey.outdated))
 
 
 async def _with_old_server(cluster: Managed) -> Managed | None:
@@ -263,7 +264,7 @@ async def _record_underway(cluster: Managed, old_plan: Plan, target: UpgradeTarg
     await cluster.runtime.amend(replace(old_plan, underway=UnfinishedChange(command, ())))
 
 
-async def _try_on_one_node(before: RollingRestart | None, mixed: RollingRestart, survey: _Survey) -> Sequence[str]:
+async def _try_on_one_node(before: ManagedContext | None, mixed: ManagedContext, survey: _Survey) -> Sequence[str]:
     """Try the new server on one node, unless a node runs it already. Return the nodes that still have to restart."""
     none_upgraded = survey.running.keys() <= set(survey.outdated)
     if not (survey.running and none_upgraded):
@@ -273,17 +274,17 @@ async def _try_on_one_node(before: RollingRestart | None, mixed: RollingRestart,
         gone = f"the {recorded} that the nodes run is no longer at {recorded.path}"
         mixed.reporter.warn(f"a node that fails with the new server cannot be put back: {gone}")
         return survey.outdated
-    tried = await mixed.try_first(survey.outdated, before)
+    tried = await RollingRestart(mixed, upgrades=True).try_first(survey.outdated, before)
     return [name for name in survey.outdated if name not in tried]
 
 
-async def _upgrade_other_nodes(mixed: RollingRestart, after: RollingRestart, names: Sequence[str]) -> Views:
+async def _upgrade_other_nodes(mixed: ManagedContext, after: ManagedContext, names: Sequence[str]) -> Views:
     """Restart these nodes with the new server, and return the views of the last poll."""
     try:
         if names:
-            views = await mixed.run(names)
+            views = await RollingRestart(mixed, upgrades=True).run(names)
         else:
-            views = await mixed.settle()
+            views = await converge(mixed)
         if mixed.plan != after.plan:
             views = await _stop_preferring_host_names(after)
     except BootstrapError as error:
@@ -292,9 +293,9 @@ async def _upgrade_other_nodes(mixed: RollingRestart, after: RollingRestart, nam
     return views
 
 
-async def _stop_preferring_host_names(after: RollingRestart) -> Views:
+async def _stop_preferring_host_names(after: ManagedContext) -> Views:
     """End what `_beside_older` began, now that no older server runs."""
     clients = after.clients
     await clients.run_checked({name: [("CONFIG", "SET", ENDPOINT_TYPE, "ip")] for name in clients.names})
     await write_configuration(after.plan, after.cluster, clients)
-    return await after.settle()
+    return await converge(after)

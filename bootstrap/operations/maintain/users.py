@@ -6,20 +6,19 @@ start. At every moment, every node accepts the recorded login. So a command that
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Mapping
-from contextlib import asynccontextmanager
+from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
 
 from valkey_bootstrap.concurrency import together
 from valkey_bootstrap.errors import Conflict, SpecError, UsageError
 from valkey_bootstrap.events import Reporter
-from valkey_bootstrap.operations.forming.plans import plan_again, plan_with, prepared
+from valkey_bootstrap.operations.context import ManagedContext, begin_operation
 from valkey_bootstrap.operations.lookup.find import find_node
 from valkey_bootstrap.operations.maintain.configure import warn_if_served
 from valkey_bootstrap.operations.maintain.lockout import needed_commands, refuse_lockout
-from valkey_bootstrap.operations.maintain.restart import RollingRestart
 from valkey_bootstrap.operations.observe.status import require_answers
+from valkey_bootstrap.operations.plans import plan_with, prepared
 from valkey_bootstrap.operations.security.acl_file import bad_line, file_with, line_numbers, missing_users, named_users
 from valkey_bootstrap.operations.security.open_nodes import warn_if_open
 from valkey_bootstrap.operations.security.protection import (
@@ -30,7 +29,6 @@ from valkey_bootstrap.operations.security.protection import (
     with_user,
     write_configuration,
 )
-from valkey_bootstrap.operations.servers.long_waits import finish_anyway
 from valkey_bootstrap.operations.servers.unsaved_users import (
     LOST_USERS_FILE,
     NodeUsers,
@@ -39,10 +37,10 @@ from valkey_bootstrap.operations.servers.unsaved_users import (
     restoring_advice,
     warn_of_replaced_users,
 )
-from valkey_bootstrap.operations.state.frame import Change, changing
 from valkey_bootstrap.operations.state.preview import Preview, Step
 from valkey_bootstrap.operations.state.table import Intent
-from valkey_bootstrap.operations.steering import steering_of
+from valkey_bootstrap.operations.steering import converge, steering_of
+from valkey_bootstrap.operations.steering.temporary_start import temporarily_started, trial_server
 from valkey_bootstrap.planning.configuration import ACL_FILE, CONFIG_FILE
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.spec import DEFAULT_USER
@@ -65,12 +63,17 @@ async def set_users(
     own = _own(deployment)
     with_user(own.spec, Login(acl=acl))
     line_numbers(acl)
-    async with changing(own, Intent("set --acl-file"), reporter) as change:
-        _check_new_user(change.cluster, user)
-        await warn_if_served(change.cluster, reporter)
-        async with _with_a_running_server(change, timeout) as restart:
-            await _replace_users(restart, acl, user or restart.cluster.spec.user or DEFAULT_USER)
-        return await with_stored_login(await change.cluster.refreshed())
+    async with begin_operation(own, Intent("set --acl-file"), reporter, timeout=timeout) as ctx:
+        _check_new_user(ctx.cluster, user)
+        await warn_if_served(ctx.cluster, reporter)
+        plan = await ctx.load_plan()
+        # Only a server can judge rules.
+        needed = [] if ctx.cluster.running_servers else [trial_server(plan)]
+        async with temporarily_started(ctx, needed):
+            if needed:
+                await ctx.switch_to(await ctx.cluster.refreshed())
+            await _replace_users(ctx, acl, user or ctx.cluster.spec.user or DEFAULT_USER)
+        return await with_stored_login(await ctx.cluster.refreshed())
 
 
 async def preview_users(deployment: Deployment, acl: str, user: str | None, reporter: Reporter) -> Preview:
@@ -78,8 +81,8 @@ async def preview_users(deployment: Deployment, acl: str, user: str | None, repo
     own = _own(deployment)
     with_user(own.spec, Login(acl=acl))
     line_numbers(acl)
-    async with changing(own, Intent("set --acl-file"), reporter, dry_run=True) as change:
-        cluster = change.cluster
+    async with begin_operation(own, Intent("set --acl-file"), reporter, dry_run=True) as ctx:
+        cluster = ctx.cluster
         _check_new_user(cluster, user)
         if not cluster.running_servers:
             message = f'no server of "{cluster.name}" runs, and only a server can check the users'
@@ -111,34 +114,10 @@ def _check_new_user(cluster: Managed, user: str | None) -> None:
         )
 
 
-@asynccontextmanager
-async def _with_a_running_server(change: Change[Managed], timeout: float) -> AsyncIterator[RollingRestart]:
-    """Only a server can judge rules. So one server of a stopped cluster runs during the block."""
-    cluster = change.cluster
-    plan = await plan_again(cluster, change.reporter)
-    async with cluster.clients() as clients:
-        restart = RollingRestart(change, cluster, plan, clients, timeout)
-        if cluster.running_servers:
-            yield restart
-            return
-        name = (plan.replicas or plan.primaries)[0].name
-        try:
-            await restart.start([name])
-            yield replace(restart, cluster=await cluster.refreshed())
-        finally:
-            await finish_anyway(partial(_stop_again, restart, name), change.reporter, until=f"{name} has stopped again")
-
-
-async def _stop_again(restart: RollingRestart, name: str) -> None:
-    cluster = await with_stored_login(await restart.cluster.refreshed())
-    await replace(restart, cluster=cluster).stop([name])
-
-
-async def _replace_users(restart: RollingRestart, acl: str, user: str) -> None:
-    change = restart.change
-    cluster = restart.cluster
-    plan = restart.plan
-    running = restart.clients.only(cluster.record.running)
+async def _replace_users(ctx: ManagedContext, acl: str, user: str) -> None:
+    cluster = ctx.cluster
+    plan = ctx.plan
+    running = ctx.clients.only(cluster.record.running)
 
     # 1. Check everything.
     await _check_nodes(cluster, plan, running)
@@ -147,10 +126,10 @@ async def _replace_users(restart: RollingRestart, acl: str, user: str) -> None:
     old_user = cluster.spec.user or DEFAULT_USER
     written, wanted = await _users_of_file(cluster, running, before, acl, user)
     await cluster.runtime.store_secrets(cluster.name, {LOST_USERS_FILE: b""})
-    await warn_of_replaced_users(cluster, compared, wanted, change.reporter)
+    await warn_of_replaced_users(cluster, compared, wanted, ctx.reporter)
 
     total = plural(len(cluster.addresses), "node")
-    with change.reporter.phase("users", "Setting the users", f"Set {plural(len(wanted), 'user')} on {total}"):
+    with ctx.reporter.phase("users", "Setting the users", f"Set {plural(len(wanted), 'user')} on {total}"):
         # 2. If the login changes, the old one stays valid until the record has the new one.
         if user != old_user:
             await give_users(running, {**wanted, old_user: before.present[old_user]})
@@ -158,7 +137,7 @@ async def _replace_users(restart: RollingRestart, acl: str, user: str) -> None:
             plan = await prepared(await plan_with(cluster, user=user), cluster.runtime)
             await cluster.runtime.amend(plan)
             cluster = await with_stored_login(await cluster.refreshed())
-            change.cluster = cluster
+            await ctx.switch_to(cluster)
 
         # 3. All nodes get the users.
         async with cluster.clients() as clients:
@@ -167,8 +146,9 @@ async def _replace_users(restart: RollingRestart, acl: str, user: str) -> None:
             await give_users(running, wanted)
             await store_users(cluster, plan, running, written)
             await cluster.runtime.store_secrets(cluster.name, given_acl_mark(acl))
-    await steering_of(cluster).pass_on_login(plan, cluster, change.reporter)
-    await _prove_login(replace(restart, cluster=cluster, plan=plan), switched=user != old_user)
+    ctx = ctx.with_plan(plan)
+    await steering_of(cluster).pass_on_login(ctx)
+    await _prove_login(ctx, switched=user != old_user)
 
 
 async def _users_of_file(
@@ -212,16 +192,16 @@ async def _let_replicas_log_in(cluster: Managed, running: Clients) -> None:
         await running.run_checked(dict.fromkeys(running.names, (("CONFIG", "SET", "masteruser", name),)))
 
 
-async def _prove_login(restart: RollingRestart, *, switched: bool) -> None:
+async def _prove_login(ctx: ManagedContext, *, switched: bool) -> None:
     """Check that all nodes take new connections of this tool, and no others without a password."""
-    cluster = restart.cluster
+    cluster = ctx.cluster
     async with cluster.clients() as clients:
         running = clients.only(cluster.record.running)
         views = await require_answers(cluster, running)
         if switched and running.names == clients.names:
             # Replicas have lost their connections if their old user was deleted.
-            await replace(restart, clients=clients).settle()
-    await warn_if_open(cluster, views, restart.reporter)
+            await converge(ctx)
+    await warn_if_open(cluster, views, ctx.reporter)
 
 
 async def store_users(cluster: Managed, plan: Plan, running: Clients, users: Users) -> None:
@@ -235,11 +215,11 @@ async def store_users(cluster: Managed, plan: Plan, running: Clients, users: Use
 
 async def keep_users(deployment: Deployment, ref: str | int | None, reporter: Reporter) -> Managed:
     """Store the users that all running nodes agree on. With `ref`, give all nodes the users of this node."""
-    async with changing(_own(deployment), Intent("set --keep-users"), reporter) as change:
-        cluster = change.cluster
+    async with begin_operation(_own(deployment), Intent("set --keep-users"), reporter) as ctx:
+        cluster = ctx.cluster
         if not cluster.running_servers:
             raise await _nothing_runs(cluster)
-        plan = await plan_again(cluster, reporter)
+        plan = await ctx.load_plan()
         async with cluster.clients() as clients:
             running = clients.only(cluster.record.running)
             await _check_nodes(cluster, plan, running)
@@ -259,8 +239,8 @@ async def keep_users(deployment: Deployment, ref: str | int | None, reporter: Re
 
 async def preview_keep_users(deployment: Deployment, ref: str | int | None, reporter: Reporter) -> Preview:
     """Do the checks of `keep_users`, and return how the stored users would change."""
-    async with changing(_own(deployment), Intent("set --keep-users"), reporter, dry_run=True) as change:
-        cluster = change.cluster
+    async with begin_operation(_own(deployment), Intent("set --keep-users"), reporter, dry_run=True) as ctx:
+        cluster = ctx.cluster
         if not cluster.running_servers:
             raise await _nothing_runs(cluster)
         async with cluster.clients() as clients:

@@ -2,15 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import NamedTuple
 
 import anyio
 
-from valkey_bootstrap.events import PhaseReporter
+from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.loop import poll_seconds
-from valkey_bootstrap.reconcile.rules.views import Views
+from valkey_bootstrap.reconcile.rules.views import Silent, Views, answering_members
+
+Tell = Callable[[str], None]
+"""Reports what a wait still misses."""
+
+_PLAIN_POLL_SECONDS = 0.02
+"""The pause between two polls of nodes without cluster mode, whose replies are short."""
+
+
+def tell_nothing(_missing: str) -> None:
+    """The `Tell` of a wait that has no phase."""
 
 
 class LastPoll(NamedTuple):
@@ -19,16 +29,43 @@ class LastPoll(NamedTuple):
 
 
 async def poll_until(
-    clients: Clients, find_missing: Callable[[Views], str], phase: PhaseReporter, seconds: float
+    clients: Clients,
+    find_missing: Callable[[Views], str],
+    seconds: float,
+    tell: Tell = tell_nothing,
+    *,
+    first: Views | None = None,
+    between: Callable[[Views], Awaitable[None]] | None = None,
 ) -> LastPoll:
-    """Poll until `find_missing` finds nothing, or the time is up."""
+    """Poll until `find_missing` finds nothing, or the time is up. `OperationContext.wait_until` also raises then.
+
+    Args:
+        first: the views of a patient poll that was just made. The following polls are patient, too.
+        between: runs after each poll in which something was missing.
+    """
+    poll = clients.poll if first is None else clients.poll_patiently
     last = LastPoll({}, "the nodes do not answer")
     with anyio.move_on_after(seconds):
+        views = first or await poll()
         while True:
-            views = await clients.poll()
             last = LastPoll(views, find_missing(views))
             if not last.missing:
                 break
-            phase.progress(0, last.missing)
-            await anyio.sleep(poll_seconds(len(views)))
+            tell(last.missing)
+            if between is not None:
+                await between(views)
+            await anyio.sleep(_pause_after(views))
+            views = await poll()
     return last
+
+
+def _pause_after(views: Views) -> float:
+    if any(not view.cluster_mode for view in answering_members(views).values()):
+        return _PLAIN_POLL_SECONDS
+    return poll_seconds(len(views))
+
+
+def still_loading(views: Views) -> str:
+    """A `find_missing` that waits until no server loads its data files."""
+    loading = [name for name, view in views.items() if isinstance(view, Silent) and view.loading]
+    return f"{listing(loading, 3)} still loads its data" if loading else ""

@@ -13,12 +13,14 @@ from functools import partial
 import anyio
 
 from valkey_bootstrap.errors import NotConverged, UsageError
+from valkey_bootstrap.operations.context import ManagedContext
+from valkey_bootstrap.operations.observe.polling import Tell
 from valkey_bootstrap.operations.observe.status import not_healthy
-from valkey_bootstrap.operations.replicated.group import Group
+from valkey_bootstrap.operations.replicated.nodes import existing_servers, kill_sentinels
 from valkey_bootstrap.operations.replicated.notes import recall, remember
 from valkey_bootstrap.operations.replicated.readiness import await_links, await_offset, await_ready
 from valkey_bootstrap.operations.replicated.roles import FOLLOW_NO_SERVER, demote, give_roles, start_sentinels
-from valkey_bootstrap.operations.servers.long_waits import Tell, finish_anyway
+from valkey_bootstrap.operations.servers.long_waits import finish_anyway
 from valkey_bootstrap.planning.plan import Node
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.nodes import Unreachable
@@ -31,28 +33,28 @@ PAUSE_SECONDS = 10.0
 """How long a primary pauses writes at most during a hand-over, also if this process is killed."""
 
 
-async def fail_over(group: Group, node: Node, lost: Collection[str]) -> Views:
+async def fail_over(ctx: ManagedContext, node: Node, lost: Collection[str]) -> Views:
     """Promote a replica, or the best replica of a primary. `lost` are the nodes that faults have silenced."""
-    asked = group.running.difference(lost)
-    views = await group.clients.only(asked).poll_patiently()
+    asked = ctx.running.difference(lost)
+    views = await ctx.all_clients.only(asked).poll_patiently()
     primary = present_primary(views)
-    successor = _choose_successor(group, node, views, primary)
+    successor = _choose_successor(ctx, node, views, primary)
     working = answering_members(views)
-    with group.reporter.phase("failover", f"Promoting {successor}", f"Promoted {successor}") as phase:
+    with ctx.reporter.phase("failover", f"Promoting {successor}", f"Promoted {successor}") as phase:
         tell = partial(phase.progress, 0)
         if primary is None:
             loss = "writes that it had not received are lost"
-            bring_back = f"to bring the other servers back, run {group.cluster.command('start')}"
-            group.reporter.warn(f"no primary answers: {successor} takes over, and {loss}; {bring_back}")
-            await take_over(group, successor, working, tell)
+            bring_back = f"to bring the other servers back, run {ctx.cluster.command('start')}"
+            ctx.reporter.warn(f"no primary answers: {successor} takes over, and {loss}; {bring_back}")
+            await take_over(ctx, successor, working, tell)
         else:
-            await hand_over(group, successor, await await_ready(group, working, tell), tell)
-        views = await await_ready(group, working, tell)
-    return {name: views.get(name, Silent("does not answer", "no-answer")) for name in group.cluster.names}
+            await hand_over(ctx, successor, await await_ready(ctx, working, tell), tell)
+        views = await await_ready(ctx, working, tell)
+    return {name: views.get(name, Silent("does not answer", "no-answer")) for name in ctx.cluster.names}
 
 
-def _choose_successor(group: Group, node: Node, views: Views, primary: str | None) -> str:
-    cluster = group.cluster
+def _choose_successor(ctx: ManagedContext, node: Node, views: Views, primary: str | None) -> str:
+    cluster = ctx.cluster
     servers = servers_of(views)
     if node.sentinel:
         hint = f"name a server: {listing(list(cluster.addresses))}"
@@ -71,51 +73,51 @@ def _choose_successor(group: Group, node: Node, views: Views, primary: str | Non
     return best_copy(replicas, servers) if is_primary else node.name
 
 
-async def hand_over(group: Group, successor: str, views: Views, tell: Tell) -> None:
+async def hand_over(ctx: ManagedContext, successor: str, views: Views, tell: Tell) -> None:
     """Let a replica and the primary change roles. The `views` are those of nodes that are ready."""
     primary = present_primary(views)
     assert primary is not None, "the nodes are ready"
-    await group.load_secrets()
+    await ctx.load_secrets()
     servers = list(servers_of(views))
     sentinels = list(sentinels_of(views))
 
     async def change_roles() -> None:
         # The Sentinels would take the pause for a failure.
-        await group.kill(sentinels)
-        memory = await recall(group.cluster)
+        await kill_sentinels(ctx, sentinels)
+        memory = await recall(ctx.cluster)
         lead = memory.next_lead(primary)
         try:
-            async with _paused(group, primary):
-                await _await_last_write(group, primary, servers, tell)
+            async with _paused(ctx, primary):
+                await _await_last_write(ctx, primary, servers, tell)
                 lead = memory.next_lead(successor)
-                await remember(lead, group.cluster, group.existing_servers)
+                await remember(lead, ctx.cluster, existing_servers(ctx))
                 # It steps down first. If this command is killed, there is no primary rather than two.
-                await demote(group, primary, FOLLOW_NO_SERVER)
-                await give_roles(group, lead, await group.clients.only(servers).poll_patiently())
-            await await_links(group, successor, servers, tell)
+                await demote(ctx, primary, FOLLOW_NO_SERVER)
+                await give_roles(ctx, lead, await ctx.all_clients.only(servers).poll_patiently())
+            await await_links(ctx, successor, servers, tell)
         finally:
-            group.deadline.begin_again()
-            await start_sentinels(group, sentinels, lead, tell)
+            ctx.deadline.begin_again()
+            await start_sentinels(ctx, sentinels, lead, tell)
 
-    await finish_anyway(change_roles, group.reporter, until=f"{successor} has taken over")
+    await finish_anyway(change_roles, ctx.reporter, until=f"{successor} has taken over")
 
 
 @asynccontextmanager
-async def _paused(group: Group, primary: str) -> AsyncIterator[None]:
-    await group.clients.run_checked({primary: [("CLIENT", "PAUSE", f"{PAUSE_SECONDS * 1000:.0f}", "WRITE")]})
+async def _paused(ctx: ManagedContext, primary: str) -> AsyncIterator[None]:
+    await ctx.all_clients.run_checked({primary: [("CLIENT", "PAUSE", f"{PAUSE_SECONDS * 1000:.0f}", "WRITE")]})
     try:
         yield
     finally:
         # If that fails, the pause ends by itself.
         with suppress(Unreachable):
-            await group.clients.run(primary, ("CLIENT", "UNPAUSE"))
+            await ctx.all_clients.run(primary, ("CLIENT", "UNPAUSE"))
 
 
-async def _await_last_write(group: Group, primary: str, servers: Collection[str], tell: Tell) -> None:
+async def _await_last_write(ctx: ManagedContext, primary: str, servers: Collection[str], tell: Tell) -> None:
     """Wait until the replicas have every write of the paused primary. That must be well before the pause ends."""
     seconds = PAUSE_SECONDS / 2
     with anyio.move_on_after(seconds):
-        await await_offset(group, primary, set(servers) - {primary}, tell)
+        await await_offset(ctx, primary, set(servers) - {primary}, tell)
         return
     raise NotConverged(
         f"the replicas did not get the last writes of {primary} within {seconds:g} s, so it stays the primary",
@@ -123,18 +125,18 @@ async def _await_last_write(group: Group, primary: str, servers: Collection[str]
     )
 
 
-async def take_over(group: Group, successor: str, working: Collection[str], tell: Tell) -> None:
+async def take_over(ctx: ManagedContext, successor: str, working: Collection[str], tell: Tell) -> None:
     """Promote a replica whose primary is lost. `working` are the nodes that answer."""
-    await group.load_secrets()
-    servers = [name for name in group.cluster.addresses if name in working]
-    sentinels = [name for name in group.cluster.sentinels if name in working]
+    await ctx.load_secrets()
+    servers = [name for name in ctx.cluster.addresses if name in working]
+    sentinels = [name for name in ctx.cluster.sentinels if name in working]
 
     async def change_roles() -> None:
-        await group.kill(sentinels)
-        lead = (await recall(group.cluster)).next_lead(successor)
-        await remember(lead, group.cluster, servers)
-        await give_roles(group, lead, await group.clients.only(servers).poll_patiently())
-        await await_links(group, successor, servers, tell)
-        await start_sentinels(group, sentinels, lead, tell)
+        await kill_sentinels(ctx, sentinels)
+        lead = (await recall(ctx.cluster)).next_lead(successor)
+        await remember(lead, ctx.cluster, servers)
+        await give_roles(ctx, lead, await ctx.all_clients.only(servers).poll_patiently())
+        await await_links(ctx, successor, servers, tell)
+        await start_sentinels(ctx, sentinels, lead, tell)
 
-    await finish_anyway(change_roles, group.reporter, until=f"{successor} has taken over")
+    await finish_anyway(change_roles, ctx.reporter, until=f"{successor} has taken over")

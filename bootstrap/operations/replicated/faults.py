@@ -5,16 +5,13 @@ from __future__ import annotations
 from functools import partial
 
 from valkey_bootstrap.errors import Conflict, NotConverged
-from valkey_bootstrap.events import PhaseReporter
-from valkey_bootstrap.operations.forming.formation import Deadline
-from valkey_bootstrap.operations.forming.plans import plan_again
+from valkey_bootstrap.operations.context import ManagedContext
+from valkey_bootstrap.operations.observe.polling import Tell
 from valkey_bootstrap.operations.replicated.failover import take_over
-from valkey_bootstrap.operations.replicated.group import open_group
 from valkey_bootstrap.operations.replicated.notes import recall, remember
 from valkey_bootstrap.operations.state.fault_kinds import Victims
 from valkey_bootstrap.planning.modes import majority
 from valkey_bootstrap.planning.text import plural
-from valkey_bootstrap.reconcile.deployment import Managed
 from valkey_bootstrap.reconcile.rules.replicated_agreement import agree_replicated, present_primary
 from valkey_bootstrap.reconcile.rules.replicated_views import sentinels_of, servers_of
 from valkey_bootstrap.reconcile.rules.topology import best_copy
@@ -39,25 +36,23 @@ def refuse_without_successor(victims: Victims, planned_sentinels: int) -> None:
         raise Conflict(f"no replica can take over: {votes}", code="no-successor", hint=hint)
 
 
-async def await_loss(cluster: Managed, victims: Victims, phase: PhaseReporter, timeout: float) -> dict[str, str]:
+async def await_loss(ctx: ManagedContext, victims: Victims, tell: Tell) -> dict[str, str]:
     """Wait until the Sentinels have replaced a lost primary. Without Sentinels, promote the best replica."""
     if not victims.primaries:
         return {}
-    reporter = phase.reporter
-    tell = partial(phase.progress, 0)
     survivors = [name for name in victims.all_views if name not in victims.names]
-    cluster = await cluster.refreshed()
-    plan = await plan_again(cluster, reporter)
-    async with open_group(cluster, plan, reporter, Deadline.after(timeout)) as group:
-        if not cluster.sentinels:
-            replicas = servers_of(await group.clients.only(survivors).poll_patiently())
-            if replicas:
-                await take_over(group, best_copy(replicas, replicas), replicas, tell)
-        try:
-            views = await group.wait_for(survivors, partial(_missing_takeover, victims.primaries[0]), tell)
-        except NotConverged as error:
-            error.hint = f"undo it: {cluster.command('heal')}; or allow more time with --timeout"
-            raise
+    ctx = await ctx.refreshed()
+    cluster = ctx.cluster
+    await ctx.load_plan()
+    if not cluster.sentinels:
+        replicas = servers_of(await ctx.all_clients.only(survivors).poll_patiently())
+        if replicas:
+            await take_over(ctx, best_copy(replicas, replicas), replicas, tell)
+    try:
+        views = await ctx.wait_until(survivors, partial(_missing_takeover, victims.primaries[0]), tell)
+    except NotConverged as error:
+        error.hint = f"undo it: {cluster.command('heal')}; or allow more time with --timeout"
+        raise
     if cluster.sentinels:
         # Otherwise only the files of the Sentinels would know of it.
         await remember((await recall(cluster)).lead, cluster, servers_of(views))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from valkey_bootstrap.errors import UsageError
-from valkey_bootstrap.operations.replicated.group import Group
+from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.replicated.roles import DROP_CLIENTS
 from valkey_bootstrap.planning.spec import DEFAULT_USER
 from valkey_bootstrap.planning.text import listing
@@ -20,10 +20,10 @@ SENTINEL_COMMANDS: tuple[Command, ...] = (
 """Examples of the commands that Sentinels send to servers. They are only checked, with `ACL DRYRUN`."""
 
 
-async def refuse_missing_permissions(group: Group, server: str) -> None:
+async def refuse_missing_permissions(ctx: ManagedContext, server: str) -> None:
     """Raise `UsageError` if a server would refuse commands of the Sentinels."""
-    user = group.plan.spec.user or DEFAULT_USER
-    replies = await group.clients.run(server, *(("ACL", "DRYRUN", user, *command) for command in SENTINEL_COMMANDS))
+    user = ctx.plan.spec.user or DEFAULT_USER
+    replies = await ctx.all_clients.run(server, *(("ACL", "DRYRUN", user, *command) for command in SENTINEL_COMMANDS))
     # A refusal is a text. An error only says that the user may not ask.
     refused = [
         command[0]

@@ -6,10 +6,10 @@ from collections.abc import Collection
 from functools import partial
 
 from valkey_bootstrap.concurrency import run_per_node
+from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.forming.formation import check_writes
-from valkey_bootstrap.operations.replicated.group import Group
+from valkey_bootstrap.operations.observe.polling import Tell
 from valkey_bootstrap.operations.replicated.roles import STEADY
-from valkey_bootstrap.operations.servers.long_waits import Tell
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.proof import check_modules, write_everywhere
 from valkey_bootstrap.reconcile.rules.replicated_agreement import present_primary
@@ -20,36 +20,36 @@ from valkey_bootstrap.reconcile.rules.views import Views, answering_members, ans
 _CHANNEL = "valkey-bootstrap:ready"
 
 
-async def await_ready(group: Group, names: Collection[str], tell: Tell) -> Views:
+async def await_ready(ctx: ManagedContext, names: Collection[str], tell: Tell) -> Views:
     """Wait until these nodes agree, and writes reach every replica among them. Return the views in which they agree."""
-    topology = group.cluster.topology
-    views = await group.wait_for(names, lambda views: topology.summarize(topology.agree(views), len(views)), tell)
+    topology = ctx.cluster.topology
+    views = await ctx.wait_until(names, lambda views: topology.summarize(topology.agree(views), len(views)), tell)
     primary = present_primary(views)
     replicas = servers_of(views).keys() - {primary}
     if primary is not None and replicas:
         # This moves the offset, and leaves no key. A user who may not publish still gets the other checks.
-        await group.clients.run(primary, ("PUBLISH", _CHANNEL, ""))
-        await await_offset(group, primary, replicas, tell)
+        await ctx.all_clients.run(primary, ("PUBLISH", _CHANNEL, ""))
+        await await_offset(ctx, primary, replicas, tell)
     return views
 
 
-async def await_offset(group: Group, primary: str, replicas: Collection[str], tell: Tell) -> None:
+async def await_offset(ctx: ManagedContext, primary: str, replicas: Collection[str], tell: Tell) -> None:
     """Wait until replicas have all that their primary has now."""
 
     def is_silent(views: Views) -> str:
         return "" if primary in servers_of(views) else f"{primary} does not answer"
 
-    goal = servers_of(await group.wait_for([primary], is_silent, tell))[primary].offset
+    goal = servers_of(await ctx.wait_until([primary], is_silent, tell))[primary].offset
 
     def behind(views: Views) -> str:
         servers = servers_of(views)
         late = [name for name in replicas if name not in servers or servers[name].offset < goal]
         return f"{listing(late, 3)} lacks the last writes of {primary}" if late else ""
 
-    await group.wait_for(replicas, behind, tell)
+    await ctx.wait_until(replicas, behind, tell)
 
 
-async def await_links(group: Group, primary: str, names: Collection[str], tell: Tell) -> None:
+async def await_links(ctx: ManagedContext, primary: str, names: Collection[str], tell: Tell) -> None:
     """Wait until the replicas among these servers are linked to the primary."""
 
     def unlinked(views: Views) -> str:
@@ -57,26 +57,26 @@ async def await_links(group: Group, primary: str, names: Collection[str], tell: 
         late = [name for name in views if name not in servers or servers[name].link != "up"]
         return f"{listing(late, 3)} not in sync with {primary}" if late else ""
 
-    await group.wait_for(set(names) - {primary}, unlinked, tell)
+    await ctx.wait_until(set(names) - {primary}, unlinked, tell)
 
 
-async def await_joined(group: Group, names: Collection[str], tell: Tell) -> None:
+async def await_joined(ctx: ManagedContext, names: Collection[str], tell: Tell) -> None:
     """Wait until nodes that were just started work with those that answer. Without a primary, there is no work."""
-    views = await group.clients.only(group.running).poll_patiently()
+    views = await ctx.all_clients.only(ctx.running).poll_patiently()
     if present_primary(views) is not None:
-        await await_ready(group, {*names, *answering_members(views)}, tell)
+        await await_ready(ctx, {*names, *answering_members(views)}, tell)
 
 
-async def prove_group(group: Group, *, fresh: bool) -> Views:
-    """Prove that a failover would work now, and that the primary takes writes. Only a `fresh` one gets a key."""
-    names = group.cluster.names
-    with group.reporter.phase("proof", "Checking every node", "Checked every node", total=len(names)) as phase:
+async def prove_group(ctx: ManagedContext) -> Views:
+    """Prove that a failover would work now, and that the primary takes writes. Only a new one gets a key."""
+    names = ctx.cluster.names
+    with ctx.reporter.phase("proof", "Checking every node", "Checked every node", total=len(names)) as phase:
         # A Sentinel that Docker has restarted has the default periods.
-        await run_per_node(group.cluster.sentinels, lambda name: group.clients.run(name, STEADY))
-        views = await await_ready(group, names, partial(phase.progress, 0))
-        await check_writes(group.formation, views)
-        if fresh:
+        await run_per_node(ctx.cluster.sentinels, lambda name: ctx.all_clients.run(name, STEADY))
+        views = await await_ready(ctx, names, partial(phase.progress, 0))
+        await check_writes(ctx, views)
+        if ctx.fresh:
             layout = current_layout(answering_nodes(views))
-            await write_everywhere(layout, {}, group.clients, group.cluster.access.connect, group.reporter)
-        await check_modules(group.plan, group.clients)
+            await write_everywhere(layout, {}, ctx.all_clients, ctx.cluster.access.connect, ctx.reporter)
+        await check_modules(ctx.plan, ctx.all_clients)
     return views

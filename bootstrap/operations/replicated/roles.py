@@ -6,8 +6,9 @@ from collections.abc import Collection
 from functools import partial
 
 from valkey_bootstrap.concurrency import run_per_node, to_the_end, together
-from valkey_bootstrap.operations.replicated.group import Group
-from valkey_bootstrap.operations.servers.long_waits import Tell
+from valkey_bootstrap.operations.context import ManagedContext
+from valkey_bootstrap.operations.observe.polling import Tell
+from valkey_bootstrap.operations.replicated.nodes import launch_nodes, node_files
 from valkey_bootstrap.planning.addressing import LOOPBACK, Address
 from valkey_bootstrap.planning.configuration import CONFIG_FILE
 from valkey_bootstrap.planning.plan import PlannedNode
@@ -42,15 +43,15 @@ EAGER: Command = ("SENTINEL", "DEBUG", "ping-period", "20", "min-link-reconnect-
 """The periods of a Sentinel that has just started. That of pings is also the pause between two attempts to connect."""
 
 
-async def give_roles(group: Group, lead: Lead, views: Views) -> None:
+async def give_roles(ctx: ManagedContext, lead: Lead, views: Views) -> None:
     """Make the noted server the primary, and all others of these views its replicas."""
     servers = servers_of(views)
     primary = servers.get(lead.primary)
     promotes = primary is not None and primary.follows is not None
     if promotes:
-        await group.clients.run_checked({lead.primary: [("REPLICAOF", "NO", "ONE")]})
+        await ctx.all_clients.run_checked({lead.primary: [("REPLICAOF", "NO", "ONE")]})
 
-    address = primary_address(group.plan, lead.primary)
+    address = primary_address(ctx.plan, lead.primary)
     follow: Command = ("REPLICAOF", address.host, str(address.port))
     commands: dict[str, list[Command]] = {}
     deposed = []
@@ -58,7 +59,7 @@ async def give_roles(group: Group, lead: Lead, views: Views) -> None:
         if name == lead.primary:
             continue
         if server.follows is None:
-            group.reporter.warn(f"{name} was a second primary: what clients wrote to it is lost")
+            ctx.reporter.warn(f"{name} was a second primary: what clients wrote to it is lost")
             deposed.append(name)
         elif server.follows == str(_NO_SERVER):
             # It stepped down in a switchover. Its clients may have reconnected, since there was no other primary yet.
@@ -69,18 +70,18 @@ async def give_roles(group: Group, lead: Lead, views: Views) -> None:
             # By itself, it would try again after a second.
             commands[name] = [FOLLOW_NO_SERVER, follow]
     for name in deposed:
-        dropped_clients = await demote(group, name, follow)
+        dropped_clients = await demote(ctx, name, follow)
         if not dropped_clients:
-            group.reporter.warn(f"{name} is a replica now, but keeps its clients: it refused `CLIENT KILL`")
-    await group.clients.run_checked(commands)
+            ctx.reporter.warn(f"{name} is a replica now, but keeps its clients: it refused `CLIENT KILL`")
+    await ctx.all_clients.run_checked(commands)
 
     changed = [name for name in (*deposed, *commands) if servers[name].follows != lead.primary]
     if promotes:
         changed.append(lead.primary)
-    await together(partial(_store_role, group, node, lead) for node in group.plan.servers if node.name in changed)
+    await together(partial(_store_role, ctx, node, lead) for node in ctx.plan.servers if node.name in changed)
 
 
-async def demote(group: Group, name: str, follow: Command) -> bool:
+async def demote(ctx: ManagedContext, name: str, follow: Command) -> bool:
     """Make a primary a replica and disconnect its clients in one transaction, as a Sentinel does.
 
     `REPLICAOF` alone answers blocked clients with `UNBLOCKED`, at which a Celery worker exits. It also leaves
@@ -91,11 +92,11 @@ async def demote(group: Group, name: str, follow: Command) -> bool:
     """
     # If MULTI is refused, the server runs these singly. So blocked clients have to be gone before the role changes.
     steps = [*DROP_CLIENTS, follow]
-    *_, results = await group.clients.run(name, ("MULTI",), *steps, ("EXEC",))
+    *_, results = await ctx.all_clients.run(name, ("MULTI",), *steps, ("EXEC",))
     if isinstance(results, list) and not any(isinstance(result, ServerError) for result in results):
         return True
     # The user lacks a permission, or the server is above `maxmemory`. Clients can reconnect between single commands.
-    replies = await group.clients.run_checked({name: [*steps, *DROP_CLIENTS]}, optional=DROP_CLIENTS)
+    replies = await ctx.all_clients.run_checked({name: [*steps, *DROP_CLIENTS]}, optional=DROP_CLIENTS)
     return not isinstance(replies[name][-1], ServerError)
 
 
@@ -103,26 +104,26 @@ def _waits_to_connect(replica: ServerView, primary: ServerView) -> bool:
     return replica.link != "up" and not replica.copying and replica.port not in primary.attached
 
 
-async def _store_role(group: Group, node: PlannedNode, lead: Lead) -> None:
+async def _store_role(ctx: ManagedContext, node: PlannedNode, lead: Lead) -> None:
     """Write a server's role into its file, with which Docker's own commands start its container."""
-    files = await group.files_of(node, lead)
-    await group.cluster.runtime.put(group.plan.name, node.name, {CONFIG_FILE: files[CONFIG_FILE]})
+    files = await node_files(ctx, node, lead)
+    await ctx.cluster.runtime.put(ctx.plan.name, node.name, {CONFIG_FILE: files[CONFIG_FILE]})
 
 
-async def start_sentinels(group: Group, names: Collection[str], lead: Lead, tell: Tell) -> None:
+async def start_sentinels(ctx: ManagedContext, names: Collection[str], lead: Lead, tell: Tell) -> None:
     """Start Sentinels, and wait until they have heard from their peers and from the servers.
 
     The replicas should be in sync by then: a Sentinel asks a server again only after a second.
     """
     if not names:
         return
-    await group.start(names, lead)
-    await group.clients.run_checked({name: [EAGER] for name in names})
+    await launch_nodes(ctx, names, lead)
+    await ctx.all_clients.run_checked({name: [EAGER] for name in names})
     try:
-        await group.wait_for(names, partial(_unconnected, names), tell)
+        await ctx.wait_until(names, partial(_unconnected, names), tell)
     finally:
         # Errors do not count here: the caller's next poll shows a Sentinel that does not answer.
-        await to_the_end(partial(run_per_node, names, lambda name: group.clients.run(name, STEADY)))
+        await to_the_end(partial(run_per_node, names, lambda name: ctx.all_clients.run(name, STEADY)))
 
 
 def _unconnected(names: Collection[str], views: Views) -> str:

@@ -11,16 +11,23 @@ from valkey_bootstrap.concurrency import together
 from valkey_bootstrap.doctor.file_repair import file_repair_command
 from valkey_bootstrap.doctor.rules.deaths import UNREADABLE_DATA
 from valkey_bootstrap.errors import Conflict, NodeFailed, UsageError
+from valkey_bootstrap.operations.context import ManagedContext
+from valkey_bootstrap.operations.observe.liveness import causes_of_death
+from valkey_bootstrap.operations.observe.polling import Tell, still_loading
 from valkey_bootstrap.operations.replicated.freezes import end_freezes, frozen_nodes
-from valkey_bootstrap.operations.replicated.group import Group
+from valkey_bootstrap.operations.replicated.nodes import (
+    existing_servers,
+    kill_sentinels,
+    launch_nodes,
+    refuse_foreign_targets,
+)
 from valkey_bootstrap.operations.replicated.notes import Memory, find_candidates, recall, remember
 from valkey_bootstrap.operations.replicated.permissions import refuse_missing_permissions
 from valkey_bootstrap.operations.replicated.readiness import await_links
 from valkey_bootstrap.operations.replicated.roles import give_roles, start_sentinels
 from valkey_bootstrap.operations.servers.keeping_keys import refuse_deleted_files
 from valkey_bootstrap.operations.servers.launching import await_listening
-from valkey_bootstrap.operations.servers.liveness import causes_of_death
-from valkey_bootstrap.operations.servers.long_waits import Tell, finish_anyway
+from valkey_bootstrap.operations.servers.long_waits import finish_anyway
 from valkey_bootstrap.operations.servers.programs import check_program, refuse_intact_files
 from valkey_bootstrap.planning.addressing import LOOPBACK
 from valkey_bootstrap.planning.configuration import empty_data_files
@@ -36,89 +43,84 @@ _DIAL_SECONDS = 10.0
 """How long an announced host may take to resolve and to accept a connection."""
 
 
-async def start_group(group: Group, names: Collection[str], *, fresh: bool = False, disposable: bool = False) -> int:
+async def start_group(ctx: ManagedContext, names: Collection[str], *, disposable: bool = False) -> int:
     """Start those of the nodes that do not run, end their freezes, and give all servers that answer their roles.
 
     Args:
-        fresh: no server has ever run.
         disposable: the keys will be deleted anyway.
 
     Returns:
         The number of nodes that were started, restarted, thawed or given another role.
     """
-    cluster = group.cluster
+    cluster = ctx.cluster
     frozen = await frozen_nodes(cluster)
-    idle = [node for node in group.plan.nodes if node.name in names and node.name not in group.running]
-    await group.load_secrets([node.name for node in idle])
+    idle = [node for node in ctx.plan.nodes if node.name in names and node.name not in ctx.running]
+    await ctx.load_secrets([node.name for node in idle])
     if not disposable:
-        await refuse_deleted_files(cluster.record, group.clients)
+        await refuse_deleted_files(cluster.record, ctx.all_clients)
     if any(node.sentinel for node in idle):
-        await group.refuse_taken_ports(cluster.names, "the Sentinels")
-    if not fresh:
-        await _check_before_start(group, names, frozen)
+        await refuse_foreign_targets(ctx, cluster.names, "the Sentinels")
+    if not ctx.fresh:
+        await _check_before_start(ctx, names, frozen)
     await together(partial(cluster.runtime.provide, cluster.name, node) for node in idle)
 
     # 1. Decide who leads, and note it before any server starts: an empty one makes new files at once.
-    decision = _Decision(Lead(group.plan.primaries[0].name, 1))
-    if not fresh:
-        decision = await _decide(group, names, frozen)
+    decision = _Decision(Lead(ctx.plan.primaries[0].name, 1))
+    if not ctx.fresh:
+        decision = await _decide(ctx, names, frozen)
     lead = decision.lead
-    replicas = {*names, *group.running}.intersection(cluster.addresses) - {lead.primary}
+    replicas = {*names, *ctx.running}.intersection(cluster.addresses) - {lead.primary}
     if replicas:
-        await group.refuse_taken_ports([lead.primary], "a replica")
+        await refuse_foreign_targets(ctx, [lead.primary], "a replica")
     if decision.chosen_from is not None:
-        with group.reporter.phase("lead", "Choosing the primary", f"{lead.primary} is the primary"):
+        with ctx.reporter.phase("lead", "Choosing the primary", f"{lead.primary} is the primary"):
             if not disposable:
-                _warn_of_lost_files(group, decision.chosen_from, lead.primary)
+                _warn_of_lost_files(ctx, decision.chosen_from, lead.primary)
             provided = [node.name for node in idle if not node.sentinel]
-            await remember(lead, cluster, {*group.existing_servers, *provided})
+            await remember(lead, cluster, {*existing_servers(ctx), *provided})
 
     # 2. Frozen nodes go on. A Sentinel starts anew, since it would be in TILT.
-    thawed = frozen.intersection(names, group.running)
-    await group.kill(thawed.intersection(cluster.sentinels))
-    group.running.difference_update(await end_freezes(cluster, thawed.intersection(cluster.addresses), lead.primary))
+    thawed = frozen.intersection(names, ctx.running)
+    await kill_sentinels(ctx, thawed.intersection(cluster.sentinels))
+    ctx.running.difference_update(await end_freezes(cluster, thawed.intersection(cluster.addresses), lead.primary))
 
     # 3. The servers start, and follow the primary.
-    servers = [name for name in cluster.addresses if name in names and name not in group.running]
-    await _start_servers(group, servers, lead, disposable=disposable)
-    asked = group.running.intersection(cluster.addresses) - (frozen - thawed)
-    views = await _poll_loaded(group, asked)
+    servers = [name for name in cluster.addresses if name in names and name not in ctx.running]
+    await _start_servers(ctx, servers, lead, disposable=disposable)
+    asked = ctx.running.intersection(cluster.addresses) - (frozen - thawed)
+    views = await _poll_loaded(ctx, asked)
     misplaced = [name for name, view in servers_of(views).items() if (view.follows or name) != lead.primary]
     with ExitStack() as stack:
         if misplaced:
-            stack.enter_context(group.reporter.phase("roles", "Changing roles", f"Changed {listing(misplaced, 3)}"))
-        await give_roles(group, lead, views)
+            stack.enter_context(ctx.reporter.phase("roles", "Changing roles", f"Changed {listing(misplaced, 3)}"))
+        await give_roles(ctx, lead, views)
 
     # 4. The Sentinels start last.
     wanted = {*names, *decision.ended}
-    sentinels = [name for name in cluster.sentinels if name in wanted and name not in group.running]
-    await _start_watching(group, sentinels, lead, views)
+    sentinels = [name for name in cluster.sentinels if name in wanted and name not in ctx.running]
+    await _start_watching(ctx, sentinels, lead, views)
     return len({*servers, *sentinels, *thawed, *misplaced})
 
 
-async def _check_before_start(group: Group, names: Collection[str], frozen: Collection[str]) -> None:
-    cluster = group.cluster
-    starting = group.running.intersection(names).difference(frozen)
-    await await_listening(group.clients, group.deadline, group.reporter, starting)
-    idle = [name for name in cluster.addresses if name in names and name not in group.running]
+async def _check_before_start(ctx: ManagedContext, names: Collection[str], frozen: Collection[str]) -> None:
+    cluster = ctx.cluster
+    starting = ctx.running.intersection(names).difference(frozen)
+    await await_listening(ctx, starting)
+    idle = [name for name in cluster.addresses if name in names and name not in ctx.running]
     if idle:
-        awake = group.clients.only(group.running.difference(frozen))
-        await check_program(group.plan, idle, cluster.record, cluster.runtime, awake, group.reporter)
+        awake = ctx.all_clients.only(ctx.running.difference(frozen))
+        await check_program(ctx.plan, idle, cluster.record, cluster.runtime, awake, ctx.reporter)
 
 
-async def _poll_loaded(group: Group, names: Collection[str]) -> Views:
+async def _poll_loaded(ctx: ManagedContext, names: Collection[str]) -> Views:
     """Poll some nodes. If servers still load their data, wait for that: only then do they tell their roles."""
-    views = await group.clients.only(names).poll_patiently()
+    views = await ctx.all_clients.only(names).poll_patiently()
     loading = [name for name, view in views.items() if isinstance(view, Silent) and view.loading]
     if not loading:
         return views
 
-    def still_loading(now: Views) -> str:
-        late = [name for name, view in now.items() if isinstance(view, Silent) and view.loading]
-        return f"{listing(late, 3)} still loads its data" if late else ""
-
-    with group.reporter.phase("load", "Waiting until all data is loaded", "All data is loaded") as phase:
-        return {**views, **await group.wait_for(loading, still_loading, partial(phase.progress, 0))}
+    with ctx.reporter.phase("load", "Waiting until all data is loaded", "All data is loaded") as phase:
+        return {**views, **await ctx.wait_until(loading, still_loading, partial(phase.progress, 0))}
 
 
 class _Decision(NamedTuple):
@@ -129,92 +131,92 @@ class _Decision(NamedTuple):
     ended: Collection[str] = ()
 
 
-async def _decide(group: Group, names: Collection[str], frozen: Collection[str]) -> _Decision:
+async def _decide(ctx: ManagedContext, names: Collection[str], frozen: Collection[str]) -> _Decision:
     """Choose the primary. If the Sentinels might choose another one meanwhile, end them first."""
-    cluster = group.cluster
+    cluster = ctx.cluster
 
     async def look() -> tuple[Memory, Candidates, Views]:
-        views = await _poll_loaded(group, group.running.difference(frozen))
+        views = await _poll_loaded(ctx, ctx.running.difference(frozen))
         memory = await recall(cluster)
-        return memory, await find_candidates(cluster, memory.lead.primary, views, group.running), views
+        return memory, await find_candidates(cluster, memory.lead.primary, views, ctx.running), views
 
     memory, candidates, views = await look()
     primary = choose_primary(candidates)
-    awake_sentinels = [name for name in group.running_sentinels if name not in frozen]
+    awake_sentinels = [name for name in cluster.sentinels if name in ctx.running and name not in frozen]
     if awake_sentinels or any(name in names for name in cluster.sentinels):
         starting = [name for name in cluster.addresses if name in names]
-        _refuse_unproven(group, unproven_replicas(primary, candidates, starting), primary)
+        _refuse_unproven(ctx, unproven_replicas(primary, candidates, starting), primary)
     if primary == memory.lead.primary:
         stays_away = primary not in names and primary not in candidates.answering
         if stays_away or sentinels_are_calm(primary, views, awake_sentinels):
             return _Decision(memory.lead)
 
     # Sentinels that are frozen and not named stay so. They learn of the higher epoch when they go on.
-    await group.kill(awake_sentinels)
+    await kill_sentinels(ctx, awake_sentinels)
     if awake_sentinels:
         memory, candidates, _ = await look()
         primary = choose_primary(candidates)
     return _Decision(memory.next_lead(primary), candidates, awake_sentinels)
 
 
-def _refuse_unproven(group: Group, replicas: Sequence[str], primary: str) -> None:
+def _refuse_unproven(ctx: ManagedContext, replicas: Sequence[str], primary: str) -> None:
     if not replicas:
         return
     raise Conflict(
         f"{primary} does not answer, so the Sentinels would promote {listing(replicas, 3)}, which may lack its writes",
         code="data-loss",
-        hint=f"start all nodes together: {group.cluster.command('start')}; or leave all Sentinels stopped",
+        hint=f"start all nodes together: {ctx.cluster.command('start')}; or leave all Sentinels stopped",
     )
 
 
-def _warn_of_lost_files(group: Group, candidates: Candidates, primary: str) -> None:
+def _warn_of_lost_files(ctx: ManagedContext, candidates: Candidates, primary: str) -> None:
     noted = candidates.noted
-    if noted in group.running or noted in candidates.written:
+    if noted in ctx.running or noted in candidates.written:
         return
     if primary != noted:
-        group.reporter.warn(f"{primary} takes over from {noted}, which has no data files")
-    elif candidates.saves_every_write and not group.cluster.record.blank:
-        group.reporter.warn(
+        ctx.reporter.warn(f"{primary} takes over from {noted}, which has no data files")
+    elif candidates.saves_every_write and not ctx.cluster.record.blank:
+        ctx.reporter.warn(
             f"the data files of {noted} were deleted or emptied, and no other server has any: these keys are gone"
         )
 
 
-async def _start_servers(group: Group, names: Sequence[str], lead: Lead, *, disposable: bool) -> None:
+async def _start_servers(ctx: ManagedContext, names: Sequence[str], lead: Lead, *, disposable: bool) -> None:
     if not names:
         return
-    servers = plural(len(names), "container" if group.plan.network else "server")
-    with group.reporter.phase("start", f"Starting {servers}", f"Started {servers}", total=len(names)) as phase:
+    servers = plural(len(names), "container" if ctx.plan.network else "server")
+    with ctx.reporter.phase("start", f"Starting {servers}", f"Started {servers}", total=len(names)) as phase:
         emptied: set[str] = set()
         while True:
             try:
-                await group.start(names, lead, phase)
+                await launch_nodes(ctx, names, lead, phase)
             except NodeFailed as error:
-                damaged = await _with_damaged_files(group, error) - emptied
+                damaged = await _with_damaged_files(ctx, error) - emptied
                 if not damaged:
                     raise
                 if not disposable:
-                    await refuse_intact_files(group.plan, damaged, group.cluster.record, group.cluster.runtime)
+                    await refuse_intact_files(ctx.plan, damaged, ctx.cluster.record, ctx.cluster.runtime)
                 if lead.primary in damaged and not disposable:
-                    error.hint = _advice_for_damaged_primary(group, lead.primary, error.nodes[lead.primary])
+                    error.hint = _advice_for_damaged_primary(ctx, lead.primary, error.nodes[lead.primary])
                     raise
             else:
                 return
-            await _start_over(group, damaged, quiet=disposable)
+            await _start_over(ctx, damaged, quiet=disposable)
             emptied |= damaged
 
 
-async def _with_damaged_files(group: Group, error: NodeFailed) -> set[str]:
+async def _with_damaged_files(ctx: ManagedContext, error: NodeFailed) -> set[str]:
     if not error.code.startswith("server-"):
         return set()
-    causes = await causes_of_death(group.cluster.runtime, group.plan.name, error.nodes)
+    causes = await causes_of_death(ctx.cluster.runtime, ctx.plan.name, error.nodes)
     return {name for name, cause in causes.items() if cause.name == UNREADABLE_DATA}
 
 
-def _advice_for_damaged_primary(group: Group, name: str, log: str) -> str:
-    record = group.cluster.record
+def _advice_for_damaged_primary(ctx: ManagedContext, name: str, log: str) -> str:
+    record = ctx.cluster.record
     advice = f"give up all keys: `valkey-bootstrap reset {record.name}`"
-    for replica in group.plan.servers:
-        if replica.name != name and replica.name in group.running:
+    for replica in ctx.plan.servers:
+        if replica.name != name and replica.name in ctx.running:
             advice = f"let a replica take over: `valkey-bootstrap failover {replica.name}`, then start again"
     repair = file_repair_command(record, name, log)
     if repair:
@@ -222,33 +224,33 @@ def _advice_for_damaged_primary(group: Group, name: str, log: str) -> str:
     return advice
 
 
-async def _start_over(group: Group, names: Collection[str], *, quiet: bool) -> None:
+async def _start_over(ctx: ManagedContext, names: Collection[str], *, quiet: bool) -> None:
     """Give servers that cannot read their data files empty ones. The damaged append-only files stay beside them."""
-    group.running.difference_update(names)
+    ctx.running.difference_update(names)
     for name in sorted(names):
         if not quiet:
-            group.reporter.warn(f"{name} is filled from the primary: its own data files are damaged")
-        await group.cluster.runtime.put(group.plan.name, name, empty_data_files(group.plan.spec.settings))
+            ctx.reporter.warn(f"{name} is filled from the primary: its own data files are damaged")
+        await ctx.cluster.runtime.put(ctx.plan.name, name, empty_data_files(ctx.plan.spec.settings))
 
 
-async def _start_watching(group: Group, names: Sequence[str], lead: Lead, views: Views) -> None:
+async def _start_watching(ctx: ManagedContext, names: Sequence[str], lead: Lead, views: Views) -> None:
     if not names:
         return
     sentinels = plural(len(names), "Sentinel")
-    with group.reporter.phase("sentinels", f"Starting {sentinels}", f"Started {sentinels}") as phase:
+    with ctx.reporter.phase("sentinels", f"Starting {sentinels}", f"Started {sentinels}") as phase:
         tell = partial(phase.progress, 0)
         servers = servers_of(views)
         if lead.primary in servers:
-            await _refuse_unreachable(group, lead.primary)
-            await refuse_missing_permissions(group, lead.primary)
+            await _refuse_unreachable(ctx, lead.primary)
+            await refuse_missing_permissions(ctx, lead.primary)
             # A Sentinel would promote a replica that has no copy yet.
-            await await_links(group, lead.primary, servers, tell)
-        await start_sentinels(group, names, lead, tell)
+            await await_links(ctx, lead.primary, servers, tell)
+        await start_sentinels(ctx, names, lead, tell)
 
 
-async def _refuse_unreachable(group: Group, primary: str) -> None:
+async def _refuse_unreachable(ctx: ManagedContext, primary: str) -> None:
     """Raise `UsageError` if local processes announce a host for other machines that does not work on this one."""
-    address = next(node.addresses.outward for node in group.plan.servers if node.name == primary)
+    address = next(node.addresses.outward for node in ctx.plan.servers if node.name == primary)
     if address is None:
         return
     contact = await LocalVantage().dial(address.host, address.port, timeout=_DIAL_SECONDS)
@@ -262,14 +264,14 @@ async def _refuse_unreachable(group: Group, primary: str) -> None:
     raise UsageError(message, code="announce-impossible", hint=hint)
 
 
-async def renew_sentinels(group: Group, tell: Tell) -> None:
+async def renew_sentinels(ctx: ManagedContext, tell: Tell) -> None:
     """Restart the Sentinels that work, with files that are written anew."""
-    names = set(group.running_sentinels) - await frozen_nodes(group.cluster)
-    await group.load_secrets()
+    names = ctx.running.intersection(ctx.cluster.sentinels) - await frozen_nodes(ctx.cluster)
+    await ctx.load_secrets()
 
     async def restart() -> None:
-        await group.kill(names)
-        memory = await recall(group.cluster)
-        await start_sentinels(group, names, memory.next_lead(memory.lead.primary), tell)
+        await kill_sentinels(ctx, names)
+        memory = await recall(ctx.cluster)
+        await start_sentinels(ctx, names, memory.next_lead(memory.lead.primary), tell)
 
-    await finish_anyway(restart, group.reporter, until="the Sentinels run again")
+    await finish_anyway(restart, ctx.reporter, until="the Sentinels run again")

@@ -9,13 +9,14 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import AsyncExitStack, contextmanager
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
-
-import anyio
 
 from valkey_bootstrap.errors import NodeFailed, UsageError
 from valkey_bootstrap.events import PhaseReporter, Reporter
+from valkey_bootstrap.operations.context import D, OperationContext, begin_operation
 from valkey_bootstrap.operations.forming.newcomers import copy_users
+from valkey_bootstrap.operations.observe.polling import poll_until
 from valkey_bootstrap.operations.observe.status import Status, make_status
 from valkey_bootstrap.operations.reshape.decision import (
     Decision,
@@ -31,9 +32,7 @@ from valkey_bootstrap.operations.reshape.requests import RemoveNodes, Request, S
 from valkey_bootstrap.operations.reshape.room import raise_limit_command, refuse_lockout, refuse_overflow
 from valkey_bootstrap.operations.reshape.servers import ChangeOptions, ClusterServers, external_servers
 from valkey_bootstrap.operations.servers.broken_promises import warn_of_refused_writes
-from valkey_bootstrap.operations.state import frame
 from valkey_bootstrap.operations.state.fault_kinds import describe_fault
-from valkey_bootstrap.operations.state.frame import D
 from valkey_bootstrap.operations.state.table import Intent
 from valkey_bootstrap.planning.moves import SlotMove
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
@@ -41,7 +40,6 @@ from valkey_bootstrap.planning.scaling import Change
 from valkey_bootstrap.reconcile.abilities import with_formats
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment, Managed
-from valkey_bootstrap.reconcile.loop import poll_seconds
 from valkey_bootstrap.reconcile.move_slots import AGAIN, MoveFailed, refuse_moves, settle
 from valkey_bootstrap.reconcile.rules.next_steps import Goal
 from valkey_bootstrap.reconcile.rules.topology import lost_nodes
@@ -111,7 +109,7 @@ async def reshape(
     options = ChangeOptions(reporter, timeout, slots_at_once, dry_run, again, allow_eviction)
     if not isinstance(deployment, Managed):
         servers = await external_servers(deployment, request, options)
-        async with frame.changing(deployment, intent_of(request), reporter, dry_run=dry_run) as external:
+        async with begin_operation(deployment, intent_of(request), reporter, dry_run=dry_run) as external:
             return await _change(external, servers, options)
     if _removes_strangers(request, deployment):
         return await _remove_strangers(deployment, request, options)
@@ -119,8 +117,8 @@ async def reshape(
     from valkey_bootstrap.operations.reshape.managed import managed_servers, refuse_given_servers
 
     refuse_given_servers(deployment, request)
-    async with frame.changing(deployment, intent_of(request), reporter, dry_run=dry_run) as change:
-        return await _change(change, await managed_servers(change.cluster, request, options), options)
+    async with begin_operation(deployment, intent_of(request), reporter, timeout=timeout, dry_run=dry_run) as ctx:
+        return await _change(ctx, await managed_servers(ctx, request, options), options)
 
 
 def intent_of(request: Request) -> Intent:
@@ -134,9 +132,9 @@ async def _remove_strangers(deployment: Managed, request: Request, options: Chan
     from valkey_bootstrap.operations.lookup.discover import discover
 
     intent = Intent("remove-node HOST:PORT")
-    async with frame.changing(deployment, intent, options.reporter, dry_run=options.dry_run) as change:
-        both = await discover([node.addresses.control for node in change.cluster.nodes], deployment.access)
-        return await _change(change, await external_servers(both, request, options), options)
+    async with begin_operation(deployment, intent, options.reporter, dry_run=options.dry_run) as ctx:
+        both = await discover([node.addresses.control for node in ctx.cluster.nodes], deployment.access)
+        return await _change(ctx, await external_servers(both, request, options), options)
 
 
 def _removes_strangers(request: Request, deployment: Deployment) -> bool:
@@ -145,7 +143,7 @@ def _removes_strangers(request: Request, deployment: Deployment) -> bool:
     return isinstance(request, RemoveNodes) and all(":" in str(ref) and ref not in known for ref in request.nodes)
 
 
-async def _change(change: frame.Change[D], servers: ClusterServers, options: ChangeOptions) -> ShapeChange:
+async def _change(ctx: OperationContext[D], servers: ClusterServers, options: ChangeOptions) -> ShapeChange:
     situation = servers.situation
     reporter = options.reporter
     async with situation.cluster.clients() as clients:
@@ -157,7 +155,7 @@ async def _change(change: frame.Change[D], servers: ClusterServers, options: Cha
                 views, finished_moves = await _settle(servers, clients, views, phase, options)
         decision = decide_change(situation, views)
         await refuse_moves(clients, views, decision.moves, situation.cluster)
-        await _check_goal(change, situation, decision, views, clients, options)
+        await _check_goal(ctx, situation, decision, views, clients, options)
         if options.dry_run:
             return ShapeChange(
                 situation.cluster, decision.changes, decision.moves, changed=False, seconds=reporter.elapsed
@@ -165,12 +163,12 @@ async def _change(change: frame.Change[D], servers: ClusterServers, options: Cha
 
         if decision.empty and not await servers.left_unfinished(clients, views):
             cluster = await _finish_unchanged(servers, decision)
-            status = make_status(cluster, await change.final_state(), views)
+            status = make_status(cluster, await ctx.final_state(), views)
             return ShapeChange(
                 cluster, changes=(), moves=(), changed=finished_moves, seconds=reporter.elapsed, status=status
             )
 
-        for fault in await change.finish_other_work():
+        for fault in await ctx.finish_other_work():
             reporter.warn(f"this fault was undone first: {describe_fault(fault)}")
         cluster, goal = await servers.begin(decision, clients)
         with _advising(cluster, options.again):
@@ -179,12 +177,12 @@ async def _change(change: frame.Change[D], servers: ClusterServers, options: Cha
             views = await _carry_out(servers, cluster, goal, clients, options)
             cluster = await servers.finish(decision.layout)
     _warn_of_given_up(cluster, decision, reporter)
-    status = make_status(cluster, await change.final_state(), {name: views[name] for name in cluster.addresses})
+    status = make_status(cluster, await ctx.final_state(), {name: views[name] for name in cluster.addresses})
     return ShapeChange(cluster, decision.changes, decision.moves, changed=True, seconds=reporter.elapsed, status=status)
 
 
 async def _check_goal(
-    change: frame.Change[D],
+    ctx: OperationContext[D],
     situation: Situation,
     decision: Decision,
     views: Views,
@@ -196,14 +194,14 @@ async def _check_goal(
         return
     nodes = answering_nodes(views)
     answering = clients.only(nodes)
-    if change.key_proof is not None:
-        change.key_proof.allow_eviction = options.allow_eviction
+    if ctx.key_proof is not None:
+        ctx.key_proof.allow_eviction = options.allow_eviction
     # A change that has begun has to be finished in any case.
     if situation.resumed is None:
         refuse_older_replicas(situation, decision.layout, await with_formats(nodes, clients))
         await refuse_lockout(situation.cluster, decision, answering)
         if not options.allow_eviction:
-            await refuse_overflow(change, situation.cluster, decision, answering)
+            await refuse_overflow(ctx, situation.cluster, decision, answering)
     fewest = min(len(shard.replicas) for shard in decision.layout.shards if shard.slots)
     await warn_of_refused_writes(fewest, "after this change", answering, options.reporter)
 
@@ -258,14 +256,14 @@ async def _await_calm(
     situation: Situation, clients: Clients, phase: PhaseReporter, views: Views | None = None, *, coverage: bool = True
 ) -> Views:
     """Poll until the `passing_doubts` are gone, but at most for `CALM_SECONDS`. `views` stand for the first poll."""
-    with anyio.move_on_after(CALM_SECONDS):
-        views = views or await clients.poll_patiently()
-        while doubts := passing_doubts(situation, views, coverage=coverage):
-            phase.progress(0, str(doubts[0]))
-            await anyio.sleep(poll_seconds(len(views)))
-            views = await clients.poll_patiently()
-        return views
-    return await clients.poll()
+
+    def first_doubt(now: Views) -> str:
+        doubts = passing_doubts(situation, now, coverage=coverage)
+        return str(doubts[0]) if doubts else ""
+
+    first = views or await clients.poll_patiently()
+    last = await poll_until(clients, first_doubt, CALM_SECONDS, partial(phase.progress, 0), first=first)
+    return last.views
 
 
 async def _outrank(goal: Goal, clients: Clients, views: Views, reporter: Reporter) -> None:

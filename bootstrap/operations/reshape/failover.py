@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from valkey_bootstrap.events import Reporter
+from valkey_bootstrap.operations.context import begin_operation
 from valkey_bootstrap.operations.observe.status import Status
-from valkey_bootstrap.operations.state.frame import changing
 from valkey_bootstrap.operations.state.table import Intent
 from valkey_bootstrap.operations.steering import steering_of
 from valkey_bootstrap.reconcile.deployment import Deployment
@@ -16,5 +16,5 @@ async def failover(cluster: Deployment, ref: str | int, reporter: Reporter, *, t
     If the primary answers, no write is lost: it pauses writes until the replica has all data, and then the two change
     roles. If it is dead, the writes that the replica had not received are lost, and a warning says so.
     """
-    async with changing(cluster, Intent("failover"), reporter) as change:
-        return await steering_of(change.cluster).fail_over(change, ref, timeout)
+    async with begin_operation(cluster, Intent("failover"), reporter, timeout=timeout) as ctx:
+        return await steering_of(ctx.cluster).fail_over(ctx, ref)

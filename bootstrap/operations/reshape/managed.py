@@ -15,12 +15,13 @@ import anyio
 
 from valkey_bootstrap.concurrency import to_the_end
 from valkey_bootstrap.errors import NodeFailed, UsageError
-from valkey_bootstrap.operations.forming.plans import prepared, survey
+from valkey_bootstrap.operations.context import ManagedContext
+from valkey_bootstrap.operations.observe.liveness import watching
+from valkey_bootstrap.operations.plans import prepared, survey
 from valkey_bootstrap.operations.reshape.decision import Decision, Situation, given_up, missed_nodes
 from valkey_bootstrap.operations.reshape.requests import AddNodes, RemoveNodes, Request, Scale
 from valkey_bootstrap.operations.reshape.servers import REMOVE_SECONDS, ChangeOptions
 from valkey_bootstrap.operations.security.protection import check_own_certificate
-from valkey_bootstrap.operations.servers.liveness import watching
 from valkey_bootstrap.operations.servers.programs import check_program
 from valkey_bootstrap.planning.addressing import ports_used
 from valkey_bootstrap.planning.build import build_plan
@@ -47,8 +48,9 @@ def refuse_given_servers(cluster: Managed, request: Request) -> None:
         )
 
 
-async def managed_servers(cluster: Managed, request: Request, options: ChangeOptions) -> ManagedServers:
+async def managed_servers(ctx: ManagedContext, request: Request, options: ChangeOptions) -> ManagedServers:
     """Return the servers of a cluster for one change."""
+    cluster = ctx.cluster
     record = cluster.record
     spec = cluster.spec
     number = _servers_wanted(request, spec.nodes, record.underway)
@@ -57,7 +59,7 @@ async def managed_servers(cluster: Managed, request: Request, options: ChangeOpt
     site = None
     if starts_servers:
         site = await survey(spec, cluster.runtime, record)
-    return ManagedServers(cluster, request, options, site, number)
+    return ManagedServers(ctx, request, options, site, number)
 
 
 class ManagedServers:
@@ -69,8 +71,10 @@ class ManagedServers:
     """
 
     def __init__(
-        self, cluster: Managed, request: Request, options: ChangeOptions, site: Site | None, number: int
+        self, ctx: ManagedContext, request: Request, options: ChangeOptions, site: Site | None, number: int
     ) -> None:
+        cluster = ctx.cluster
+        self._ctx = ctx
         self._cluster = cluster
         self._runtime = cluster.runtime
         self._options = options
@@ -145,13 +149,9 @@ class ManagedServers:
 
     async def _start(self, plan: Plan, names: Collection[str]) -> None:
         """Start those of the named servers that do not run."""
-        from valkey_bootstrap.operations.forming.formation import Deadline, Formation
-        from valkey_bootstrap.operations.servers.starting import start_existing
+        from valkey_bootstrap.operations.steering import start_if_stopped
 
-        async with replace(self._cluster, nodes=plan.nodes).clients() as clients:
-            deadline = Deadline.after(self._options.timeout)
-            formation = Formation.of(self._cluster, plan, clients, self._options.reporter, deadline)
-            await start_existing(formation, self._runtime, only=names)
+        await start_if_stopped(self._ctx.with_plan(plan).for_step(), names)
 
     async def _take_back(self, new: Sequence[str]) -> None:
         """Delete the new servers, and restore the earlier record."""

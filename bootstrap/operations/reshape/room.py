@@ -8,9 +8,9 @@ from functools import partial
 
 from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.errors import Conflict
+from valkey_bootstrap.operations.context import D, OperationContext
 from valkey_bootstrap.operations.reshape.decision import Decision
 from valkey_bootstrap.operations.state.fault_kinds import MEMORY_SETTINGS
-from valkey_bootstrap.operations.state.frame import Change, D
 from valkey_bootstrap.planning.field_values import memory_bytes
 from valkey_bootstrap.planning.setting_costs import Case, find_costs
 from valkey_bootstrap.planning.settings import as_servers_read, set_command
@@ -43,13 +43,13 @@ async def refuse_lockout(cluster: Deployment, decision: Decision, clients: Clien
         raise Conflict(f"with {len(layout.nodes)} nodes, {cost.text}", code="no-room", hint=hint)
 
 
-async def refuse_overflow(change: Change[D], cluster: Deployment, decision: Decision, clients: Clients) -> None:
+async def refuse_overflow(ctx: OperationContext[D], cluster: Deployment, decision: Decision, clients: Clients) -> None:
     """Raise `Conflict` if the keys clearly will not fit. `clients` are those of the nodes that answer."""
     if not decision.moves:
         return
     census = await take_census(clients)
     targets = {move.target for move in decision.moves}
-    settings = {name: _memory_settings(name, change, census) for name in targets}
+    settings = {name: _memory_settings(name, ctx, census) for name in targets}
     limits = {name: _limit(settings[name], cluster) for name in targets}
     limits = {name: limit for name, limit in limits.items() if limit}
     if not limits:
@@ -61,13 +61,13 @@ async def refuse_overflow(change: Change[D], cluster: Deployment, decision: Deci
         raise _refusal(found, settings[found[0].node], cluster)
 
 
-def _memory_settings(name: str, change: Change[D], census: Census) -> dict[str, str]:
+def _memory_settings(name: str, ctx: OperationContext[D], census: Census) -> dict[str, str]:
     """Return the `MEMORY_SETTINGS` of a node when slots move. A new node, or one with a fault, gets the recorded."""
     stock = census.get(name)
-    if stock is not None and change.state.explained_settings(name).isdisjoint(MEMORY_SETTINGS):
+    if stock is not None and ctx.state.explained_settings(name).isdisjoint(MEMORY_SETTINGS):
         return {"maxmemory": str(stock.limit), "maxmemory-policy": stock.policy}
-    if isinstance(change.cluster, Managed):
-        return as_servers_read(change.cluster.spec.settings)
+    if isinstance(ctx.cluster, Managed):
+        return as_servers_read(ctx.cluster.spec.settings)
     return {}
 
 

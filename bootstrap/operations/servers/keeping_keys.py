@@ -9,12 +9,12 @@ import anyio
 from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.errors import Conflict, NodeFailed, NotConverged
 from valkey_bootstrap.events import Reporter
+from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.servers.saving import APPEND_ONLY, write_anew
 from valkey_bootstrap.planning.configuration import NODES_FILE, append_only_index, saves_every_write
 from valkey_bootstrap.planning.layout import Layout
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.clients import Clients
-from valkey_bootstrap.reconcile.deployment import Managed
 from valkey_bootstrap.reconcile.loop import poll_seconds, run_steps
 from valkey_bootstrap.reconcile.rules.commands import BumpEpoch
 from valkey_bootstrap.reconcile.rules.returning import Claim, outranking, read_claim
@@ -87,15 +87,16 @@ async def refuse_deleted_files(record: Record, clients: Clients) -> None:
         )
 
 
-async def save_again(cluster: Managed, clients: Clients, reporter: Reporter) -> None:
+async def save_again(ctx: ManagedContext) -> None:
     """Let running servers whose data files were deleted write them again, before a server stops."""
+    cluster = ctx.cluster
     record = cluster.record
-    await refuse_deleted_files(record, clients)
+    await refuse_deleted_files(record, ctx.clients)
     deleted = await without_data(cluster.runtime, record, cluster.running_servers)
     if not deleted:
         return
     try:
-        await write_anew(APPEND_ONLY, cluster, clients.only(deleted), reporter)
+        await write_anew(APPEND_ONLY, cluster, ctx.clients.only(deleted), ctx.reporter)
     except NodeFailed as error:
         raise Conflict(
             f"the data files of {listing(sorted(deleted))} were deleted, and the servers cannot write them again",

@@ -9,9 +9,8 @@ import anyio
 
 from valkey_bootstrap.concurrency import run_per_node, together
 from valkey_bootstrap.errors import NotConverged, PortTaken
-from valkey_bootstrap.events import Reporter
-from valkey_bootstrap.operations.forming.formation import Deadline, Formation
-from valkey_bootstrap.operations.servers.liveness import check_alive, log_excerpt
+from valkey_bootstrap.operations.context import Deadline, ManagedContext
+from valkey_bootstrap.operations.observe.liveness import check_alive, log_excerpt
 from valkey_bootstrap.planning.plan import PlannedNode
 from valkey_bootstrap.planning.ports import lasting_holders
 from valkey_bootstrap.planning.text import listing, plural
@@ -35,8 +34,7 @@ _NodeStep = Callable[[PlannedNode], Awaitable[None]]
 
 
 async def launch(
-    formation: Formation,
-    runtime: Runtime,
+    ctx: ManagedContext,
     nodes: Sequence[PlannedNode],
     *,
     spawn: _NodeStep,
@@ -50,8 +48,9 @@ async def launch(
         greet: called for each node as soon as it answers.
         progress: gets the number of nodes that have answered, and the reason for a long wait.
     """
-    plan = formation.plan
-    deadline = formation.deadline
+    plan = ctx.plan
+    runtime = ctx.cluster.runtime
+    deadline = ctx.deadline
     waiting = [node.name for node in nodes]
     started: set[str] = set()
     all_answered = anyio.Event()
@@ -74,15 +73,16 @@ async def launch(
                 report_progress(f"{error.message}, for a minute at most")
                 await anyio.sleep(_PORT_RETRY_SECONDS)
         started.add(node.name)
-        formation.reporter.emit("node.started", node=node.name, address=str(node.addresses.control), role=node.role)
+        ctx.running.add(node.name)
+        ctx.reporter.emit("node.started", node=node.name, address=str(node.addresses.control), role=node.role)
 
     async def await_answer(node: PlannedNode) -> None:
-        while not await _answers(formation.clients, node.name):
+        while not await _answers(ctx.all_clients, node.name):
             await anyio.sleep(_PING_SECONDS)
         waiting.remove(node.name)
         if not waiting:
             all_answered.set()
-        formation.reporter.emit("node.answered", node=node.name, address=str(node.addresses.control))
+        ctx.reporter.emit("node.answered", node=node.name, address=str(node.addresses.control))
         report_progress()
 
     async def bring_up(node: PlannedNode) -> None:
@@ -96,14 +96,14 @@ async def launch(
         while waiting:
             with anyio.move_on_after(_LIVENESS_SECONDS):
                 await all_answered.wait()
-            await check_alive(plan, started & set(waiting), runtime, fresh=formation.fresh)
+            await check_alive(plan, started & set(waiting), runtime, fresh=ctx.fresh)
 
-    with anyio.move_on_after(deadline.at - anyio.current_time()) as scope:
+    with anyio.move_on_after(deadline.remaining) as scope:
         await together([*(partial(bring_up, node) for node in nodes), watch_for_deaths])
     if scope.cancelled_caught:
         raise await _no_answer(runtime, plan.name, waiting, deadline)
     # Another server may have taken a port first, and have answered there. Then the planned server has died.
-    await check_alive(plan, {node.name for node in nodes}, runtime, fresh=formation.fresh)
+    await check_alive(plan, {node.name for node in nodes}, runtime, fresh=ctx.fresh)
 
 
 async def _answers(clients: Clients, name: str) -> bool:
@@ -131,18 +131,18 @@ async def _no_answer(runtime: Runtime, cluster: str, late: Sequence[str], deadli
     )
 
 
-async def await_listening(clients: Clients, deadline: Deadline, reporter: Reporter, running: Collection[str]) -> None:
+async def await_listening(ctx: ManagedContext, running: Collection[str]) -> None:
     """Wait for servers that run, but do not listen yet: a killed command may have started them a moment ago.
 
     This raises no error. The steps that follow need these servers, and say what is wrong with them.
     """
-    with anyio.move_on_after(min(LISTEN_SECONDS, deadline.at - anyio.current_time())):
-        starting = await _refusing_connections(clients, running)
+    with anyio.move_on_after(min(LISTEN_SECONDS, ctx.deadline.remaining)):
+        starting = await _refusing_connections(ctx.all_clients, running)
         if starting:
-            reporter.emit("note.made", message=f"waiting for {listing(starting, 3)} to accept connections")
+            ctx.reporter.emit("note.made", message=f"waiting for {listing(starting, 3)} to accept connections")
         while starting:
             await anyio.sleep(_PING_SECONDS)
-            starting = await _refusing_connections(clients, starting)
+            starting = await _refusing_connections(ctx.all_clients, starting)
 
 
 async def _refusing_connections(clients: Clients, names: Collection[str]) -> list[str]:

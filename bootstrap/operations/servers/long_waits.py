@@ -11,9 +11,6 @@ import anyio
 from valkey_bootstrap.concurrency import beside, to_the_end
 from valkey_bootstrap.events import HEARTBEAT_SECONDS, Reporter
 
-Tell = Callable[[str], None]
-"""Reports what a wait still misses."""
-
 
 def noting_if_slow(reporter: Reporter, message: str) -> AbstractAsyncContextManager[None]:
     """Report a note if the block takes more than `HEARTBEAT_SECONDS`."""

@@ -4,11 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-import anyio
-import anyio.lowlevel
-
 from valkey_bootstrap.errors import Conflict, NodeFailed
-from valkey_bootstrap.operations.forming.formation import Formation
+from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.security.protection import (
     certificate_files,
     credentials_of,
@@ -17,28 +14,28 @@ from valkey_bootstrap.planning.configuration import CA_FILE, CERTIFICATE_FILE, K
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.reconcile.clients import Clients, open_clients
-from valkey_bootstrap.reconcile.deployment import record_of
-from valkey_bootstrap.runtimes.base import Record, Runtime, Secrets
+from valkey_bootstrap.runtimes.base import Secrets
 
 _TLS_FILES = ("tls-ca-cert-file", CA_FILE, "tls-cert-file", CERTIFICATE_FILE, "tls-key-file", KEY_FILE)
 
 
-async def renew(formation: Formation, record: Record, runtime: Runtime, secrets: Secrets, stored: Secrets) -> Record:
-    """Make running servers load the certificates in `secrets` that differ from the stored ones. Return the new record.
+async def renew(ctx: ManagedContext, secrets: Secrets, stored: Secrets) -> None:
+    """Make running servers load the certificates in `secrets` that differ from the stored ones.
 
     Servers that cannot be told to load their certificate are stopped, unless they would lose their keys.
     """
-    plan = formation.plan
-    access = formation.access
-    wanted = {name: certificate_files(name, secrets) for name in sorted(record.running)}
+    plan = ctx.plan
+    runtime = ctx.cluster.runtime
+    access = ctx.cluster.access
+    wanted = {name: certificate_files(name, secrets) for name in sorted(ctx.running)}
     renewed = {name: files for name, files in wanted.items() if files != certificate_files(name, stored)}
     if not renewed:
-        return record
+        return
     # The servers still show their old certificates, perhaps those of another authority.
     trusted = f"{access.credentials.ca}\n{credentials_of(stored).ca}"
     connect = access.with_login(replace(access.credentials, ca=trusted)).connect
-    with formation.reporter.phase("renew", "Renewing certificates", f"Renewed {plural(len(renewed), 'certificate')}"):
-        async with open_clients(connect, formation.clients.addresses) as clients:
+    with ctx.reporter.phase("renew", "Renewing certificates", f"Renewed {plural(len(renewed), 'certificate')}"):
+        async with open_clients(connect, ctx.cluster.addresses) as clients:
             for name, files in renewed.items():
                 await runtime.put(plan.name, name, files)
                 # A Sentinel has no `CONFIG SET`.
@@ -47,9 +44,9 @@ async def renew(formation: Formation, record: Record, runtime: Runtime, secrets:
                         continue
                     _refuse_loss(name, plan)
                 # The node is stopped here, and uses the new certificate when it is started again.
-                left = formation.deadline.at - anyio.current_time()
+                left = ctx.deadline.remaining
                 await runtime.control(plan.name, name, "stop", timeout=max(0, left))
-    return await record_of(plan.name, runtime) or record
+    await ctx.switch_to(await ctx.cluster.refreshed())
 
 
 async def _reload_certificate(name: str, clients: Clients) -> bool:

@@ -7,10 +7,10 @@ from contextlib import suppress
 
 from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.guard import is_secret_name
+from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.servers.saving import cannot_save, shows_full_disk, switch_on_appending
 from valkey_bootstrap.operations.servers.unsaved_users import foretell_lost_users, warn_of_lost_users
 from valkey_bootstrap.operations.state.cluster_state import ClusterState
-from valkey_bootstrap.operations.state.frame import Change
 from valkey_bootstrap.planning.configuration import (
     CONFIG_FILE,
     relies_on_snapshots,
@@ -131,50 +131,48 @@ async def _hides_its_state(name: str, clients: Clients) -> bool:
 
 
 async def warn_of_losses(
-    change: Change[Managed], stopping: Clients, replaced: Collection[str] = (), *, restarts: bool = True
+    ctx: ManagedContext, stopping: Clients, replaced: Collection[str] = (), *, restarts: bool = True
 ) -> None:
     """Name the settings and users that servers lose when they stop, without the settings that are `replaced` anyway.
 
     Raises:
         NodeFailed: the command `restarts` servers, and one could not start again, because its disk is full.
     """
-    found = await set_by_hand(change.cluster, change.state, stopping, needs_disk=restarts)
-    await _save_as_recorded(change, stopping, found)
-    await warn_of_lost_users(change.cluster, stopping, change.reporter)
-    _warn_of_lost_settings(change, found, replaced)
+    found = await set_by_hand(ctx.cluster, ctx.state, stopping, needs_disk=restarts)
+    await _save_as_recorded(ctx, stopping, found)
+    await warn_of_lost_users(ctx.cluster, stopping, ctx.reporter)
+    _warn_of_lost_settings(ctx, found, replaced)
 
 
-async def foretell_losses(change: Change[Managed], stopping: Clients, replaced: Collection[str] = ()) -> None:
+async def foretell_losses(ctx: ManagedContext, stopping: Clients, replaced: Collection[str] = ()) -> None:
     """Name what `warn_of_losses` would, for a dry run. Nothing is saved."""
-    cluster = change.cluster
+    cluster = ctx.cluster
     # The servers rewrite their configuration files to show their settings, which no other command must meet.
     async with cluster.runtime.claim(cluster.name):
-        found = await set_by_hand(cluster, change.state, stopping)
-        await foretell_lost_users(cluster, stopping, change.reporter)
-    _warn_of_lost_settings(change, found, replaced)
+        found = await set_by_hand(cluster, ctx.state, stopping)
+        await foretell_lost_users(cluster, stopping, ctx.reporter)
+    _warn_of_lost_settings(ctx, found, replaced)
 
 
 def _warn_of_lost_settings(
-    change: Change[Managed], found: Mapping[str, Mapping[str, str]], replaced: Collection[str]
+    ctx: ManagedContext, found: Mapping[str, Mapping[str, str]], replaced: Collection[str]
 ) -> None:
     lost = {key: value for values in found.values() for key, value in values.items() if key not in replaced}
     if lost:
         was, it = ("was", "it") if len(lost) == 1 else ("were", "them")
-        change.reporter.warn(
+        ctx.reporter.warn(
             f"{listing(list(lost))} {was} set by hand on {listing(list(found), 3)}, and will be lost; "
-            f"to keep {it}: `{set_command(change.cluster.name, lost)}`"
+            f"to keep {it}: `{set_command(ctx.cluster.name, lost)}`"
         )
 
 
-async def _save_as_recorded(
-    change: Change[Managed], clients: Clients, by_hand: Mapping[str, Mapping[str, str]]
-) -> None:
+async def _save_as_recorded(ctx: ManagedContext, clients: Clients, by_hand: Mapping[str, Mapping[str, str]]) -> None:
     """Make servers write the files that they will start with, whatever was set by hand."""
-    recorded = change.cluster.spec.settings
+    recorded = ctx.cluster.spec.settings
     not_appending = [name for name, values in by_hand.items() if values.get("appendonly") == "no"]
     if not_appending:
         # These servers would start with the keys that they had when it was switched off.
-        await switch_on_appending(change.cluster, clients.only(not_appending), change.reporter)
+        await switch_on_appending(ctx.cluster, clients.only(not_appending), ctx.reporter)
     if relies_on_snapshots(recorded):
         unsaved = [name for name, values in by_hand.items() if saves_nothing({**values, "appendonly": "no"})]
         await clients.run_checked({name: [config_set({"shutdown-on-sigterm": "save"})] for name in unsaved})

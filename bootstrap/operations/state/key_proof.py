@@ -14,7 +14,7 @@ from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.census import take_census
 from valkey_bootstrap.reconcile.clients import Clients
-from valkey_bootstrap.reconcile.deployment import Deployment, Managed
+from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.rules.census import (
     Census,
     activity,
@@ -50,7 +50,7 @@ class KeyProof:
     @classmethod
     async def begin(cls, cluster: Deployment, unreachable: Collection[str]) -> Self:
         """Ask the nodes of a cluster whose record was just read, except those that a fault has made `unreachable`."""
-        running = _running(cluster)
+        running = set(cluster.running_nodes)
         async with cluster.clients() as clients:
             census = await take_census(clients.only(running.difference(unreachable)))
         return cls(census, running.difference(census))
@@ -64,7 +64,7 @@ class KeyProof:
         if all(name in before and not before[name].usage.keys for name in deployment.addresses):
             return
         cluster = await deployment.refreshed()
-        asked = _running(cluster) - self.silent
+        asked = set(cluster.running_nodes) - self.silent
         async with cluster.clients() as clients:
             after = await _census_after_evictions(clients.only(asked))
             self.census = after
@@ -90,12 +90,6 @@ class KeyProof:
         total = self.evicted.total()
         if total:
             reporter.warn(f"{listing(sorted(self.evicted), 3)} evicted {plural(total, 'key')} to stay below maxmemory")
-
-
-def _running(cluster: Deployment) -> set[str]:
-    if isinstance(cluster, Managed):
-        return set(cluster.record.running)
-    return set(cluster.addresses)
 
 
 async def _census_after_evictions(clients: Clients) -> Census:

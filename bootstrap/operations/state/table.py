@@ -34,7 +34,7 @@ class Verdict(Enum):
 
     GO = "go on"
     WARN = "go on, and say how to end it; no warning if the command repeats that work"
-    FINISH = "end it first: a fault by `Change.finish_other_work`, other work by the command's own steps"
+    FINISH = "end it first: a fault by `ctx.finish_other_work`, other work by the command's own steps"
     REPEAT = "go on only if the command repeats that work"
     REFUSE = "refuse, and name the command that ends it"
 

@@ -4,18 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
-from functools import partial
 
 import anyio
 
-from valkey_bootstrap.events import PhaseReporter, Reporter
-from valkey_bootstrap.operations.forming.formation import Formation, form_and_prove
+from valkey_bootstrap.events import Reporter
+from valkey_bootstrap.operations.context import ManagedContext, OperationContext
+from valkey_bootstrap.operations.forming.formation import form_and_prove
+from valkey_bootstrap.operations.observe.polling import Tell
 from valkey_bootstrap.operations.observe.status import Status, not_in_time
-from valkey_bootstrap.operations.security.protection import server_files
-from valkey_bootstrap.operations.servers.long_waits import Tell
-from valkey_bootstrap.operations.servers.starting import start_existing, start_nodes
+from valkey_bootstrap.operations.servers.starting import start_nodes
 from valkey_bootstrap.operations.state.fault_kinds import FaultKind, Victims
-from valkey_bootstrap.operations.state.frame import Change
 from valkey_bootstrap.planning.layout import Layout
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.reconcile.clients import Clients
@@ -25,7 +23,6 @@ from valkey_bootstrap.reconcile.rules.agreement import Agreement, DoubtKind, sum
 from valkey_bootstrap.reconcile.rules.next_steps import Goal
 from valkey_bootstrap.reconcile.rules.views import Views
 from valkey_bootstrap.reconcile.tuning import fast_window, in_use, own_window
-from valkey_bootstrap.runtimes.base import Record, Runtime, Secrets
 
 
 class ClusterSteering:
@@ -33,23 +30,16 @@ class ClusterSteering:
 
     returns_the_lead = False
 
-    async def start_with_secrets(self, formation: Formation, record: Record, runtime: Runtime, secrets: Secrets) -> int:
-        files = partial(server_files, user=formation.plan.spec.user, secrets=secrets)
-        return await start_nodes(formation, record, runtime, files)
+    async def start(self, ctx: ManagedContext, *, only: Collection[str] | None = None, disposable: bool = False) -> int:
+        return await start_nodes(ctx, only=only, disposable=disposable)
 
-    async def start(
-        self, formation: Formation, runtime: Runtime, *, only: Collection[str] | None = None, disposable: bool = False
-    ) -> int:
-        return await start_existing(formation, runtime, only=only, disposable=disposable)
+    async def prove(self, ctx: ManagedContext) -> tuple[Views, bool]:
+        return await form_and_prove(ctx)
 
-    async def prove(self, formation: Formation, runtime: Runtime) -> tuple[Views, bool]:
-        del runtime
-        return await form_and_prove(formation)
-
-    async def join(self, formation: Formation, cluster: Managed, names: Collection[str]) -> None:
+    async def join(self, ctx: ManagedContext, names: Collection[str]) -> None:
         from valkey_bootstrap.operations.steering.cluster_join import join
 
-        await join(formation, names, cluster.record.running)
+        await join(ctx, names)
 
     async def stop(self, cluster: Managed, running: Sequence[str], reporter: Reporter) -> tuple[str, ...]:
         from valkey_bootstrap.operations.servers.stopping import stop_servers
@@ -57,43 +47,37 @@ class ClusterSteering:
         return await stop_servers(cluster, running, reporter)
 
     async def reach(
-        self,
-        formation: Formation,
-        cluster: Managed,
-        layout: Layout | None,
-        tell: Tell,
-        may_remain: Collection[DoubtKind] = (),
+        self, ctx: ManagedContext, layout: Layout | None, tell: Tell, may_remain: Collection[DoubtKind] = ()
     ) -> Views:
-        plan = formation.plan
+        plan = ctx.plan
         goal = Goal(plan.nodes, layout)
 
         def tell_agreement(agreement: Agreement, *_: object) -> None:
             tell(summarize(agreement, len(plan.nodes)))
 
-        loop = Loop(formation.clients, formation.reporter, tell_agreement, plan.announced, may_remain=may_remain)
-        with anyio.move_on_after(formation.deadline.at - anyio.current_time()):
+        loop = Loop(ctx.clients, ctx.reporter, tell_agreement, plan.announced, may_remain=may_remain)
+        with anyio.move_on_after(ctx.deadline.remaining):
             # The settings are changed again after each restart: the restarted server has its configured ones.
-            async with self.hurried(plan, formation.clients, formation.reporter):
+            async with self.hurried(plan, ctx.clients, ctx.reporter):
                 return await loop.run(goal)
-        text = f"the nodes did not agree after {formation.deadline.seconds:g} s"
-        raise not_in_time(cluster.command("doctor"), text, loop, goal)
+        text = f"the nodes did not agree after {ctx.timeout:g} s"
+        raise not_in_time(ctx.cluster.command("doctor"), text, loop, goal)
 
     def hurried(self, plan: Plan, clients: Clients, reporter: Reporter) -> AbstractAsyncContextManager[object]:
         return fast_window(own_window(plan, in_use), clients, reporter)
 
-    async def restore_plan(self, formation: Formation, cluster: Managed, views: Views | None) -> Views:
+    async def restore_plan(self, ctx: ManagedContext, views: Views | None) -> Views:
         from valkey_bootstrap.operations.steering.cluster_reset import ClusterRepair
 
-        del cluster
-        return await ClusterRepair(formation).run(views)
+        return await ClusterRepair(ctx).run(views)
 
-    async def pass_on_login(self, plan: Plan, cluster: Managed, reporter: Reporter) -> None:
+    async def pass_on_login(self, ctx: ManagedContext) -> None:
         """Do nothing, since every node of a cluster takes `CONFIG SET`."""
 
-    async def fail_over(self, change: Change[Deployment], ref: str | int, timeout: float) -> Status:
+    async def fail_over(self, ctx: OperationContext[Deployment], ref: str | int) -> Status:
         from valkey_bootstrap.operations.steering.cluster_failover import fail_over
 
-        return await fail_over(change, ref, timeout)
+        return await fail_over(ctx, ref)
 
     def refuse_without_successor(self, cluster: Managed, victims: Victims) -> None:
         from valkey_bootstrap.operations.steering.cluster_faults import refuse_without_successor
@@ -104,9 +88,7 @@ class ClusterSteering:
     async def note_roles(self, cluster: Managed) -> None:
         """Do nothing, since every node of a cluster keeps them in its `nodes.conf`."""
 
-    async def await_loss(
-        self, kind: FaultKind, victims: Victims, phase: PhaseReporter, timeout: float
-    ) -> Mapping[str, str]:
+    async def await_loss(self, ctx: ManagedContext, kind: FaultKind, victims: Victims, tell: Tell) -> Mapping[str, str]:
         from valkey_bootstrap.operations.steering.cluster_faults import await_loss
 
-        return await await_loss(kind, victims, phase, timeout)
+        return await await_loss(kind, victims, tell, ctx.timeout)

@@ -7,12 +7,11 @@ from collections.abc import Mapping, Sequence
 import anyio
 
 from valkey_bootstrap.errors import UsageError
+from valkey_bootstrap.operations.context import OperationContext
 from valkey_bootstrap.operations.lookup.find import find_node
 from valkey_bootstrap.operations.observe.status import Status, make_status, not_healthy, not_in_time
 from valkey_bootstrap.operations.servers.keeping_keys import outrank, read_claims
-from valkey_bootstrap.operations.state.frame import Change
 from valkey_bootstrap.planning.slots import is_partition
-from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment, as_member
 from valkey_bootstrap.reconcile.loop import Loop
 from valkey_bootstrap.reconcile.rules.agreement import Agreement, agree, summarize
@@ -23,28 +22,27 @@ from valkey_bootstrap.reconcile.rules.topology import Lost, current_layout, lost
 from valkey_bootstrap.reconcile.rules.views import LATE, Silent, Views, answering_nodes
 
 
-async def fail_over(change: Change[Deployment], ref: str | int, timeout: float) -> Status:
-    deployment = change.cluster
-    reporter = change.reporter
-    async with deployment.clients() as clients:
-        views = await clients.poll_patiently()
-        node = (await find_node(deployment, ref)).name
-        dead = _require_healthy_or_dead_primary(node, deployment, views)
-        dead_name = next(iter(dead), "")
-        bring_back = _hint_to_bring_back(dead_name, deployment)
-        if dead and not dead[dead_name].slots:
-            message = f"{dead_name} does not answer, but owns no slots, so no replica has to take over"
-            reporter.warn(f"{message}; {bring_back}")
-            return make_status(deployment, change.state, views)
-        replica = best_replica(node, views, dead)
-        if replica is None:
-            hint = bring_back if dead else _hint_to_add_replica(node, deployment)
-            message = f"{node} is a primary without a replica, so no node can take over"
-            raise UsageError(message, code="no-replica", hint=hint)
-        if dead:
-            loss = "writes that it had not received are lost"
-            reporter.warn(f"{dead_name} does not answer: {replica} takes over, and {loss}; {bring_back}")
-        return await _promote(change, clients, views, replica, dead, timeout=timeout)
+async def fail_over(ctx: OperationContext[Deployment], ref: str | int) -> Status:
+    deployment = ctx.cluster
+    reporter = ctx.reporter
+    views = await ctx.clients.poll_patiently()
+    node = (await find_node(deployment, ref)).name
+    dead = _require_healthy_or_dead_primary(node, deployment, views)
+    dead_name = next(iter(dead), "")
+    bring_back = _hint_to_bring_back(dead_name, deployment)
+    if dead and not dead[dead_name].slots:
+        message = f"{dead_name} does not answer, but owns no slots, so no replica has to take over"
+        reporter.warn(f"{message}; {bring_back}")
+        return make_status(deployment, ctx.state, views)
+    replica = best_replica(node, views, dead)
+    if replica is None:
+        hint = bring_back if dead else _hint_to_add_replica(node, deployment)
+        message = f"{node} is a primary without a replica, so no node can take over"
+        raise UsageError(message, code="no-replica", hint=hint)
+    if dead:
+        loss = "writes that it had not received are lost"
+        reporter.warn(f"{dead_name} does not answer: {replica} takes over, and {loss}; {bring_back}")
+    return await _promote(ctx, views, replica, dead)
 
 
 def _require_healthy_or_dead_primary(node: str, deployment: Deployment, views: Views) -> dict[str, Lost]:
@@ -69,21 +67,13 @@ def _hint_to_add_replica(primary: str, deployment: Deployment) -> str:
     return f"add a replica first: `valkey-bootstrap {command} --replica-of {primary}`"
 
 
-async def _promote(
-    change: Change[Deployment],
-    clients: Clients,
-    views: Views,
-    replica: str,
-    dead: Mapping[str, Lost],
-    *,
-    timeout: float,
-) -> Status:
+async def _promote(ctx: OperationContext[Deployment], views: Views, replica: str, dead: Mapping[str, Lost]) -> Status:
     """Let the replica take over, and return the status when every living node agrees."""
-    deployment = change.cluster
-    reporter = change.reporter
+    deployment = ctx.cluster
+    reporter = ctx.reporter
     goal = _goal(deployment, views, replica, dead)
     # A dead node is not polled again: on a network of containers, each poll would wait for its timeout.
-    living = clients.only([member.name for member in goal.members])
+    living = ctx.clients.only([member.name for member in goal.members])
     with reporter.phase("failover", f"Promoting {replica}", f"Promoted {replica}") as phase:
 
         def report_progress(now: Agreement, todo: Next, _steps: Sequence[Step]) -> None:
@@ -93,13 +83,13 @@ async def _promote(
                 phase.progress(0, todo.waiting_for or f"{replica} is not a primary yet")
 
         loop = Loop(living, reporter, report_progress, deployment.announced)
-        with anyio.move_on_after(timeout):
+        with anyio.move_on_after(ctx.timeout):
             views = {**views, **await loop.run(goal)}
             if deployment.runtime:
                 claims = await read_claims(deployment.runtime, deployment.name, dead)
                 await outrank(claims.values(), living, reporter)
-            return make_status(deployment, change.state, views)
-        text = f"the failover to {replica} was not complete after {timeout:g} s"
+            return make_status(deployment, ctx.state, views)
+        text = f"the failover to {replica} was not complete after {ctx.timeout:g} s"
         raise not_in_time(deployment.command("doctor"), text, loop, goal)
 
 

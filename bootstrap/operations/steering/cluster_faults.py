@@ -6,8 +6,7 @@ from collections.abc import Collection, Mapping
 from functools import partial
 
 from valkey_bootstrap.errors import Conflict, NotConverged
-from valkey_bootstrap.events import PhaseReporter
-from valkey_bootstrap.operations.observe.polling import poll_until
+from valkey_bootstrap.operations.observe.polling import Tell, poll_until
 from valkey_bootstrap.operations.state.fault_kinds import FaultKind, Victims
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.rules.promotion import owner_of
@@ -33,13 +32,13 @@ def refuse_without_successor(names: Collection[str], nodes: Mapping[str, NodeVie
         raise Conflict(f"no replica can take over: {votes}", code="no-successor", hint=hint)
 
 
-async def await_loss(kind: FaultKind, victims: Victims, phase: PhaseReporter, timeout: float) -> dict[str, str]:
+async def await_loss(kind: FaultKind, victims: Victims, tell: Tell, timeout: float) -> dict[str, str]:
     """Wait until the cluster works without the victims. Return each lost primary -> its successor."""
     lost_ids = {name: victims.all_views[name].id for name in victims.names}
     asked = set(victims.all_views)
     if kind.silences:
         asked -= set(victims.names)
-    last = await poll_until(kind.clients.only(asked), partial(missing_effect, lost_ids), phase, timeout)
+    last = await poll_until(kind.clients.only(asked), partial(missing_effect, lost_ids), timeout, tell)
     if last.missing:
         hint = f"undo it: {kind.cluster.command('heal')}; or allow more time with --timeout"
         raise NotConverged(f"after {timeout:g} s, {last.missing}", hint=hint)

@@ -6,7 +6,7 @@ from collections.abc import Collection, Sequence
 
 import anyio
 
-from valkey_bootstrap.operations.forming.formation import Formation
+from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.observe.status import not_in_time
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.loop import Loop
@@ -17,16 +17,16 @@ from valkey_bootstrap.reconcile.rules.views import Views, answering_nodes
 from valkey_bootstrap.reconcile.tuning import fast_window, in_use, own_window
 
 
-async def join(formation: Formation, names: Collection[str], running: Collection[str]) -> None:
+async def join(ctx: ManagedContext, names: Collection[str]) -> None:
     """Bring started nodes back into their cluster, of which other nodes may be stopped, or may not answer."""
-    plan = formation.plan
-    reporter = formation.reporter
-    deadline = formation.deadline
-    others = formation.clients.only(set(running).difference(names))
+    plan = ctx.plan
+    reporter = ctx.reporter
+    deadline = ctx.deadline
+    others = ctx.clients.only(ctx.running.difference(names))
     working = {*names, *answering_nodes(await others.poll_patiently())}
     members = [node for node in plan.nodes if node.name in working]
     goal = Goal(members, absent=[node for node in plan.nodes if node not in members])
-    clients = formation.clients.only(working)
+    clients = ctx.clients.only(working)
     joined = anyio.CancelScope()
 
     def stop_when_joined(agreement: Agreement, todo: Next, _steps: Sequence[Step]) -> None:
@@ -36,7 +36,7 @@ async def join(formation: Formation, names: Collection[str], running: Collection
 
     loop = Loop(clients, reporter, stop_when_joined, plan.announced)
     with reporter.phase("join", "Joining", "Joined the cluster"):
-        with anyio.move_on_after(deadline.at - anyio.current_time()):
+        with anyio.move_on_after(deadline.remaining):
             async with fast_window(own_window(plan, in_use), clients, reporter):
                 with joined:
                     await loop.run(goal)

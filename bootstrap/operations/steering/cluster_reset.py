@@ -9,7 +9,8 @@ import anyio
 
 from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.errors import NodeFailed
-from valkey_bootstrap.operations.forming.formation import Formation, form_and_prove, hide
+from valkey_bootstrap.operations.context import ManagedContext
+from valkey_bootstrap.operations.forming.formation import form_and_prove, hide
 from valkey_bootstrap.planning.moves import SlotMove
 from valkey_bootstrap.planning.scaling import moves_between
 from valkey_bootstrap.reconcile.loop import FAILOVER_SECONDS, Loop, run_steps
@@ -28,7 +29,7 @@ AGREE_SECONDS = 0.5
 class ClusterRepair:
     """Repairs a cluster that differs from its plan, while the caller holds the claim on the cluster's name."""
 
-    formation: Formation
+    ctx: ManagedContext
 
     async def run(self, views: Views | None) -> Views:
         """Restore the planned cluster, and return the views of the last poll.
@@ -46,9 +47,9 @@ class ClusterRepair:
 
         This always works, and is no slower than repairing lost nodes, slots or epochs.
         """
-        await run_per_node(self.formation.clients.names, lambda name: hide(self.formation, name))
+        await run_per_node(self.ctx.clients.names, lambda name: hide(self.ctx, name))
         while True:
-            last_try = anyio.current_time() > self.formation.deadline.at
+            last_try = anyio.current_time() > self.ctx.deadline.at
             try:
                 all_alone = await self._start_over()
                 if all_alone or last_try:
@@ -57,7 +58,7 @@ class ClusterRepair:
                 # A replica with keys has taken over meanwhile, so that it is a primary now.
                 if last_try or "containing keys" not in "".join(error.nodes.values()):
                     raise
-        views, _ = await form_and_prove(self.formation)
+        views, _ = await form_and_prove(self.ctx)
         return views
 
     async def _start_over(self) -> bool:
@@ -66,22 +67,22 @@ class ClusterRepair:
         They are not reset at the same moment. One that is late may meet one that is done, which then keeps the old id
         as an owner of slots for ever. Servers send MEET by themselves to a node that has not connected for some time.
         """
-        clients = self.formation.clients
+        clients = self.ctx.clients
         # Primaries are emptied first, because a primary with keys refuses CLUSTER RESET. A replica drops its keys.
         await run_per_node(clients.names, self._clear)
-        await run_steps(clients, self.formation.reporter, start_over(self.formation.plan.nodes))
+        await run_steps(clients, self.ctx.reporter, start_over(self.ctx.plan.nodes))
         # A server may accept a connection while it answers the first poll, and read its MEET only afterwards.
         await clients.poll()
         return all(view.alone for view in answering_nodes(await clients.poll_patiently()).values())
 
     async def _clear(self, name: str) -> None:
         """Delete all data of a primary. A replica refuses that."""
-        node = next(node for node in self.formation.plan.nodes if node.name == name)
+        node = next(node for node in self.ctx.plan.nodes if node.name == name)
         # With this setting, a primary refuses writes until its replicas are in sync. They may just have been started.
         key = "min-replicas-to-write"
         allow = ("CONFIG", "SET", key, "0")
         restore = ("CONFIG", "SET", key, node.setting(key, "0"))
-        await self.formation.clients.run(name, allow, *CLEAR_PRIMARY, ("FLUSHALL", "SYNC"), restore)
+        await self.ctx.clients.run(name, allow, *CLEAR_PRIMARY, ("FLUSHALL", "SYNC"), restore)
 
     async def _restore_roles(self, views: Views) -> Views | None:
         """Restore the planned roles by failovers, and return the views of the last poll.
@@ -89,8 +90,8 @@ class ClusterRepair:
         The result is None if slots have moved or have no owner, or if nodes do not agree. Then it is faster to form the
         cluster again.
         """
-        formation = self.formation
-        plan = formation.plan
+        ctx = self.ctx
+        plan = ctx.plan
         current = current_layout(answering_nodes(views))
         if current.slots < plan.layout.slots or moves_between(current, plan.layout):
             return None
@@ -106,9 +107,7 @@ class ClusterRepair:
             async def move(_moves: Sequence[SlotMove]) -> None:
                 scope.cancel()
 
-            loop = Loop(
-                formation.clients, formation.reporter, _tell_nothing, plan.announced, move=move, progressed=progressed
-            )
+            loop = Loop(ctx.clients, ctx.reporter, _tell_nothing, plan.announced, move=move, progressed=progressed)
             return await loop.run(Goal(plan.nodes, plan.layout))
         return None
 

@@ -17,8 +17,8 @@ import anyio
 
 from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.events import Reporter
+from valkey_bootstrap.operations.context import begin_operation
 from valkey_bootstrap.operations.state.cluster_state import loading_subject
-from valkey_bootstrap.operations.state.frame import changing
 from valkey_bootstrap.operations.state.preview import Preview, Step
 from valkey_bootstrap.operations.state.table import Intent
 from valkey_bootstrap.operations.transfer.check_script import check_permissions, check_script
@@ -108,26 +108,26 @@ class LoadOptions:
 
 async def load(deployment: Deployment, sources: Sources, reporter: Reporter, options: LoadOptions) -> Loaded:
     """Check all sources against every primary, and then load them."""
-    async with changing(deployment, await _intent(sources), reporter) as change:
-        data = await _read_fitting(change.cluster, sources, reporter, options.timeout)
+    async with begin_operation(deployment, await _intent(sources), reporter) as ctx:
+        data = await _read_fitting(ctx.cluster, sources, reporter, options.timeout)
         try:
-            result = await fill(change.cluster, data, reporter, options)
+            result = await fill(ctx.cluster, data, reporter, options)
         except NodeFailed as error:
             if error.code == "keys-missing":
-                change.key_proof = None  # it would report the same loss again
+                ctx.skip_key_proof()  # it would report the same loss again
             raise
         if result.evicted:
             # `fill` has reported these. They may have emptied a shard, which the user has allowed.
-            change.key_proof = None
-        await change.note_data_loaded()
+            ctx.skip_key_proof()
+        await ctx.note_data_loaded()
     return result
 
 
 async def preview_load(deployment: Deployment, sources: Sources, reporter: Reporter, options: LoadOptions) -> Preview:
     """Do the checks of `load`, and return what it would load."""
-    async with changing(deployment, await _intent(sources), reporter, dry_run=True) as change:
-        data = await _read_fitting(change.cluster, sources, reporter, options.timeout)
-        await check_commands(change.cluster, data, reporter, options)
+    async with begin_operation(deployment, await _intent(sources), reporter, dry_run=True) as ctx:
+        data = await _read_fitting(ctx.cluster, sources, reporter, options.timeout)
+        await check_commands(ctx.cluster, data, reporter, options)
     return Preview(deployment.name, tuple(loading_steps(data)))
 
 

@@ -21,8 +21,8 @@ from valkey_bootstrap.data.rdb_format import FULLY_KNOWN_FORMATS
 from valkey_bootstrap.data.snapshot import Snapshot, UnknownData
 from valkey_bootstrap.errors import Conflict, NodeFailed, NotConverged, UsageError
 from valkey_bootstrap.events import PhaseReporter, Reporter
+from valkey_bootstrap.operations.context import begin_operation
 from valkey_bootstrap.operations.observe.status import not_healthy
-from valkey_bootstrap.operations.state.frame import changing
 from valkey_bootstrap.operations.state.table import Intent
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
 from valkey_bootstrap.planning.slots import is_partition
@@ -175,8 +175,9 @@ async def refuse_moved(cluster: Deployment, clients: Clients, before: Mapping[st
 
 async def save(deployment: Deployment, folder: Path, reporter: Reporter, *, same_moment: bool, timeout: float) -> Saved:
     """Write a snapshot of each primary, and a description. Only then do the snapshots get their names."""
-    async with changing(deployment, Intent("save"), reporter) as change, change.cluster.clients() as clients:
-        cluster = change.cluster
+    async with begin_operation(deployment, Intent("save"), reporter) as ctx:
+        clients = ctx.clients
+        cluster = ctx.cluster
         owners = await slot_owners(cluster, clients)
         paths = {name: _path_of(name, folder) for name in owners}
         command = f"valkey-bootstrap save FOLDER -c {cluster.name}"

@@ -19,9 +19,9 @@ from tests.support.commands.model_world import ELECTION_SECONDS, World
 from valkey_bootstrap import BootstrapError, ClusterSpec, Plan
 from valkey_bootstrap.api import access_with
 from valkey_bootstrap.events import Reporter
-from valkey_bootstrap.operations.forming.plans import plan_again
 from valkey_bootstrap.operations.lifecycle.create import CreateOptions
 from valkey_bootstrap.operations.lifecycle.reset import reset
+from valkey_bootstrap.operations.plans import plan_again
 from valkey_bootstrap.operations.serve import served
 from valkey_bootstrap.planning.site import parse_version
 from valkey_bootstrap.testing.simulation import slot_of

@@ -1,0 +1,53 @@
+"""Starts stopped servers for a check that only a server can do, and stops them again."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from functools import partial
+
+from valkey_bootstrap.operations.context import ManagedContext
+from valkey_bootstrap.operations.observe.polling import poll_until
+from valkey_bootstrap.operations.servers.long_waits import finish_anyway
+from valkey_bootstrap.operations.steering import start_if_stopped, steering_of, stop_if_running
+from valkey_bootstrap.planning.configuration import relies_on_snapshots
+from valkey_bootstrap.planning.plan import Plan
+from valkey_bootstrap.planning.text import listing
+from valkey_bootstrap.reconcile.rules.views import Views, answering_nodes
+
+_SYNC_SECONDS = 4.0
+
+
+def trial_server(plan: Plan) -> str:
+    """Return the server to start if any one is enough."""
+    return (plan.replicas or plan.primaries)[0].name
+
+
+@asynccontextmanager
+async def temporarily_started(
+    ctx: ManagedContext, names: Sequence[str], *, in_sync: bool = False
+) -> AsyncIterator[None]:
+    """Let stopped servers run during the block, as the plan of the context says. `names` may be empty.
+
+    With `in_sync`, replicas get a moment to catch up, so that they report no keys that were deleted since. Servers that
+    rely on RDB snapshots always get it: their snapshots can only be compared if they share a replication id.
+    """
+    if not names:
+        yield
+        return
+    try:
+        await start_if_stopped(ctx.for_step(quiet=True), names)
+        running = ctx.clients.only({*names, *ctx.running})
+        if len(running.names) > 1 and (in_sync or relies_on_snapshots(ctx.plan.spec.settings)):
+            async with steering_of(ctx.cluster).hurried(ctx.plan, running, ctx.reporter):
+                await poll_until(running, _unlinked_replicas, _SYNC_SECONDS)
+        yield
+    finally:
+        verb = "has" if len(names) == 1 else "have"
+        until = f"{listing(names, 3)} {verb} stopped again"
+        await finish_anyway(partial(stop_if_running, ctx, names), ctx.reporter, until=until)
+
+
+def _unlinked_replicas(views: Views) -> str:
+    unlinked = [name for name, view in answering_nodes(views).items() if view.link == "down"]
+    return f"{listing(unlinked, 3)} not in sync" if unlinked else ""
