@@ -125,13 +125,6 @@ class Frame:
         text = self.with_own_commands(render.status_text(status, self.stdout, self.output.verbose))
         self.show(document or status.as_dict(), text, quiet=[hosts_line(status.nodes)])
 
-    def show_preview(self, preview: Preview, title: str) -> None:
-        """Print the result of a dry run."""
-        lines = [f"{title}: there is nothing to do"]
-        if preview.steps:
-            lines = [f"{title}:", *style.columns(preview.steps, indent="  ", headed=False), "Nothing was changed."]
-        self.show(preview.as_dict(), lines)
-
     def reporter(self, deployment: Deployment) -> Reporter:
         """Return what shows the progress of an operation that is called directly."""
         return Reporter(deployment.name, self.progress)
@@ -178,6 +171,22 @@ class ClusterFrame(Frame):
             return await work(Cluster(await self.find(every_seed=every_seed)))
 
         return self.run(find_and_work, leave_hint=leave_hint)
+
+    def dry_run(self, title: str, work: Callable[[Deployment, Preview], Awaitable[object]]) -> None:
+        """Do the dry run of an operation, and print its steps. The cluster's name follows the `title`."""
+        from valkey_bootstrap.operations.state.preview import Preview
+
+        async def collect_steps(deployment: Deployment) -> Preview:
+            preview = Preview(deployment.name)
+            await work(deployment, preview)
+            return preview
+
+        preview = self.on_deployment(collect_steps)
+        heading = f'{title} "{preview.name}":'
+        lines = [f"{heading} there is nothing to do"]
+        if preview.steps:
+            lines = [heading, *style.columns(preview.steps, indent="  ", headed=False), "Nothing was changed."]
+        self.show(preview.as_dict(), lines)
 
     def on_deployment(self, work: Callable[[Deployment], Awaitable[T]]) -> T:
         """Find the cluster, and run an operation on it directly."""

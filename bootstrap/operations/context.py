@@ -13,7 +13,7 @@ wherever the command is killed.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Collection
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, nullcontext
 from copy import copy
 from dataclasses import dataclass, field, replace
 from typing import Generic, Self, TypeVar, cast
@@ -23,7 +23,7 @@ import anyio
 from valkey_bootstrap.errors import BootstrapError, NotConverged
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.observe.polling import Tell, poll_until
-from valkey_bootstrap.operations.security.protection import load_secrets
+from valkey_bootstrap.operations.security.protection import checked_secrets, load_secrets
 from valkey_bootstrap.operations.state.cluster_state import ClusterState, describe_state, read_state
 from valkey_bootstrap.operations.state.fault_kinds import KINDS
 from valkey_bootstrap.operations.state.key_proof import KeyProof
@@ -114,6 +114,10 @@ class OperationContext(Generic[D]):
         managed(self.cluster)
         return cast("ManagedContext", self)
 
+    def locked(self: ManagedContext) -> AbstractAsyncContextManager[None]:
+        """Hold the lock during a check that needs it. Except in a dry run, the command has it already."""
+        return self.cluster.runtime.claim(self.cluster.name) if self.dry_run else nullcontext()
+
     # Connections.
 
     @property
@@ -163,6 +167,10 @@ class OperationContext(Generic[D]):
 
     async def load_secrets(self: ManagedContext, starting: Collection[str] = ()) -> Secrets:
         """Load the secret files, once, with valid certificates for the `starting` nodes. A wrong password raises."""
+        if self.dry_run:
+            return checked_secrets(
+                self.plan, self.cluster, await self.cluster.runtime.stored_secrets(self.cluster.name)
+            )
         if self.secrets is None:
             self.secrets = await load_secrets(
                 self.plan, self.cluster, self.clients.only(self.running), starting=starting
@@ -182,6 +190,7 @@ class OperationContext(Generic[D]):
         other = copy(self)
         other._plan = plan  # noqa: SLF001 - a copy of this object
         other.cluster = cluster or self.cluster
+        other.secrets = None
         return other
 
     def for_step(self, *, quiet: bool = False) -> Self:

@@ -371,3 +371,13 @@ def test_it_is_nowhere_to_be_seen(rig, tmp_path):
     rig.ok("delete")
     rig.assert_nothing_left()
     command.assert_nothing_left()
+
+
+@pytest.mark.sampled("standalone")
+@every_mode
+def test_a_dry_run_promises_no_third_password(processes):
+    processes.ok("--nodes", 1, "--generate-password")
+    processes.ok("set", "--generate-password")
+    [step] = processes.json("set", "--generate-password", "--dry-run")["steps"]
+    assert step["text"] == "keeps its password"
+    assert "no further password is generated" in processes.stderr("set", "--generate-password")

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import json
+import os
+import signal
+import socket
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 
@@ -406,3 +409,35 @@ def test_the_command_kills_no_server_if_the_password_is_wrong(processes, tmp_pat
     wrong = Command(rig.command.root, {"VALKEY_BOOTSTRAP_PASSWORD": "wrong"})
     assert "(login-differs)" in wrong.fails(4, "reset", rig.name)
     assert rig.running() == servers
+
+
+@pytest.mark.sampled("standalone-writes-paused", "cluster-writes-paused", "cluster-busy", "sentinel-frozen")
+@pytest.mark.parametrize("state", ["writes-paused", "all-paused", "busy", "frozen"])
+@every_mode
+def test_the_command_recovers_the_servers_before_it_checks_the_seed(processes, tmp_path, state):
+    rig = processes
+    rig.ok("--nodes", 1, "--set", "busy-reply-threshold=10", "--set", "appendfsync=no")
+    rig.fill()
+    [server] = rig.ports()
+
+    def block():
+        if state == "frozen":
+            os.kill(rig.running()[rig.node(0)], signal.SIGSTOP)
+        elif state == "busy":
+            with socket.create_connection(("127.0.0.1", server)) as connection:
+                connection.sendall(b"EVAL \"redis.call('set', KEYS[1], 1) while true do end\" 1 key\r\n")
+        else:
+            ask(server, "CLIENT", "PAUSE", 600_000, "WRITE" if state == "writes-paused" else "ALL")
+
+    seed = tmp_path / "seed.txt"
+    seed.write_text("SETT seed 1\n")
+    block()
+    rig.error(5, "refused", "reset", rig.name, "--from", seed)
+    rig.ok("wait")
+    assert rig.kept()
+    seed.write_text("SET seed 1\n")
+    block()
+    if state == "writes-paused":
+        assert "none has checked" in rig.stderr("reset", rig.name, "--from", seed, "--dry-run")
+    rig.ok("reset", rig.name, "--from", seed)
+    assert ask(server, "KEYS", "*") == ["seed"]

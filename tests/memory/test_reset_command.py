@@ -82,7 +82,7 @@ def test_a_reset_that_is_killed_leaves_no_cluster_that_seems_ready(command, seed
 def test_commands_that_no_server_can_check_cost_no_key(command, seed):
     command.ok("create", "shop", "--nodes", 3, "--from", seed)
     for server in command.servers:
-        server.refuse(("CLUSTER",), "BUSY Valkey is busy running a script.")
+        server.refuse(("CLUSTER",), "NOPERM this user has no permissions")
     seed.write_text("STE mistyped 1\n")
     error = command.fails(5, "reset", "shop")
     assert "`valkey-bootstrap reset shop --empty`" in error

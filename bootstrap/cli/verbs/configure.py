@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, fields
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, get_args
 
@@ -19,7 +20,6 @@ from valkey_bootstrap.planning.text import listing, plural
 
 if TYPE_CHECKING:
     from valkey_bootstrap.api import Cluster
-    from valkey_bootstrap.events import Reporter
     from valkey_bootstrap.operations.maintain.configure import Settings
     from valkey_bootstrap.operations.maintain.user_listing import User
     from valkey_bootstrap.operations.observe.status import Status
@@ -65,8 +65,7 @@ def set_values(dry_run: bool, timeout: float, **flags: Any) -> None:
     request.check()
     frame = ClusterFrame(flags, *filter(None, [request.node]))
     if dry_run:
-        preview = frame.on_deployment(lambda found: _preview(found, request, frame.reporter(found)))
-        frame.show_preview(preview, f'Changes of "{preview.name}"')
+        frame.dry_run("Changes of", partial(_dry_run, frame, request, timeout))
     elif request.acl_file or request.keep_users:
         _set_users(frame, request, timeout)
     elif request.sentinel_auth:
@@ -132,23 +131,29 @@ class _SetRequest:
             raise UsageError("--node needs --keep-users here: all nodes get the same settings", hint=hint)
 
 
-async def _preview(deployment: Deployment, request: _SetRequest, reporter: Reporter) -> Preview:
-    from valkey_bootstrap.operations.maintain.configure import preview_configure
-    from valkey_bootstrap.operations.maintain.passwords import preview_password, preview_protect_sentinels
-    from valkey_bootstrap.operations.maintain.users import preview_keep_users, preview_users
+async def _dry_run(
+    frame: ClusterFrame, request: _SetRequest, timeout: float, deployment: Deployment, preview: Preview
+) -> None:
+    from valkey_bootstrap.operations.maintain import configure, passwords, users
 
+    reporter = frame.reporter(deployment)
     acl = request.read_acl()
     if acl is not None:
-        return await preview_users(deployment, acl, request.new_user, reporter)
-    if request.keep_users:
-        return await preview_keep_users(deployment, request.node, reporter)
-    if request.sentinel_auth:
-        return await preview_protect_sentinels(deployment, reporter)
-    if request.about_password:
-        return await preview_password(deployment, request.read_password(), reporter, retire=request.retire_old)
-    if not (request.settings or request.unset):
+        await users.set_users(deployment, acl, request.new_user, reporter, timeout=timeout, preview=preview)
+    elif request.keep_users:
+        await users.keep_users(deployment, request.node, reporter, preview=preview)
+    elif request.sentinel_auth:
+        await passwords.protect_sentinels(deployment, reporter, preview=preview)
+    elif request.retire_old:
+        await passwords.retire_old_password(deployment, reporter, preview=preview)
+    elif request.about_password:
+        await passwords.change_password(deployment, request.read_password(), reporter, preview=preview)
+    elif request.settings or request.unset:
+        await configure.configure(
+            deployment, request.settings, request.unset, reporter, timeout=timeout, preview=preview
+        )
+    else:
         raise UsageError("--dry-run needs a change to check", hint="add one, such as maxmemory=100mb")
-    return await preview_configure(deployment, request.settings, request.unset, reporter)
 
 
 def _set_settings(frame: ClusterFrame, request: _SetRequest, timeout: float) -> None:

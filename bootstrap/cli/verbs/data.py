@@ -86,13 +86,15 @@ def load(sources: Sequence[str], replace: bool, keep_going: bool, dry_run: bool,
     frame = ClusterFrame(flags)
     if dry_run:
         from valkey_bootstrap.api import access_with
-        from valkey_bootstrap.operations.transfer.load import LoadOptions, preview_load
+        from valkey_bootstrap.operations.transfer import load as operation
         from valkey_bootstrap.operations.transfer.sources import Sources
 
         data = Sources(sources, access_with(login))
-        how = LoadOptions(timeout, replace=replace, keep_going=keep_going)
-        preview = frame.on_deployment(lambda found: preview_load(found, data, frame.reporter(found), how))
-        frame.show_preview(preview, f'Loading into "{preview.name}"')
+        how = operation.LoadOptions(timeout, replace=replace, keep_going=keep_going)
+        frame.dry_run(
+            "Loading into",
+            lambda found, preview: operation.load(found, data, frame.reporter(found), how, preview=preview),
+        )
         return
     done = frame.on_cluster(
         lambda cluster: cluster.load(

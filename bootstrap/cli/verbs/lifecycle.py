@@ -68,10 +68,14 @@ def restart(nodes: tuple[str, ...], dry_run: bool, timeout: float, **flags: Any)
     """
     frame = ClusterFrame(flags, *nodes, for_one_node="restart --node")
     if dry_run:
-        from valkey_bootstrap.operations.maintain.restart import preview_restart
+        from valkey_bootstrap.operations.maintain import restart as operation
 
-        preview = frame.on_deployment(lambda found: preview_restart(found, nodes, frame.reporter(found)))
-        frame.show_preview(preview, f'Restart of "{preview.name}"')
+        frame.dry_run(
+            "Restart of",
+            lambda found, preview: operation.restart(
+                found, nodes, frame.reporter(found), timeout=timeout, preview=preview
+            ),
+        )
         return
 
     async def work(cluster: Cluster) -> Status:

@@ -67,11 +67,7 @@ def reset(given: tuple[str, ...], empty: bool, dry_run: bool, timeout: float, **
             raise
         return sources
 
-    async def preview(deployment: Deployment) -> Preview:
-        sources = await read_sources(deployment)
-        return await operation.preview_reset(deployment, frame.reporter(deployment), timeout=timeout, sources=sources)
-
-    async def work(deployment: Deployment) -> tuple[str, Sequence[str]]:
+    async def work(deployment: Deployment, preview: Preview | None = None) -> tuple[str, Sequence[str]]:
         sources = await read_sources(deployment)
         await operation.reset(
             deployment,
@@ -80,12 +76,13 @@ def reset(given: tuple[str, ...], empty: bool, dry_run: bool, timeout: float, **
             timeout=timeout,
             sources=sources,
             allow_eviction=allow_eviction,
+            preview=preview,
         )
         return deployment.discovery.title, sources.places if sources else ()
 
     name = frame.query.name
     if dry_run:
-        frame.show_preview(frame.on_deployment(preview), f'Reset of "{name}"')
+        frame.dry_run("Reset of", work)
         return
     title, loaded = frame.on_deployment(work)
     state = f"has the data of {listing(loaded)}" if loaded else "is empty"

@@ -6,22 +6,22 @@ time are not reset.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
-from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.context import ManagedContext, begin_operation
+from valkey_bootstrap.operations.lifecycle.unblock import end_write_pauses, recover_servers
 from valkey_bootstrap.operations.plans import plan_again, plan_with, prepared
 from valkey_bootstrap.operations.servers.stopping import delete_nodes
 from valkey_bootstrap.operations.servers.taken_ports import find_taken_host_ports
 from valkey_bootstrap.operations.state.preview import Preview, Step
 from valkey_bootstrap.operations.state.table import Intent
-from valkey_bootstrap.operations.steering import start_if_stopped, steering_of
+from valkey_bootstrap.operations.steering import steering_of
 from valkey_bootstrap.operations.steering.temporary_start import temporarily_started, trial_server
 from valkey_bootstrap.planning.plan import Plan, PlannedNode
 from valkey_bootstrap.planning.ports import taken_error
@@ -32,18 +32,20 @@ from valkey_bootstrap.reconcile.deployment import (
     Managed,
     managed,
 )
-from valkey_bootstrap.reconcile.nodes import ServerError
+from valkey_bootstrap.reconcile.nodes import ServerError, Unreachable
 from valkey_bootstrap.reconcile.rules.agreement import Agreement
 from valkey_bootstrap.reconcile.rules.commands import CLEAR_ANY_SERVER, CLEAR_PRIMARY, Command
-from valkey_bootstrap.reconcile.rules.views import LATE, NodeView, Silent, View, Views, answering_nodes
+from valkey_bootstrap.reconcile.rules.views import NodeView, View, Views, answering_nodes
 from valkey_bootstrap.runtimes.base import Record, Runtime
-from valkey_bootstrap.runtimes.servers import Server
 
 if TYPE_CHECKING:
     from valkey_bootstrap.operations.transfer.sources import Sources
 
 FOLLOW_MILLISECONDS = 1500
 """How long replicas may take to apply the flush of their primary. It is shorter than the timeout of a client."""
+
+_CommandCheck = Callable[[Views], Awaitable[bool]]
+"""Checks seed data on a server that has answered a poll. Returns False if there is none."""
 
 
 async def reset(
@@ -54,6 +56,7 @@ async def reset(
     timeout: float,
     sources: Sources | None = None,
     allow_eviction: bool = False,
+    preview: Preview | None = None,
 ) -> Deployment:
     """Make a cluster what its plan says: all servers run, all nodes have their planned roles, and no data is left.
 
@@ -67,11 +70,18 @@ async def reset(
     cluster = managed(deployment, "delete their data")
     intent = Intent("reset" if plan else "reset after attach")
     # A failed test may have left an operation running.
-    async with begin_operation(cluster, intent, reporter, timeout=timeout, wait_for_lock=True) as ctx:
+    async with begin_operation(
+        cluster, intent, reporter, timeout=timeout, wait_for_lock=True, dry_run=preview is not None
+    ) as ctx:
         await _refuse_taken_ports(ctx.cluster, plan)
+        loading: list[Step] = []
         if sources is not None and not sources.was_loaded:
-            await _check_sources(ctx, sources, timeout)
+            loading = await _check_sources(ctx, sources)
             ctx.deadline.begin_again()  # the time for reading the data does not count
+        if preview is not None:
+            preview.steps += [*await _deleting_steps(ctx), *loading]
+            return ctx.cluster
+        if sources is not None and not sources.was_loaded:
             await ctx.record(replace(ctx.stored, loading=await sources.full_names()))
         await ctx.finish_other_work()
         cluster, plan = await _restore_nodes(ctx.cluster, plan, reporter)
@@ -82,26 +92,6 @@ async def reset(
         if ctx.stored.loading is not None:
             await ctx.record(replace(ctx.stored, loading=None))
     return cluster
-
-
-async def preview_reset(
-    deployment: Deployment, reporter: Reporter, *, timeout: float, sources: Sources | None
-) -> Preview:
-    """Do the checks of `reset` without a plan, and return what it would delete and load."""
-    from valkey_bootstrap.operations.lifecycle.first_data import read_for_plan
-    from valkey_bootstrap.operations.transfer.load import LoadOptions, check_commands, loading_steps
-
-    own = managed(deployment, "delete their data")
-    async with begin_operation(own, Intent("reset after attach"), reporter, dry_run=True) as ctx:
-        cluster = ctx.cluster
-        await _refuse_taken_ports(cluster, None)
-        steps = await _deleting_steps(cluster)
-        if sources is not None:
-            data = await read_for_plan(sources, await plan_with(cluster), cluster.runtime, reporter, timeout)
-            if data.scripts and not await check_commands(cluster, data, reporter, LoadOptions(timeout)):
-                reporter.warn("no server answers, so none has checked the commands")
-            steps += loading_steps(data)
-    return Preview(cluster.name, tuple(steps))
 
 
 async def _refuse_taken_ports(cluster: Managed, plan: Plan | None) -> None:
@@ -115,11 +105,10 @@ async def _refuse_taken_ports(cluster: Managed, plan: Plan | None) -> None:
         raise taken_error(taken)
 
 
-async def _deleting_steps(cluster: Managed) -> list[Step]:
-    async with cluster.clients() as clients:
-        nodes = answering_nodes(await clients.only(cluster.record.running).poll_patiently())
+async def _deleting_steps(ctx: ManagedContext) -> list[Step]:
+    nodes = answering_nodes(await ctx.clients.only(ctx.running).poll_patiently())
     steps = []
-    for name in cluster.addresses:
+    for name in ctx.cluster.addresses:
         if name not in nodes:
             steps.append(Step(name, "bring it back, and delete its keys"))
         elif nodes[name].slots:
@@ -127,28 +116,56 @@ async def _deleting_steps(cluster: Managed) -> list[Step]:
     return steps
 
 
-async def _check_sources(ctx: ManagedContext, sources: Sources, timeout: float) -> None:
-    """Raise an error for data that the cluster could not take. If no server runs, one is started for that."""
+async def _check_sources(ctx: ManagedContext, sources: Sources) -> list[Step]:
+    """Raise an error for seed data that the cluster could not take. Return the steps that load it."""
     from valkey_bootstrap.operations.lifecycle.first_data import read_for_plan
-    from valkey_bootstrap.operations.transfer.load import LoadOptions, check_commands
+    from valkey_bootstrap.operations.transfer.load import LoadOptions, check_commands, loading_steps
 
     cluster = ctx.cluster
-    reporter = ctx.reporter
-    data = await read_for_plan(sources, await plan_with(cluster), cluster.runtime, reporter, timeout)
-    check = partial(check_commands, cluster, data, reporter, LoadOptions(timeout))
-    if not data.scripts or await check():
+    data = await read_for_plan(sources, await plan_with(cluster), cluster.runtime, ctx.reporter, ctx.timeout)
+    if data.scripts:
+        check = partial(check_commands, ctx, data=data, options=LoadOptions(ctx.timeout))
+        if ctx.dry_run:
+            await _check_if_possible(ctx, check)
+        else:
+            await _recover_and_check(ctx, check)
+    return list(loading_steps(data))
+
+
+async def _check_if_possible(ctx: ManagedContext, check: _CommandCheck) -> None:
+    # A server whose writes are paused answers the poll, but not the check.
+    with suppress(Unreachable):
+        if await check(await ctx.clients.only(ctx.running).poll_patiently()):
+            return
+    ctx.reporter.warn("no server answers, so none has checked the commands")
+
+
+async def _recover_and_check(ctx: ManagedContext, check: _CommandCheck) -> None:
+    """Let a server check the commands of the seed data. No data file is given up for that."""
+    cluster = ctx.cluster
+
+    async def check_on(names: Collection[str]) -> bool:
+        views = await ctx.clients.only(names).poll()
+        await end_write_pauses(ctx.clients, views)
+        return await check(views)
+
+    if await check_on(ctx.running - ctx.state.lost_nodes):
         return
     await ctx.finish_other_work()
+    plan = await ctx.load_plan()
     if cluster.running_servers:
-        if await check():
-            return
+        await recover_servers(ctx, await cluster.runtime.inspect(cluster.name), disposable=False)
+        checked = await check_on(cluster.addresses)
+    else:
+        name = trial_server(plan)
+        async with temporarily_started(ctx, [name]):
+            checked = await check_on([name])
+    if not checked:
         raise NodeFailed(
             "no server answers, so none can check the commands of the data; nothing was deleted",
             code="no-answer",
             hint=f"give up the keys with `valkey-bootstrap reset {cluster.name} --empty`, and then reset again",
         )
-    async with temporarily_started(ctx, [trial_server(await ctx.load_plan())]):
-        await check()
 
 
 async def _load(
@@ -196,7 +213,8 @@ async def _empty_and_repair(ctx: ManagedContext) -> None:
             with suppress(NodeFailed):
                 await _empty(plan, clients, views)
                 return
-    views = await _repair(ctx, servers)
+    recovered = await recover_servers(ctx, servers, disposable=True)
+    views = await steering_of(cluster).restore_plan(ctx, recovered)
     await _empty(plan, clients, views)
 
 
@@ -227,56 +245,6 @@ async def _undo_changes(plan: Plan, record: Record, runtime: Runtime) -> bool:
 
 def _is_as_planned(plan: Plan, found: Agreement) -> bool:
     return found.healthy and found.layout == plan.layout
-
-
-def _hanging(views: Views) -> list[str]:
-    """Return the servers that cannot be asked, and have to start again. Those that still load their data need time.
-
-    If all servers refuse the caller, for example for a wrong password, the servers are not at fault.
-    """
-    silent = {name: view for name, view in views.items() if isinstance(view, Silent)}
-    if len(silent) == len(views) and not any(view.code in ("busy", *LATE) for view in silent.values()):
-        return []
-    return [name for name, view in silent.items() if not view.loading]
-
-
-async def _repair(ctx: ManagedContext, servers: Mapping[str, Server]) -> Views:
-    """Make all servers work, give them their planned roles, and return the views of the last poll."""
-    cluster = ctx.cluster
-    running = {name for name, server in servers.items() if server.state == "running"}
-    # This refuses a wrong password, with which healthy servers would seem to hang.
-    await ctx.load_secrets()
-    # `start` would wait for a blocked server at each of its polls.
-    views = await _unblock(ctx.all_clients.only(running), cluster)
-    started = await start_if_stopped(ctx, disposable=True)
-    frozen = [name for name, server in servers.items() if server.state == "paused"]
-    if started or frozen:
-        # A server that was frozen may be blocked, too. One that refuses the password counts only once others answer.
-        views = await _unblock(ctx.all_clients, cluster)
-        if _hanging(views):
-            started += await start_if_stopped(ctx, disposable=True)
-    return await steering_of(cluster).restore_plan(ctx, None if started else views)
-
-
-async def _unblock(clients: Clients, cluster: Managed) -> Views:
-    """End scripts and `CLIENT PAUSE`, and kill the servers that still hang. Return the views of the last poll."""
-    views = await _end_scripts(clients)
-    # No command ends `CLIENT PAUSE ALL`, or a script that has written.
-    await run_per_node(_hanging(views), lambda name: cluster.runtime.control(cluster.name, name, "kill"))
-    # A paused replica applies no writes, so it would never be in sync.
-    await run_per_node(answering_nodes(views), lambda name: clients.run(name, ("CLIENT", "UNPAUSE")))
-    return views
-
-
-async def _end_scripts(clients: Clients) -> Views:
-    """End the scripts that keep servers busy, and return the views of the last poll."""
-    views = await clients.poll_patiently()
-    busy = [name for name, view in views.items() if isinstance(view, Silent) and view.code == "busy"]
-    if not busy:
-        return views
-    # The client of the script gets an error. If the server were killed, the client would send the script again.
-    await run_per_node(busy, lambda name: clients.run(name, ("SCRIPT", "KILL"), ("FUNCTION", "KILL")))
-    return await clients.poll_patiently()
 
 
 async def _empty(plan: Plan, clients: Clients, views: Views) -> None:

@@ -22,12 +22,7 @@ from valkey_bootstrap.operations.observe.status import require_answers
 from valkey_bootstrap.operations.plans import plan_with, prepared
 from valkey_bootstrap.operations.security.protection import write_configuration
 from valkey_bootstrap.operations.servers.saving import SNAPSHOT, switch_on_appending, write_anew
-from valkey_bootstrap.operations.servers.unsaved_settings import (
-    foretell_losses,
-    outdated_nodes,
-    set_by_hand,
-    warn_of_losses,
-)
+from valkey_bootstrap.operations.servers.unsaved_settings import outdated_nodes, set_by_hand, warn_of_losses
 from valkey_bootstrap.operations.state.cluster_state import ClusterState, is_recorded
 from valkey_bootstrap.operations.state.fault_kinds import MEMORY_SETTINGS
 from valkey_bootstrap.operations.state.preview import Preview, Step
@@ -174,14 +169,22 @@ def _shown(key: str, value: str) -> str:
 
 
 async def configure(
-    deployment: Deployment, given: Mapping[str, str], unset: Collection[str], reporter: Reporter, *, timeout: float
+    deployment: Deployment,
+    given: Mapping[str, str],
+    unset: Collection[str],
+    reporter: Reporter,
+    *,
+    timeout: float,
+    preview: Preview | None = None,
 ) -> Settings:
     """Give all nodes these settings, take back those of `unset`, and record that."""
     own = _own(deployment)
     request = _checked_request(own, given, unset)
-    async with begin_operation(own, intent_to_set(request.given, request.unset), reporter, timeout=timeout) as ctx:
+    intent = intent_to_set(request.given, request.unset)
+    async with begin_operation(own, intent, reporter, timeout=timeout, dry_run=preview is not None) as ctx:
         cluster = ctx.cluster
-        request = await _with_marks(cluster, request)
+        if not ctx.dry_run:
+            request = await _with_marks(cluster, request)
         # An interrupted change of the shape stays recorded.
         plan = replace(await ctx.load_plan(), underway=cluster.record.underway)
         before = ctx.with_plan(plan)
@@ -191,6 +194,9 @@ async def configure(
         await weigh(ctx, _new_settings(cluster, request))
         _warn_of_risks(cluster, request, reporter)
         await warn_if_served(cluster, reporter)
+        if preview is not None:
+            preview.steps += await _planned_steps(before, after, request)
+            return Settings(cluster.name, {}, {})
         if cluster.running_servers:
             await _change_running(before, after, request)
         else:
@@ -199,37 +205,19 @@ async def configure(
         return await _listed(await cluster.refreshed(), await ctx.final_state())
 
 
-async def preview_configure(
-    deployment: Deployment, given: Mapping[str, str], unset: Collection[str], reporter: Reporter
-) -> Preview:
-    """Do those checks of `configure` that change nothing, and return the changes and the restarts."""
-    own = _own(deployment)
-    request = _checked_request(own, given, unset)
-    async with (
-        begin_operation(own, intent_to_set(request.given, request.unset), reporter, dry_run=True) as ctx,
-        ctx.cluster.clients() as clients,
-    ):
-        cluster = ctx.cluster
-        settings = with_changes(cluster.spec.settings, request.given, unset)
-        plan = await plan_with(cluster, settings=settings)
-        _refuse_appendonly_while_stopped(cluster, settings)
-        await weigh(ctx, _new_settings(cluster, request))
-        _warn_of_risks(cluster, request, reporter)
-        if not cluster.running_servers:
-            reporter.warn("no server runs, so none has checked the settings")
-            return Preview(cluster.name, tuple(_setting_steps(request, {}, request.keys)))
-        survey = await _survey_servers(cluster, clients, request)
-        await _refuse_bad_values(survey)
-        present = await read_settings(survey.first, clients, request.keys) or {}
-        steps = list(_setting_steps(request, present, survey.fixed))
-        async with cluster.runtime.claim(cluster.name):
-            outdated, trying = await _restarts_needed(cluster, settings, request, survey)
-        if trying:
-            views = await clients.poll_patiently()
-            refuse_unhealthy(cluster, views, trying, patient=True)
-            steps += restart_steps(plan, outdated or trying, views)
-            await foretell_losses(ctx, survey.running.only(trying), request.keys)
-    return Preview(cluster.name, tuple(steps))
+async def _planned_steps(before: ManagedContext, after: ManagedContext, request: _Request) -> list[Step]:
+    """Return the changes and the restarts for a dry run, which cannot try the settings on a node."""
+    if not after.cluster.running_servers:
+        after.reporter.warn("no server runs, so none has checked the settings")
+        return list(_setting_steps(request, {}, request.keys))
+    survey = await _survey_servers(after.cluster, after.clients, request)
+    await _refuse_bad_values(survey)
+    present = await read_settings(survey.first, after.clients, request.keys) or {}
+    steps = list(_setting_steps(request, present, survey.fixed))
+    outdated, candidates = await _checked_restarts(before, after, request, survey)
+    if candidates:
+        steps += restart_steps(after.plan, outdated or candidates, await after.clients.poll_patiently())
+    return steps
 
 
 def _setting_steps(request: _Request, present: Mapping[str, str], at_next_start: Collection[str]) -> Iterator[Step]:
@@ -310,7 +298,9 @@ def intent_to_set(given: Collection[str], unset: Collection[str] = ()) -> Intent
 async def _with_settings(before: ManagedContext, settings: Mapping[str, str]) -> ManagedContext:
     """Return the context in which servers start with these settings."""
     plan = replace(await plan_with(before.cluster, settings=settings), underway=before.plan.underway)
-    return before.with_plan(await prepared(plan, before.cluster.runtime))
+    if not before.dry_run:
+        plan = await prepared(plan, before.cluster.runtime)
+    return before.with_plan(plan)
 
 
 def _refuse_appendonly_while_stopped(cluster: Managed, settings: Mapping[str, str]) -> None:
@@ -432,13 +422,11 @@ async def _restarts_needed(
 
 async def _try_on_one_node(before: ManagedContext, after: ManagedContext, request: _Request, survey: _Survey) -> _Trial:
     """Let one node take the settings: by a restart if that is needed, otherwise by `CONFIG SET`."""
-    outdated, candidates = await _restarts_needed(after.cluster, after.plan.spec.settings, request, survey)
+    outdated, candidates = await _checked_restarts(before, after, request, survey)
     if not candidates:
         await _try_live(after.cluster, survey)
         return _Trial(survey.live)
 
-    await _check_restart(before, after, candidates)
-    await warn_of_losses(after, survey.running.only(candidates), request.keys)
     restarted = await RollingRestart(after).try_first(candidates, before)
     defaults = await read_settings(restarted[0], after.clients, request.unknown_defaults - survey.fixed) or {}
     return _Trial({**survey.live, **defaults}, restarted, [name for name in outdated if name not in restarted])
@@ -469,12 +457,22 @@ async def _refuse_lockout(cluster: Managed, survey: _Survey) -> None:
         raise UsageError(f"{message}; nothing was changed", code="bad-setting")
 
 
-async def _check_restart(before: ManagedContext, after: ManagedContext, names: Collection[str]) -> None:
-    """Raise `Conflict` unless these nodes can restart safely, with the old settings and with the new ones."""
-    views = await after.clients.poll_patiently()
-    refuse_unhealthy(after.cluster, views, names, patient=True)
-    lone_primaries(after.plan, names, views)
-    await RollingRestart(before).check(names, views)
+async def _checked_restarts(
+    before: ManagedContext, after: ManagedContext, request: _Request, survey: _Survey
+) -> _Restarts:
+    """Return the needed restarts. Raises `Conflict` unless they are safe with the old settings and the new ones."""
+    if not (survey.fixed or request.unknown_defaults):
+        return _Restarts([], [])
+    async with after.locked():
+        restarts = await _restarts_needed(after.cluster, after.plan.spec.settings, request, survey)
+    names = restarts.candidates
+    if names:
+        views = await after.clients.poll_patiently()
+        refuse_unhealthy(after.cluster, views, names, patient=True)
+        lone_primaries(after.plan, names, views)
+        await RollingRestart(before).check(names, views)
+        await warn_of_losses(after, survey.running.only(names), request.keys)
+    return restarts
 
 
 async def _record_request(ctx: ManagedContext, request: _Request, survey: _Survey) -> list[UnfinishedSet]:

@@ -24,7 +24,6 @@ from valkey_bootstrap.operations.security.protection import (
     PASSWORD_BYTES,
     PASSWORD_FILE,
     Login,
-    load_secrets,
     newest_of_two_passwords,
     with_stored_login,
     with_user,
@@ -36,7 +35,6 @@ from valkey_bootstrap.operations.state.table import Intent
 from valkey_bootstrap.operations.steering import steering_of
 from valkey_bootstrap.planning.configuration import ACL_FILE
 from valkey_bootstrap.planning.open_sentinels import open_sentinel_warnings
-from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.spec import DEFAULT_USER
 from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.clients import Clients
@@ -48,40 +46,30 @@ from valkey_bootstrap.reconcile.rules.users import digest
 _SENTINEL_AUTH = Intent("set --sentinel-auth")
 
 
-async def change_password(deployment: Deployment, password: str | None, reporter: Reporter) -> Managed:
+async def change_password(
+    deployment: Deployment, password: str | None, reporter: Reporter, *, preview: Preview | None = None
+) -> Managed:
     """Let all nodes accept a new password beside the old one, and use it themselves. None generates one."""
     own = managed(deployment, "change their password")
     with_user(own.spec, Login(password))
-    async with begin_operation(own, _intent(password), reporter) as ctx:
+    async with begin_operation(own, _intent(password), reporter, dry_run=preview is not None) as ctx:
         plan = await ctx.load_plan()
         await warn_if_served(ctx.cluster, reporter)
         if ctx.cluster.spec.user is None:
-            return await _set_first_password(ctx, password)
-        await _add_password(ctx, plan, password)
+            return await _set_first_password(ctx, password, preview)
+        await require_answers(ctx.cluster, ctx.clients)
+        present = (await ctx.load_secrets()).files[PASSWORD_FILE].decode()
+        new = _new_password(ctx, present, password)
+        if preview is not None:
+            text = (
+                "keeps its password" if new == present else "gets a new password; the old one works until --retire-old"
+            )
+            preview.steps.append(Step(ctx.cluster.spec.user, text))
+            return ctx.cluster
+        await _add_password(ctx, present, new)
         cluster = await with_stored_login(ctx.cluster)
         await _update_sentinels(ctx.with_plan(plan), cluster)
         return cluster
-
-
-async def preview_password(
-    deployment: Deployment, password: str | None, reporter: Reporter, *, retire: bool
-) -> Preview:
-    """Do the checks of `change_password` or of `retire_old_password`, and return what would change."""
-    own = managed(deployment, "change their password")
-    with_user(own.spec, Login(password))
-    intent = Intent("set --retire-old") if retire else _intent(password)
-    async with begin_operation(own, intent, reporter, dry_run=True) as ctx, ctx.cluster.clients() as clients:
-        await require_answers(ctx.cluster, clients)
-    user = ctx.cluster.spec.user
-    if retire and not ctx.stored.two_passwords:
-        return Preview(own.name, ())
-    if retire:
-        text = "loses its old password; clients that are logged in stay so"
-    elif user is None:
-        text = "gets a password, which new connections need at once"
-    else:
-        text = "gets a new password; the old one works until --retire-old"
-    return Preview(own.name, (Step(user or DEFAULT_USER, text),))
 
 
 def _intent(password: str | None) -> Intent:
@@ -90,37 +78,34 @@ def _intent(password: str | None) -> Intent:
     return Intent("set --password-file", digest(password))
 
 
-async def _add_password(ctx: ManagedContext, plan: Plan, password: str | None) -> None:
+async def _add_password(ctx: ManagedContext, present: str, new: str) -> None:
     cluster = ctx.cluster
-    runtime = cluster.runtime
-    async with cluster.clients() as clients:
-        await require_answers(cluster, clients)
-        files = (await load_secrets(plan, cluster, clients, starting=())).files
-        present = files[PASSWORD_FILE].decode()
-        new = _new_password(ctx, present, password)
-        total = plural(len(clients.names), "node")
-        with ctx.reporter.phase("password", "Adding the password", f"Added the password on {total}"):
-            await _change_user(cluster, clients, f"#{digest(new)}")
-            if new != present:
-                await ctx.record(replace(ctx.stored, two_passwords=True))
-                await runtime.store_secrets(cluster.name, {OLD_PASSWORD_FILE: present.encode()})
-                await runtime.store_secrets(cluster.name, {PASSWORD_FILE: new.encode()})
-            await _run_everywhere(clients, [("CONFIG", "SET", "masterauth", new)])
-            await write_configuration(plan, cluster, clients)
+    clients = ctx.clients
+    total = plural(len(clients.names), "node")
+    with ctx.reporter.phase("password", "Adding the password", f"Added the password on {total}"):
+        await _change_user(cluster, clients, f"#{digest(new)}")
+        if new != present:
+            await ctx.record(replace(ctx.stored, two_passwords=True))
+            await cluster.runtime.store_secrets(cluster.name, {OLD_PASSWORD_FILE: present.encode()})
+            await cluster.runtime.store_secrets(cluster.name, {PASSWORD_FILE: new.encode()})
+        await _run_everywhere(clients, [("CONFIG", "SET", "masterauth", new)])
+        await write_configuration(ctx.plan, cluster, clients)
 
 
 def _new_password(ctx: ManagedContext, present: str, given: str | None) -> str:
     if ctx.stored.two_passwords:
         # This call repeats the one that added the second password.
+        if given is None:
+            retire = f"`valkey-bootstrap set {ctx.cluster.name} --retire-old`"
+            ctx.reporter.warn(f"no further password is generated while the old one works; first run {retire}")
         return present
     return given or token_urlsafe(PASSWORD_BYTES)
 
 
-async def retire_old_password(deployment: Deployment, reporter: Reporter) -> Managed:
+async def retire_old_password(deployment: Deployment, reporter: Reporter, *, preview: Preview | None = None) -> Managed:
     """Let no node accept the password from before `change_password`. Clients that are logged in stay so."""
-    async with begin_operation(
-        managed(deployment, "change their password"), Intent("set --retire-old"), reporter
-    ) as ctx:
+    own = managed(deployment, "change their password")
+    async with begin_operation(own, Intent("set --retire-old"), reporter, dry_run=preview is not None) as ctx:
         runtime = ctx.cluster.runtime
         name = ctx.cluster.name
         plan = await ctx.load_plan()
@@ -134,6 +119,10 @@ async def retire_old_password(deployment: Deployment, reporter: Reporter) -> Man
         cluster = await with_stored_login(ctx.cluster)
         async with cluster.clients() as clients:
             await require_answers(cluster, clients)
+            if preview is not None:
+                text = "loses its old password; clients that are logged in stay so"
+                preview.steps.append(Step(cluster.spec.user or DEFAULT_USER, text))
+                return cluster
             total = plural(len(clients.names), "node")
             with reporter.phase("password", "Retiring the old password", f"Retired the old password on {total}"):
                 await _run_everywhere(clients, [("CONFIG", "SET", "masterauth", new)])
@@ -148,7 +137,7 @@ async def retire_old_password(deployment: Deployment, reporter: Reporter) -> Man
         return cluster
 
 
-async def _set_first_password(ctx: ManagedContext, password: str | None) -> Managed:
+async def _set_first_password(ctx: ManagedContext, password: str | None, preview: Preview | None) -> Managed:
     """Protect a cluster that had no password. Servers cannot accept clients with and without one at the same time."""
     cluster = ctx.cluster
     runtime = cluster.runtime
@@ -159,6 +148,9 @@ async def _set_first_password(ctx: ManagedContext, password: str | None) -> Mana
         # After a kill, some servers ask for the stored password. Those that do not, accept any for a named user.
         await run_per_node(clients.names, lambda name: clients.run(name, ("AUTH", DEFAULT_USER, begun or new)))
         await require_answers(cluster, clients)
+        if preview is not None:
+            preview.steps.append(Step(DEFAULT_USER, "gets a password, which new connections need at once"))
+            return cluster
         total = plural(len(clients.names), "node")
         with ctx.reporter.phase("password", "Setting the password", f"Set the password on {total}"):
             await runtime.store_secrets(cluster.name, {PASSWORD_FILE: new.encode()})
@@ -177,11 +169,16 @@ async def _set_first_password(ctx: ManagedContext, password: str | None) -> Mana
     return cluster
 
 
-async def protect_sentinels(deployment: Deployment, reporter: Reporter) -> Managed:
+async def protect_sentinels(deployment: Deployment, reporter: Reporter, *, preview: Preview | None = None) -> Managed:
     """Let the Sentinels ask for the servers' password. Every call restarts those that run, so it can be repeated."""
-    async with begin_operation(managed(deployment, "change their password"), _SENTINEL_AUTH, reporter) as ctx:
+    own = managed(deployment, "change their password")
+    async with begin_operation(own, _SENTINEL_AUTH, reporter, dry_run=preview is not None) as ctx:
         _require_sentinels_and_password(ctx.cluster)
         plan = await ctx.load_plan()
+        if preview is not None:
+            text = "asks for the servers' password; it restarts if it runs"
+            preview.steps += [Step(name, text) for name in ctx.cluster.sentinels]
+            return ctx.cluster
         plan = replace(plan, spec=replace(plan.spec, sentinel_auth=True))
         await ctx.cluster.runtime.amend(plan)
         cluster = await with_stored_login(await ctx.cluster.refreshed())
@@ -191,15 +188,6 @@ async def protect_sentinels(deployment: Deployment, reporter: Reporter) -> Manag
         if stopped and cluster.running_servers:
             reporter.warn(f"stopped Sentinels stay stopped: {listing(stopped)} (run {cluster.command('start')})")
         return cluster
-
-
-async def preview_protect_sentinels(deployment: Deployment, reporter: Reporter) -> Preview:
-    """Do the checks of `protect_sentinels`, and return what would change."""
-    own = managed(deployment, "change their password")
-    async with begin_operation(own, _SENTINEL_AUTH, reporter, dry_run=True) as ctx:
-        _require_sentinels_and_password(ctx.cluster)
-    text = "asks for the servers' password; it restarts if it runs"
-    return Preview(own.name, tuple(Step(name, text) for name in own.sentinels))
 
 
 async def _update_sentinels(ctx: ManagedContext, cluster: Managed) -> None:

@@ -16,12 +16,11 @@ from valkey_bootstrap.operations.lookup.find import find_node
 from valkey_bootstrap.operations.maintain.going_back import drop_newer_files, end_without_saving
 from valkey_bootstrap.operations.observe.polling import Tell
 from valkey_bootstrap.operations.observe.status import Status, make_status, not_healthy
-from valkey_bootstrap.operations.plans import plan_with
 from valkey_bootstrap.operations.servers.broken_promises import replicas_left, warn_of_refused_writes
 from valkey_bootstrap.operations.servers.keeping_keys import save_again
 from valkey_bootstrap.operations.servers.long_waits import finish_anyway
 from valkey_bootstrap.operations.servers.programs import check_program
-from valkey_bootstrap.operations.servers.unsaved_settings import foretell_losses, warn_of_losses
+from valkey_bootstrap.operations.servers.unsaved_settings import warn_of_losses
 from valkey_bootstrap.operations.state.preview import Preview, Step
 from valkey_bootstrap.operations.state.table import Intent
 from valkey_bootstrap.operations.steering import converge, start_if_stopped, steering_of, stop_if_running
@@ -39,9 +38,18 @@ _PASSING: tuple[DoubtKind, ...] = ("belief", "replication", "hidden", "link", "f
 """The doubts that a restart or a hand-over causes for a moment. A killed command may have left them."""
 
 
-async def restart(deployment: Deployment, refs: Sequence[str | int], reporter: Reporter, *, timeout: float) -> Status:
+async def restart(
+    deployment: Deployment,
+    refs: Sequence[str | int],
+    reporter: Reporter,
+    *,
+    timeout: float,
+    preview: Preview | None = None,
+) -> Status:
     """Restart all servers of a cluster, or those of `refs`, which need not answer."""
-    async with begin_operation(managed(deployment), Intent("restart"), reporter, timeout=timeout) as ctx:
+    async with begin_operation(
+        managed(deployment), Intent("restart"), reporter, timeout=timeout, dry_run=preview is not None
+    ) as ctx:
         clients = ctx.all_clients
         cluster = ctx.cluster
         views = await clients.poll_patiently()
@@ -50,25 +58,11 @@ async def restart(deployment: Deployment, refs: Sequence[str | int], reporter: R
         rolling = RollingRestart(ctx)
         await rolling.check(names, views)
         await warn_of_losses(ctx, clients.only(answering_nodes(views).keys() & names))
+        if preview is not None:
+            preview.steps += restart_steps(ctx.plan, names, views)
+            return make_status(cluster, ctx.state, views)
         views = await rolling.run(names)
         return make_status(cluster, await ctx.final_state(), views)
-
-
-async def preview_restart(deployment: Deployment, refs: Sequence[str | int], reporter: Reporter) -> Preview:
-    """Do the checks of `restart`, and return what would happen to each node."""
-    async with (
-        begin_operation(managed(deployment), Intent("restart"), reporter, dry_run=True) as ctx,
-        ctx.cluster.all_clients() as clients,
-    ):
-        cluster = ctx.cluster
-        views = await clients.poll_patiently()
-        names = await _nodes_to_restart(cluster, refs, views)
-        plan = await plan_with(cluster)
-        await check_program(plan, names, cluster.record, cluster.runtime, clients, reporter)
-        steps = restart_steps(plan, names, views)
-        await _warn_of_refused_writes(names, views, clients, reporter)
-        await foretell_losses(ctx, clients.only(answering_nodes(views).keys() & names))
-    return Preview(cluster.name, steps)
 
 
 async def _nodes_to_restart(cluster: Managed, refs: Sequence[str | int], views: Views) -> list[str]:

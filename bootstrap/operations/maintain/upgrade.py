@@ -109,12 +109,12 @@ async def upgrade(
         if survey.outdated:
             survey.succession.warn_if_irreversible(reporter)
         server = str(survey.plan.server)
+        await _check_restarts(ctx.with_plan(survey.plan, upgraded), survey)
         if dry_run:
             return Upgrade(cluster.name, server, steps)
 
         plan = await prepared(survey.plan, upgraded.runtime)
         after = ctx.with_plan(plan, upgraded)
-        await _check_restarts(after, survey)
         old_plan = await prepared(await _plan_as_recorded(old or upgraded, cluster.record), cluster.runtime)
         mixed = after.with_plan(_beside_older(after.plan, old_plan))
 

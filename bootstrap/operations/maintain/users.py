@@ -24,7 +24,6 @@ from valkey_bootstrap.operations.security.open_nodes import warn_if_open
 from valkey_bootstrap.operations.security.protection import (
     Login,
     given_acl_mark,
-    load_secrets,
     with_stored_login,
     with_user,
     write_configuration,
@@ -57,42 +56,34 @@ def _own(deployment: Deployment) -> Managed:
 
 
 async def set_users(
-    deployment: Deployment, acl: str, user: str | None, reporter: Reporter, *, timeout: float
+    deployment: Deployment,
+    acl: str,
+    user: str | None,
+    reporter: Reporter,
+    *,
+    timeout: float,
+    preview: Preview | None = None,
 ) -> Managed:
     """Replace the users of a cluster by those of an ACL file. This tool and the replicas become `user`."""
     own = _own(deployment)
     with_user(own.spec, Login(acl=acl))
     line_numbers(acl)
-    async with begin_operation(own, Intent("set --acl-file"), reporter, timeout=timeout) as ctx:
+    async with begin_operation(
+        own, Intent("set --acl-file"), reporter, timeout=timeout, dry_run=preview is not None
+    ) as ctx:
         _check_new_user(ctx.cluster, user)
         await warn_if_served(ctx.cluster, reporter)
         plan = await ctx.load_plan()
         # Only a server can judge rules.
         needed = [] if ctx.cluster.running_servers else [trial_server(plan)]
+        if needed and ctx.dry_run:
+            message = f'no server of "{own.name}" runs, and only a server can check the users'
+            raise Conflict(message, code="not-running", hint=f"start them first: {own.command('start')}")
         async with temporarily_started(ctx, needed):
             if needed:
                 await ctx.switch_to(await ctx.cluster.refreshed())
-            await _replace_users(ctx, acl, user or ctx.cluster.spec.user or DEFAULT_USER)
+            await _replace_users(ctx, acl, user or ctx.cluster.spec.user or DEFAULT_USER, preview)
         return await with_stored_login(await ctx.cluster.refreshed())
-
-
-async def preview_users(deployment: Deployment, acl: str, user: str | None, reporter: Reporter) -> Preview:
-    """Do the checks of `set_users`, and return the users that would change."""
-    own = _own(deployment)
-    with_user(own.spec, Login(acl=acl))
-    line_numbers(acl)
-    async with begin_operation(own, Intent("set --acl-file"), reporter, dry_run=True) as ctx:
-        cluster = ctx.cluster
-        _check_new_user(cluster, user)
-        if not cluster.running_servers:
-            message = f'no server of "{cluster.name}" runs, and only a server can check the users'
-            raise Conflict(message, code="not-running", hint=f"start them first: {cluster.command('start')}")
-        async with cluster.clients() as clients:
-            running = clients.only(cluster.record.running)
-            await require_answers(cluster, running)
-            before = await compare_users(cluster, running.names[0], running)
-            _, wanted = await _users_of_file(cluster, running, before, acl, user or cluster.spec.user or DEFAULT_USER)
-    return Preview(cluster.name, _user_steps(before.present, wanted))
 
 
 def _user_steps(old: Users, new: Users) -> tuple[Step, ...]:
@@ -114,17 +105,20 @@ def _check_new_user(cluster: Managed, user: str | None) -> None:
         )
 
 
-async def _replace_users(ctx: ManagedContext, acl: str, user: str) -> None:
+async def _replace_users(ctx: ManagedContext, acl: str, user: str, preview: Preview | None) -> None:
     cluster = ctx.cluster
     plan = ctx.plan
     running = ctx.clients.only(cluster.record.running)
 
     # 1. Check everything.
-    await _check_nodes(cluster, plan, running)
+    await _check_nodes(ctx)
     compared = {name: await compare_users(cluster, name, running) for name in running.names}
     before = compared[running.names[0]]
     old_user = cluster.spec.user or DEFAULT_USER
     written, wanted = await _users_of_file(cluster, running, before, acl, user)
+    if preview is not None:
+        preview.steps += _user_steps(before.present, wanted)
+        return
     await cluster.runtime.store_secrets(cluster.name, {LOST_USERS_FILE: b""})
     await warn_of_replaced_users(cluster, compared, wanted, ctx.reporter)
 
@@ -160,10 +154,11 @@ async def _users_of_file(
     return written, await _tried_users(cluster, running, written, line_numbers(acl), user, before.present[old_user])
 
 
-async def _check_nodes(cluster: Managed, plan: Plan, running: Clients) -> None:
+async def _check_nodes(ctx: ManagedContext) -> None:
     """Raise an error if a node could not get the users. It would come back with its old ones."""
-    await require_answers(cluster, running)
-    await load_secrets(plan, cluster, running, starting=())
+    cluster = ctx.cluster
+    await require_answers(cluster, ctx.clients.only(ctx.running))
+    await ctx.load_secrets()
     for name in sorted(cluster.record.with_files.intersection(cluster.addresses) - cluster.record.running):
         if not await cluster.runtime.read(cluster.name, name, CONFIG_FILE):
             hint = f"start it first: `valkey-bootstrap start {cluster.name} --node {name}`"
@@ -213,42 +208,36 @@ async def store_users(cluster: Managed, plan: Plan, running: Clients, users: Use
     await write_configuration(plan, cluster, running, also=nodes)
 
 
-async def keep_users(deployment: Deployment, ref: str | int | None, reporter: Reporter) -> Managed:
+async def keep_users(
+    deployment: Deployment, ref: str | int | None, reporter: Reporter, *, preview: Preview | None = None
+) -> Managed:
     """Store the users that all running nodes agree on. With `ref`, give all nodes the users of this node."""
-    async with begin_operation(_own(deployment), Intent("set --keep-users"), reporter) as ctx:
+    intent = Intent("set --keep-users")
+    async with begin_operation(_own(deployment), intent, reporter, dry_run=preview is not None) as ctx:
         cluster = ctx.cluster
         if not cluster.running_servers:
             raise await _nothing_runs(cluster)
         plan = await ctx.load_plan()
-        async with cluster.clients() as clients:
-            running = clients.only(cluster.record.running)
-            await _check_nodes(cluster, plan, running)
-            compared = {name: await compare_users(cluster, name, running) for name in running.names}
-            model = compared[running.names[0]] if ref is None else await _of_node(cluster, compared, ref)
-            users = model.to_store
-            if ref is None:
-                users = await _agreed_users(cluster, compared, reporter)
-            await _check_own_user(cluster, running, model)
-            done = f"Stored {plural(len(users), 'user')} for {plural(len(cluster.addresses), 'node')}"
-            with reporter.phase("users", "Storing the users", done):
-                if ref is not None:
-                    await give_users(running, model.present)
-                await store_users(cluster, plan, running, users)
+        running = ctx.clients.only(ctx.running)
+        await _check_nodes(ctx)
+        compared = {name: await compare_users(cluster, name, running) for name in running.names}
+        model = compared[running.names[0]] if ref is None else await _of_node(cluster, compared, ref)
+        await _check_own_user(cluster, running, model)
+        if preview is not None:
+            preview.steps += _keeping_steps(compared, model, ref)
+            return cluster
+        users = model.to_store
+        if ref is None:
+            users = await _agreed_users(cluster, compared, reporter)
+        done = f"Stored {plural(len(users), 'user')} for {plural(len(cluster.addresses), 'node')}"
+        with reporter.phase("users", "Storing the users", done):
+            if ref is not None:
+                await give_users(running, model.present)
+            await store_users(cluster, plan, running, users)
         return cluster
 
 
-async def preview_keep_users(deployment: Deployment, ref: str | int | None, reporter: Reporter) -> Preview:
-    """Do the checks of `keep_users`, and return how the stored users would change."""
-    async with begin_operation(_own(deployment), Intent("set --keep-users"), reporter, dry_run=True) as ctx:
-        cluster = ctx.cluster
-        if not cluster.running_servers:
-            raise await _nothing_runs(cluster)
-        async with cluster.clients() as clients:
-            running = clients.only(cluster.record.running)
-            await require_answers(cluster, running)
-            compared = {name: await compare_users(cluster, name, running) for name in running.names}
-            model = compared[running.names[0]] if ref is None else await _of_node(cluster, compared, ref)
-            await _check_own_user(cluster, running, model)
+def _keeping_steps(compared: Mapping[str, NodeUsers], model: NodeUsers, ref: str | int | None) -> list[Step]:
     disputed = disputed_names({name: users.present for name, users in compared.items()})
     steps = {name: f"was {kind_of_change(model, name)} by hand, which is stored" for name in model.changed}
     for name in disputed:
@@ -256,7 +245,7 @@ async def preview_keep_users(deployment: Deployment, ref: str | int | None, repo
             steps[name] = "is not stored, since the nodes differ in it"
         else:
             steps[name] = f"becomes on all nodes what it is on {ref}"
-    return Preview(cluster.name, tuple(Step(name, text) for name, text in sorted(steps.items())))
+    return [Step(name, text) for name, text in sorted(steps.items())]
 
 
 async def _nothing_runs(cluster: Managed) -> Conflict:

@@ -344,6 +344,11 @@ async def use_new_password(spec: ClusterSpec, secrets: Secrets, stored: Secrets,
     await running.run_checked({name: [login] for name in answering}, optional=[login])
 
 
+def checked_secrets(plan: Plan, cluster: Managed, stored: Secrets) -> Secrets:
+    """Return the secret files of an existing cluster. Raises an error if one is missing, or the password is wrong."""
+    return protect(plan.spec, own_login(plan.spec.user, cluster.access), None, stored, exists=True)
+
+
 async def load_secrets(plan: Plan, cluster: Managed, running: Clients, *, starting: Collection[str]) -> Secrets:
     """Return the secret files of an existing cluster, and store new certificates for the servers that are `starting`.
 
@@ -351,8 +356,7 @@ async def load_secrets(plan: Plan, cluster: Managed, running: Clients, *, starti
     next `create` or `start` would not renew the old ones.
     """
     stored = await cluster.runtime.stored_secrets(plan.name)
-    secrets = protect(plan.spec, own_login(plan.spec.user, cluster.access), None, stored, exists=True)
-    secrets = await with_saved_users(secrets, cluster)
+    secrets = await with_saved_users(checked_secrets(plan, cluster, stored), cluster)
     await use_new_password(plan.spec, secrets, stored, running)
     secrets = await certify(secrets, [node for node in plan.nodes if node.name in starting])
     await cluster.runtime.store_secrets(plan.name, secrets.files)

@@ -92,6 +92,8 @@ async def save_again(ctx: ManagedContext) -> None:
     cluster = ctx.cluster
     record = cluster.record
     await refuse_deleted_files(record, ctx.clients)
+    if ctx.dry_run:
+        return
     deleted = await without_data(cluster.runtime, record, cluster.running_servers)
     if not deleted:
         return

@@ -9,7 +9,7 @@ from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.guard import is_secret_name
 from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.servers.saving import cannot_save, shows_full_disk, switch_on_appending
-from valkey_bootstrap.operations.servers.unsaved_users import foretell_lost_users, warn_of_lost_users
+from valkey_bootstrap.operations.servers.unsaved_users import warn_of_lost_users
 from valkey_bootstrap.operations.state.cluster_state import ClusterState
 from valkey_bootstrap.planning.configuration import (
     CONFIG_FILE,
@@ -138,19 +138,12 @@ async def warn_of_losses(
     Raises:
         NodeFailed: the command `restarts` servers, and one could not start again, because its disk is full.
     """
-    found = await set_by_hand(ctx.cluster, ctx.state, stopping, needs_disk=restarts)
-    await _save_as_recorded(ctx, stopping, found)
-    await warn_of_lost_users(ctx.cluster, stopping, ctx.reporter)
-    _warn_of_lost_settings(ctx, found, replaced)
-
-
-async def foretell_losses(ctx: ManagedContext, stopping: Clients, replaced: Collection[str] = ()) -> None:
-    """Name what `warn_of_losses` would, for a dry run. Nothing is saved."""
-    cluster = ctx.cluster
     # The servers rewrite their configuration files to show their settings, which no other command must meet.
-    async with cluster.runtime.claim(cluster.name):
-        found = await set_by_hand(cluster, ctx.state, stopping)
-        await foretell_lost_users(cluster, stopping, ctx.reporter)
+    async with ctx.locked():
+        found = await set_by_hand(ctx.cluster, ctx.state, stopping, needs_disk=restarts)
+        if not ctx.dry_run:
+            await _save_as_recorded(ctx, stopping, found)
+        await warn_of_lost_users(ctx.cluster, stopping, ctx.reporter, dry_run=ctx.dry_run)
     _warn_of_lost_settings(ctx, found, replaced)
 
 

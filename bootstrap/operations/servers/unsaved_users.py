@@ -85,26 +85,16 @@ async def compare_all(cluster: Managed, clients: Clients) -> dict[str, NodeUsers
     return {name: found[name] for name in clients.names if name in found}
 
 
-async def warn_of_lost_users(cluster: Managed, stopping: Clients, reporter: Reporter) -> None:
-    """Name the changes of users that servers lose when they stop."""
-    losing = await _changed_users(cluster, stopping)
-    if losing:
-        await _warn(cluster, losing, _how_to_keep(cluster), reporter)
-
-
-async def foretell_lost_users(cluster: Managed, stopping: Clients, reporter: Reporter) -> None:
-    """Name what `warn_of_lost_users` would, for a dry run. No file is written."""
-    losing = await _changed_users(cluster, stopping)
-    if losing:
-        reporter.warn(f"{_loss_text(losing)}; {_how_to_keep(cluster)}")
-
-
-async def _changed_users(cluster: Managed, clients: Clients) -> dict[str, NodeUsers]:
-    return {name: users for name, users in (await compare_all(cluster, clients)).items() if users.changed}
-
-
-def _how_to_keep(cluster: Managed) -> str:
-    return f"to keep such changes, first run `valkey-bootstrap set {cluster.name} --keep-users`"
+async def warn_of_lost_users(cluster: Managed, stopping: Clients, reporter: Reporter, *, dry_run: bool = False) -> None:
+    """Name the changes of users that servers lose when they stop. A dry run does not save them to a file."""
+    losing = {name: users for name, users in (await compare_all(cluster, stopping)).items() if users.changed}
+    if not losing:
+        return
+    advice = f"to keep such changes, first run `valkey-bootstrap set {cluster.name} --keep-users`"
+    if dry_run:
+        reporter.warn(f"{_loss_text(losing)}; {advice}")
+    else:
+        await _warn(cluster, losing, advice, reporter)
 
 
 def _loss_text(losing: Mapping[str, NodeUsers]) -> str:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
@@ -15,12 +15,15 @@ class Step(NamedTuple):
     text: str
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Preview:
-    """The steps of a command that has passed its checks, in their order. `name` is that of the cluster."""
+    """The steps of a command that has passed its checks, in their order. `name` is that of the cluster.
+
+    A command that is passed a preview does a dry run: it runs its checks, adds its steps, and returns.
+    """
 
     name: str
-    steps: tuple[Step, ...]
+    steps: list[Step] = field(default_factory=list)
 
     def as_dict(self) -> dict[str, Any]:
         """Return the JSON form."""

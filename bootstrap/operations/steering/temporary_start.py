@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
 
+from valkey_bootstrap.errors import Conflict
 from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.observe.polling import poll_until
 from valkey_bootstrap.operations.servers.long_waits import finish_anyway
@@ -36,7 +37,15 @@ async def temporarily_started(
         yield
         return
     try:
-        await start_if_stopped(ctx.for_step(quiet=True), names)
+        try:
+            await start_if_stopped(ctx.for_step(quiet=True), names)
+        except Conflict as error:
+            stopped = [name for name in ctx.cluster.addresses if name not in ctx.running]
+            if error.code != "data-loss" or len(stopped) == len(names):
+                raise
+            # Another server has newer data, and has to start first.
+            names = stopped
+            await start_if_stopped(ctx.for_step(quiet=True), names)
         running = ctx.clients.only({*names, *ctx.running})
         if len(running.names) > 1 and (in_sync or relies_on_snapshots(ctx.plan.spec.settings)):
             async with steering_of(ctx.cluster).hurried(ctx.plan, running, ctx.reporter):

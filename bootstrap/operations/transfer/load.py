@@ -17,7 +17,7 @@ import anyio
 
 from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.events import Reporter
-from valkey_bootstrap.operations.context import begin_operation
+from valkey_bootstrap.operations.context import D, OperationContext, begin_operation
 from valkey_bootstrap.operations.state.cluster_state import loading_subject
 from valkey_bootstrap.operations.state.preview import Preview, Step
 from valkey_bootstrap.operations.state.table import Intent
@@ -49,7 +49,7 @@ from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.reconcile.abilities import with_formats
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment
-from valkey_bootstrap.reconcile.rules.views import NodeView, Silent, answering_nodes
+from valkey_bootstrap.reconcile.rules.views import NodeView, Silent, Views, answering_nodes
 from valkey_bootstrap.reconcile.tuning import read_settings
 
 
@@ -106,10 +106,21 @@ class LoadOptions:
         return self.disposable or self.first_data
 
 
-async def load(deployment: Deployment, sources: Sources, reporter: Reporter, options: LoadOptions) -> Loaded:
+async def load(
+    deployment: Deployment,
+    sources: Sources,
+    reporter: Reporter,
+    options: LoadOptions,
+    *,
+    preview: Preview | None = None,
+) -> Loaded:
     """Check all sources against every primary, and then load them."""
-    async with begin_operation(deployment, await _intent(sources), reporter) as ctx:
+    async with begin_operation(deployment, await _intent(sources), reporter, dry_run=preview is not None) as ctx:
         data = await _read_fitting(ctx.cluster, sources, reporter, options.timeout)
+        if preview is not None:
+            await check_commands(ctx, await ctx.clients.poll_patiently(), data, options)
+            preview.steps += loading_steps(data)
+            return Loaded()
         try:
             result = await fill(ctx.cluster, data, reporter, options)
         except NodeFailed as error:
@@ -121,14 +132,6 @@ async def load(deployment: Deployment, sources: Sources, reporter: Reporter, opt
             ctx.skip_key_proof()
         await ctx.note_data_loaded()
     return result
-
-
-async def preview_load(deployment: Deployment, sources: Sources, reporter: Reporter, options: LoadOptions) -> Preview:
-    """Do the checks of `load`, and return what it would load."""
-    async with begin_operation(deployment, await _intent(sources), reporter, dry_run=True) as ctx:
-        data = await _read_fitting(ctx.cluster, sources, reporter, options.timeout)
-        await check_commands(ctx.cluster, data, reporter, options)
-    return Preview(deployment.name, tuple(loading_steps(data)))
 
 
 def loading_steps(data: Data) -> Iterator[Step]:
@@ -197,17 +200,16 @@ async def fill(cluster: Deployment, data: Data, reporter: Reporter, options: Loa
     return filling.result
 
 
-async def check_commands(cluster: Deployment, data: Data, reporter: Reporter, options: LoadOptions) -> bool:
+async def check_commands(ctx: OperationContext[D], views: Views, data: Data, options: LoadOptions) -> bool:
     """Do only the first step of `fill`: raise an error for what the servers will refuse.
 
-    Any server can tell that, since it is not asked about keys. Return False if none answers.
+    Any server can tell that, since it is not asked about keys. Return False if none has answered in the `views`.
     """
-    async with cluster.clients() as clients:
-        nodes = answering_nodes(await clients.poll_patiently())
-        if not nodes:
-            return False
-        primaries = Primaries(clients, {min(nodes): gaps(())}, options.timeout)
-        await _Filling(cluster, primaries, await _command_table(primaries, data), reporter, options).check(data)
+    nodes = answering_nodes(views)
+    if not nodes:
+        return False
+    primaries = Primaries(ctx.clients, {min(nodes): gaps(())}, options.timeout)
+    await _Filling(ctx.cluster, primaries, await _command_table(primaries, data), ctx.reporter, options).check(data)
     return True
 
 

@@ -1,0 +1,67 @@
+"""Makes servers respond again that a test has left paused, busy, frozen or stopped."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from valkey_bootstrap.concurrency import run_per_node
+from valkey_bootstrap.operations.context import ManagedContext
+from valkey_bootstrap.operations.steering import start_if_stopped
+from valkey_bootstrap.reconcile.clients import Clients
+from valkey_bootstrap.reconcile.deployment import Managed
+from valkey_bootstrap.reconcile.rules.views import LATE, Silent, Views, answering_nodes
+from valkey_bootstrap.runtimes.servers import Server
+
+
+async def recover_servers(ctx: ManagedContext, servers: Mapping[str, Server], *, disposable: bool) -> Views | None:
+    """Make all servers respond. Return the views of the last poll, or None if servers were started since."""
+    cluster = ctx.cluster
+    running = {name for name, server in servers.items() if server.state == "running"}
+    # This refuses a wrong password, with which healthy servers would seem to hang.
+    await ctx.load_secrets()
+    # `start` would wait for a blocked server at each of its polls.
+    views = await _unblock(ctx.all_clients.only(running), cluster)
+    started = await start_if_stopped(ctx, disposable=disposable)
+    frozen = [name for name, server in servers.items() if server.state == "paused"]
+    if started or frozen:
+        # A server that was frozen may be blocked, too. One that refuses the password counts only once others answer.
+        views = await _unblock(ctx.all_clients, cluster)
+        if _hanging(views):
+            started += await start_if_stopped(ctx, disposable=disposable)
+    return None if started else views
+
+
+async def _unblock(clients: Clients, cluster: Managed) -> Views:
+    """End scripts and `CLIENT PAUSE`, and kill the servers that still hang. Return the views of the last poll."""
+    views = await _end_scripts(clients)
+    # No command ends `CLIENT PAUSE ALL`, or a script that has written.
+    await run_per_node(_hanging(views), lambda name: cluster.runtime.control(cluster.name, name, "kill"))
+    # A paused replica applies no writes, so it would never be in sync.
+    await end_write_pauses(clients, views)
+    return views
+
+
+async def end_write_pauses(clients: Clients, views: Views) -> None:
+    await run_per_node(answering_nodes(views), lambda name: clients.run(name, ("CLIENT", "UNPAUSE")))
+
+
+async def _end_scripts(clients: Clients) -> Views:
+    """End the scripts that keep servers busy, and return the views of the last poll."""
+    views = await clients.poll_patiently()
+    busy = [name for name, view in views.items() if isinstance(view, Silent) and view.code == "busy"]
+    if not busy:
+        return views
+    # The client of the script gets an error. If the server were killed, the client would send the script again.
+    await run_per_node(busy, lambda name: clients.run(name, ("SCRIPT", "KILL"), ("FUNCTION", "KILL")))
+    return await clients.poll_patiently()
+
+
+def _hanging(views: Views) -> list[str]:
+    """Return the servers that cannot be asked, and have to start again. Those that still load their data need time.
+
+    If all servers refuse the caller, for example for a wrong password, the servers are not at fault.
+    """
+    silent = {name: view for name, view in views.items() if isinstance(view, Silent)}
+    if len(silent) == len(views) and not any(view.code in ("busy", *LATE) for view in silent.values()):
+        return []
+    return [name for name, view in silent.items() if not view.loading]
