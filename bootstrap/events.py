@@ -4,7 +4,8 @@ The names of events are dotted and in the past tense. These are the fields of ea
 
 =====================  ==============================================================================
 ``plan.made``          ``nodes primaries replicas runtime server summary exists``: three counts, three texts, and
-                       whether a part of the cluster existed before
+                       whether a part of the cluster existed before;
+                       ``warnings``: how many warnings about the plan follow
 ``warning.raised``     ``message``
 ``note.made``          ``message``: a choice made for the caller, such as another block of ports;
                        ``important`` may say that the user has to see it

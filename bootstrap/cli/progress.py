@@ -81,7 +81,7 @@ class Remarks:
         self._style = style
         self._details = details
         self._state_root = state_root
-        self._known_plan = False
+        self._known_warnings = 0  # how many of the next warnings are about the plan of an existing cluster
         self._removed = False
 
     def line(self, event: Event) -> str:
@@ -90,11 +90,11 @@ class Remarks:
         warning = self._style.paint("warning:", fg="yellow")
         match event.name:
             case "plan.made":
-                self._known_plan = fields["exists"]
+                self._known_warnings = fields["warnings"] if fields["exists"] else 0
                 self._removed = False
-            case "phase.started":
-                self._known_plan = False
-            case "warning.raised" if self._details or not self._known_plan:
+            case "warning.raised" if self._known_warnings and not self._details:
+                self._known_warnings -= 1
+            case "warning.raised":
                 return f"{warning} {in_this_program(fields['message'], self._state_root)}"
             case "note.made" if self._details or self._removed or fields.get("important"):
                 return f"note: {in_this_program(fields['message'], self._state_root)}"

@@ -465,6 +465,8 @@ def _repaired_nodes_file(folder: Path, program: ServerInfo) -> bytes:
 def _put_files(folder: Path, files: Mapping[str, bytes]) -> None:
     with state_errors(folder):
         for file, content in files.items():
+            if "/" in file:
+                (folder / file).parent.mkdir(mode=0o700, exist_ok=True)
             daemons.replace_private(folder / file, content)
 
 

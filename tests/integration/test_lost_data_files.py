@@ -68,6 +68,39 @@ def test_a_replica_replaces_a_primary_with_an_empty_base_file(processes):
     assert_no_key_is_lost(rig)
 
 
+@pytest.mark.sampled("process-cluster-running", "process-sentinel-stopped", "docker-standalone-stopped")
+@pytest.mark.parametrize("replica", ["running", "stopped"])
+@every_mode
+async def test_the_aof_of_a_replica_is_kept_if_that_of_its_primary_is_empty(rig, replica):
+    patient = ("--sentinel-set", "down-after-milliseconds=600000") if rig.mode == "sentinel" else ()
+    create_with_keys(rig, *patient)
+    rig.ok("stop", *(("--node", 0) if replica == "running" else ()))
+    runtime = runtime_for(ClusterSpec(**rig.spec()), rig.runtime)
+    await runtime.put(rig.name, rig.node(0), {"appendonlydir/appendonly.aof.1.incr.aof": b""})
+    # The keys of a running replica are counted before the start.
+    told = rig.error(5, "keys-lost", "start") if replica == "running" else rig.stderr("start")
+    [kept] = re.findall(r"kept-\d+-appendonlydir", told)
+    assert rig.primaries() == [rig.node(0)]
+    assert ask(rig.ports()[1], "DBSIZE") == 0
+
+    rig.ok("stop")
+    manifest = await runtime.read(rig.name, rig.node(1), f"{kept}/appendonly.aof.manifest")
+    for file in ("appendonly.aof.manifest", *re.findall(r"file (\S+) seq \d+ type [bi]", manifest.decode())):
+        content = await runtime.read(rig.name, rig.node(1), f"{kept}/{file}")
+        await runtime.put(rig.name, rig.node(0), {f"appendonlydir/{file}": content})
+    assert "warning" not in rig.stderr("start")
+    assert_no_key_is_lost(rig)
+
+
+@pytest.mark.sampled("standalone")
+@every_mode
+def test_a_manifest_with_quoted_file_names_is_not_corrupt(processes):
+    create_with_keys(processes, "--set", "appendfilename=données.aof")
+    processes.ok("stop")
+    assert "warning" not in processes.stderr("start")
+    assert_no_key_is_lost(processes)
+
+
 @pytest.mark.sampled("docker-cluster-0", "process-sentinel-0", "process-standalone-1")
 @pytest.mark.parametrize("index", [0, 1])
 @every_mode

@@ -42,8 +42,7 @@ def test_a_deployment_comes_back_as_it_was(rig, cluster):
     assert rig.kept()
 
 
-@pytest.mark.sampled("cluster-all-no", "standalone-primary-yes", "sentinel-replica-no")
-@pytest.mark.xfail_for("primary-no", reason="without AOF, `start` promotes a replica that kept running")
+@pytest.mark.sampled("cluster-all-no", "cluster-primary-no", "standalone-primary", "sentinel-replica-no")
 @pytest.mark.parametrize("appendonly", ["yes", "no"])
 @pytest.mark.parametrize("stopped", ["all", "primary", "replica"])
 @every_mode

@@ -8,10 +8,6 @@ from tests.support.waiting import until
 
 SHARD = ("--nodes", 2, "--replicas", 1, "--set", "appendonly=no")
 
-not_compared_without_cluster_mode = pytest.mark.xfail_for(
-    "standalone", "sentinel", reason="without cluster mode, `start` does not read the snapshots"
-)
-
 
 def fill_and_stop_the_replica(rig):
     """Return the port of the primary."""
@@ -22,8 +18,7 @@ def fill_and_stop_the_replica(rig):
     return primary
 
 
-@pytest.mark.sampled("cluster")
-@not_compared_without_cluster_mode
+@pytest.mark.sampled("cluster", "standalone")
 @every_mode
 def test_the_replica_leads_if_its_primary_has_crashed(rig):
     rig.ok(*SHARD)
@@ -31,11 +26,14 @@ def test_the_replica_leads_if_its_primary_has_crashed(rig):
     rig.fill()
     ask(primary, "SAVE")
     ask(primary, "SET", "last", "write")
+    until(lambda: ask(replica, "DBSIZE") == KEYS + 1)
+    rig.ok("stop", "--node", 1)
     rig.ok("kill", 0, "--no-wait")
     rig.ok("stop")
     assert "may have the last copy" in rig.error(4, "data-loss", "start", "--node", 0)
     told = rig.stderr("start")
-    assert f"{rig.node(1)} took over" in told
+    verb = "took" if rig.mode == "cluster" else "takes"
+    assert f"{rig.node(1)} {verb} over" in told
     assert "is kept as" not in told
     assert (ask(replica, "GET", "last"), rig.kept()) == ("write", True)
 
@@ -52,8 +50,7 @@ def test_a_primary_that_was_emptied_stays_empty(processes):
     assert ask(primary, "DBSIZE") == 0
 
 
-@pytest.mark.sampled("cluster")
-@not_compared_without_cluster_mode
+@pytest.mark.sampled("cluster", "standalone")
 @every_mode
 def test_both_snapshots_are_kept_if_their_order_is_not_known(processes):
     rig = processes
@@ -86,7 +83,6 @@ def test_servers_that_were_only_asked_for_their_keys_stay_in_one_history(process
 
 
 @pytest.mark.sampled("standalone")
-@not_compared_without_cluster_mode
 @every_mode
 def test_the_newer_snapshot_of_a_stopped_replica_counts(processes):
     rig = processes
@@ -98,8 +94,7 @@ def test_the_newer_snapshot_of_a_stopped_replica_counts(processes):
     assert rig.kept()
 
 
-@pytest.mark.sampled("cluster")
-@not_compared_without_cluster_mode
+@pytest.mark.sampled("cluster", "standalone")
 @every_mode
 def test_a_server_that_saves_nothing_warns_of_an_old_snapshot(processes):
     rig = processes
@@ -108,3 +103,21 @@ def test_a_server_that_saves_nothing_warns_of_an_old_snapshot(processes):
     ask(rig.ports()[0], "SAVE")
     rig.ok("stop")
     assert "starts with the keys of its snapshot" in rig.stderr("start")
+
+
+@pytest.mark.sampled("standalone")
+@every_mode
+def test_a_trial_of_settings_starts_the_server_with_the_newer_snapshot_too(processes):
+    rig = processes
+    rig.ok(*SHARD)
+    rig.ok("failover", rig.node(1))
+    ask(rig.ports()[1], "SAVE")
+    rig.fill()
+    rig.await_replicas()
+    rig.ok("stop", "--node", 0)
+    rig.kill(rig.node(1))
+    rig.ok("stop")
+    rig.ok("set", "timeout=77")
+    assert not rig.running()
+    rig.ok("start")
+    assert rig.kept()

@@ -7,7 +7,8 @@ import pytest
 from valkey_bootstrap import Address, Conflict
 from valkey_bootstrap.operations.replicated.faults import refuse_without_successor
 from valkey_bootstrap.operations.state.fault_kinds import Victims
-from valkey_bootstrap.reconcile.rules.lead import Candidates, choose_primary, sentinels_are_calm, unproven_replicas
+from valkey_bootstrap.reconcile.rules.choose_primary import DataFiles, ShardState, choose_primary
+from valkey_bootstrap.reconcile.rules.lead import last_primary, sentinels_are_calm, unproven_replicas
 from valkey_bootstrap.reconcile.rules.replicated_agreement import (
     agree_replicated,
     judge_replicated,
@@ -52,6 +53,13 @@ PROMOTED = [primary("b", was_replica=True, offset=5), primary("c", was_replica=T
 ORPHANS = [replica("b", link="down", offset=9), replica("c", link="down", offset=5)]
 
 
+def shard(answering, *, silent=(), written=ALL_FILES, saves_every_write=True):
+    views = {view.id: view for view in answering}
+    files = {name: DataFiles(("file",), written_at=time) for name, time in written.items()}
+    settings = {"appendonly": "yes" if saves_every_write else "no"}
+    return ShardState(last_primary("a", views), settings, views, silent, files)
+
+
 @pytest.mark.parametrize(
     ("leader", "answering", "facts"),
     [
@@ -82,8 +90,7 @@ ORPHANS = [replica("b", link="down", offset=9), replica("c", link="down", offset
     ],
 )
 def test_who_leads_if_a_is_noted(leader, answering, facts):
-    usual = Candidates("a", {view.id: view for view in answering}, (), ALL_FILES, saves_every_write=True)
-    assert choose_primary(replace(usual, **facts)) == leader
+    assert choose_primary(shard(answering, **facts)) == leader
 
 
 @pytest.mark.parametrize(
@@ -97,8 +104,7 @@ def test_who_leads_if_a_is_noted(leader, answering, facts):
     ],
 )
 def test_replicas_that_may_lack_writes_of_the_primary(answering, starting, stale):
-    candidates = Candidates("a", {view.id: view for view in answering}, (), ALL_FILES, saves_every_write=True)
-    assert unproven_replicas("a", candidates, starting) == stale
+    assert unproven_replicas("a", shard(answering), starting) == stale
 
 
 def test_of_two_primaries_the_sentinels_decide_and_then_the_replicas():

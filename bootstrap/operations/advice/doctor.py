@@ -9,14 +9,14 @@ from typing import Any
 from valkey_bootstrap.doctor.advice import THEN
 from valkey_bootstrap.doctor.diagnose import diagnose
 from valkey_bootstrap.doctor.diagnose_replicated import diagnose_replicated
-from valkey_bootstrap.doctor.evidence import Evidence, Finding, LostFiles
+from valkey_bootstrap.doctor.evidence import Evidence, Finding
 from valkey_bootstrap.doctor.gather import gather, gather_reports
 from valkey_bootstrap.doctor.local_servers import with_local_facts
 from valkey_bootstrap.doctor.needs import Complete, Direct, Turn
-from valkey_bootstrap.doctor.rules.deaths import UNREADABLE_DATA, cause_in_log
 from valkey_bootstrap.doctor.stray_keys import with_stray_keys
 from valkey_bootstrap.doctor.watch_copies import watch_copies
 from valkey_bootstrap.events import Reporter
+from valkey_bootstrap.operations.advice.lost_files import find_lost_files
 from valkey_bootstrap.operations.advice.plan import plan_repairs
 from valkey_bootstrap.operations.advice.rehearsal import Rehearsal
 from valkey_bootstrap.operations.advice.replicated_facts import gather_replicated
@@ -25,8 +25,6 @@ from valkey_bootstrap.operations.advice.steps import RepairStep
 from valkey_bootstrap.operations.observe.runtime_facts import known_of, with_runtime_facts
 from valkey_bootstrap.operations.observe.status import Status, make_status, observed_state, with_stopped
 from valkey_bootstrap.operations.security.open_nodes import closing_advice, find_open_nodes, open_text, open_warning
-from valkey_bootstrap.operations.servers.keeping_keys import without_data
-from valkey_bootstrap.operations.servers.lost_files import new_nodes_files, without_base
 from valkey_bootstrap.operations.state.cluster_state import ClusterState, read_state
 from valkey_bootstrap.operations.state.fault_kinds import effect_of
 from valkey_bootstrap.operations.state.table import Condition
@@ -188,17 +186,7 @@ async def _with_lost_files(deployment: Deployment, evidence: Evidence) -> Eviden
     stopped = [name for name, server in evidence.servers.items() if server.state in ("stopped", "missing")]
     if not isinstance(deployment, Managed) or not stopped:
         return evidence
-    runtime, record = deployment.runtime, deployment.record
-    gone = record.empty - (await new_nodes_files(runtime, record, stopped)).keys()
-    with_files = [name for name in stopped if name not in gone]
-    unreadable = [name for name in with_files if cause_in_log(evidence.log(name)).name == UNREADABLE_DATA]
-    lost: dict[str, LostFiles] = {}
-    lost |= dict.fromkeys([*unreadable, *await without_base(runtime, record, with_files)], "damaged")
-    lost |= dict.fromkeys(await without_data(runtime, record, with_files), "data")
-    # Before the first start, no server has files.
-    if not record.blank:
-        lost |= dict.fromkeys(gone.intersection(stopped), "all")
-    return replace(evidence, lost_files=lost)
+    return replace(evidence, lost_files=await find_lost_files(deployment, stopped, evidence))
 
 
 def _with_steps(findings: Sequence[Finding], steps: Sequence[RepairStep]) -> tuple[Finding, ...]:

@@ -5,19 +5,17 @@ from __future__ import annotations
 from dataclasses import fields, replace
 
 from valkey_bootstrap.concurrency import run_per_node
-from valkey_bootstrap.doctor.evidence import LostFiles
 from valkey_bootstrap.doctor.file_repair import file_repair_command
 from valkey_bootstrap.doctor.gather_replicated import ask_nodes, dial_handed_out
 from valkey_bootstrap.doctor.local_servers import with_local_facts
 from valkey_bootstrap.doctor.replicated_evidence import ReplicatedEvidence
-from valkey_bootstrap.doctor.rules.deaths import UNREADABLE_DATA, cause_in_log
 from valkey_bootstrap.doctor.watch_copies import watch_copies
 from valkey_bootstrap.events import Reporter
+from valkey_bootstrap.operations.advice.lost_files import find_lost_files
 from valkey_bootstrap.operations.observe.runtime_facts import known_of, with_runtime_facts
 from valkey_bootstrap.operations.observe.status import with_stopped
 from valkey_bootstrap.operations.replicated.notes import recall
-from valkey_bootstrap.operations.servers.keeping_keys import without_data
-from valkey_bootstrap.operations.servers.lost_files import without_base
+from valkey_bootstrap.operations.servers.data_files import without_aof
 from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.reconcile.clients import Clients, open_clients
 from valkey_bootstrap.reconcile.deployment import Deployment, Managed
@@ -69,17 +67,14 @@ async def _find_locked(deployment: Deployment, views: Views) -> dict[str, bool]:
 async def _with_files(cluster: Managed, evidence: ReplicatedEvidence) -> ReplicatedEvidence:
     """Add which servers have lost their files, and which one `start` takes for the primary."""
     runtime, record = cluster.runtime, cluster.record
-    gone = record.empty.intersection(cluster.addresses)
-    with_files = [name for name in cluster.addresses if name not in gone]
-    stopped = [name for name in with_files if name not in record.running]
-    # A replica replaces its files after each full copy.
-    busy = {name for name, view in evidence.answering_servers.items() if view.writes_files or view.link == "down"}
-    settled = [name for name in with_files if name in stopped or name in evidence.answering_servers.keys() - busy]
-    unreadable = [name for name in stopped if cause_in_log(evidence.log(name)).name == UNREADABLE_DATA]
-    lost: dict[str, LostFiles] = {}
-    lost |= dict.fromkeys([*unreadable, *await without_base(runtime, record, stopped)], "damaged")
-    lost |= dict.fromkeys(await without_data(runtime, record, settled), "data")
-    lost |= dict.fromkeys(gone - record.running, "all")
-    noted = (await recall(cluster)).lead.primary if stopped else ""
-    repairs = {name: file_repair_command(record, name, evidence.log(name)) for name in unreadable}
+    stopped = [name for name in cluster.addresses if name not in record.running]
+    lost = await find_lost_files(cluster, stopped, evidence)
+    # A replica replaces its files after each full sync.
+    settled = [
+        name for name, view in evidence.answering_servers.items() if not view.writes_files and view.link != "down"
+    ]
+    lost |= dict.fromkeys(await without_aof(runtime, record, record.with_files.intersection(settled)), "data")
+    noted = (await recall(cluster)).lead.primary if record.with_files.intersection(stopped) else ""
+    damaged = [name for name, kind in lost.items() if kind == "damaged"]
+    repairs = {name: file_repair_command(record, name, evidence.log(name)) for name in damaged}
     return replace(evidence, lost_files=lost, noted=noted, file_repairs=repairs)

@@ -67,6 +67,7 @@ def announce_plan(plan: Plan, reporter: Reporter, *, exists: bool) -> None:
         server=server,
         summary=plan.arithmetic,
         exists=exists,
+        warnings=len(plan.warnings),
     )
     for note in plan.notes:
         reporter.emit("note.made", message=note)

@@ -6,19 +6,18 @@ The note is a file in the folder of every server. So it lasts as long as any key
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Collection, Iterable
 from functools import partial
-from pathlib import PurePosixPath
 from typing import NamedTuple
 
 from valkey_bootstrap.concurrency import together
-from valkey_bootstrap.operations.servers.keeping_keys import read_files
-from valkey_bootstrap.operations.servers.lost_files import without_base
-from valkey_bootstrap.planning.configuration import SENTINEL_FILE, append_only_index, saves_every_write, snapshot_file
+from valkey_bootstrap.operations.servers.data_files import read_files
+from valkey_bootstrap.operations.servers.recovery import with_data_files
+from valkey_bootstrap.planning.configuration import SENTINEL_FILE
 from valkey_bootstrap.planning.sentinel_file import Lead, read_current_epoch, read_lead
 from valkey_bootstrap.reconcile.deployment import Managed
-from valkey_bootstrap.reconcile.rules.lead import Candidates, choose_primary
+from valkey_bootstrap.reconcile.rules.choose_primary import ShardState, choose_primary
+from valkey_bootstrap.reconcile.rules.lead import last_primary
 from valkey_bootstrap.reconcile.rules.replicated_views import servers_of
 from valkey_bootstrap.reconcile.rules.views import Views
 from valkey_bootstrap.runtimes.json_types import check_types
@@ -82,7 +81,7 @@ async def note_primary(cluster: Managed, frozen: Collection[str], *, watched: bo
     async with cluster.clients() as clients:
         views = await clients.only(running.difference(frozen)).poll_patiently()
     memory = await recall(cluster)
-    primary = choose_primary(await find_candidates(cluster, memory.lead.primary, views, running))
+    primary = choose_primary(await read_shard(cluster, memory.lead.primary, views, running))
     lead = memory.lead
     if primary != lead.primary and not watched:
         # A user has promoted it.
@@ -92,39 +91,11 @@ async def note_primary(cluster: Managed, frozen: Collection[str], *, watched: bo
     return primary
 
 
-async def find_candidates(cluster: Managed, noted: str, views: Views, running: Collection[str]) -> Candidates:
+async def read_shard(
+    cluster: Managed, noted: str, views: Views, running: Collection[str], starting: Collection[str] = ()
+) -> ShardState:
     """Return what `choose_primary` needs. `views` are those of the `running` nodes that were asked."""
-    settings = cluster.spec.settings
     answering = servers_of(views)
-    written = {}
-    if noted not in answering or answering[noted].follows is not None:
-        written = await _times_of_writes(cluster)
-    silent = [name for name in cluster.addresses if name in running and name not in answering]
-    return Candidates(noted, answering, silent, written, saves_every_write(settings))
-
-
-async def _times_of_writes(cluster: Managed) -> dict[str, float]:
-    """Return each server that has data files -> when it wrote to them last."""
-    found = {}
-
-    async def look_at(name: str) -> None:
-        file = await _newest_data_file(cluster, name)
-        if file:
-            found[name] = await cluster.runtime.changed_at(cluster.name, name, file)
-
-    await together(partial(look_at, name) for name in cluster.addresses)
-    # A server would start on these, with only its latest writes.
-    damaged = await without_base(cluster.runtime, cluster.record, found)
-    return {name: found[name] for name in cluster.addresses if found.get(name) and name not in damaged}
-
-
-async def _newest_data_file(cluster: Managed, name: str) -> str:
-    """Return the path of the file that a server writes its keys to, "" if its list of append-only files is gone."""
-    settings = cluster.spec.settings
-    if not saves_every_write(settings):
-        return snapshot_file(settings)
-    index = append_only_index(settings)
-    listed = re.findall(rb"^file ([^\s/]+) ", await cluster.runtime.read(cluster.name, name, index), re.MULTILINE)
-    if not listed:
-        return ""
-    return str(PurePosixPath(index).with_name(listed[-1].decode(errors="surrogateescape")))
+    unresponsive = [name for name in cluster.addresses if name in running and name not in answering]
+    shard = ShardState(last_primary(noted, answering), cluster.spec.settings, answering, unresponsive)
+    return await with_data_files(cluster, shard, cluster.addresses, starting)

@@ -9,10 +9,8 @@ from typing import NamedTuple
 
 from valkey_bootstrap.concurrency import together
 from valkey_bootstrap.doctor.file_repair import file_repair_command
-from valkey_bootstrap.doctor.rules.deaths import UNREADABLE_DATA
-from valkey_bootstrap.errors import Conflict, NodeFailed, UsageError
+from valkey_bootstrap.errors import Conflict, UsageError
 from valkey_bootstrap.operations.context import ManagedContext
-from valkey_bootstrap.operations.observe.liveness import causes_of_death
 from valkey_bootstrap.operations.observe.polling import Tell, still_loading
 from valkey_bootstrap.operations.replicated.freezes import end_freezes, frozen_nodes
 from valkey_bootstrap.operations.replicated.nodes import (
@@ -21,7 +19,7 @@ from valkey_bootstrap.operations.replicated.nodes import (
     launch_nodes,
     refuse_foreign_targets,
 )
-from valkey_bootstrap.operations.replicated.notes import Memory, find_candidates, recall, remember
+from valkey_bootstrap.operations.replicated.notes import Memory, read_shard, recall, remember
 from valkey_bootstrap.operations.replicated.permissions import refuse_missing_permissions
 from valkey_bootstrap.operations.replicated.readiness import await_links
 from valkey_bootstrap.operations.replicated.roles import give_roles, start_sentinels
@@ -29,11 +27,12 @@ from valkey_bootstrap.operations.servers.keeping_keys import refuse_deleted_file
 from valkey_bootstrap.operations.servers.launching import await_listening
 from valkey_bootstrap.operations.servers.long_waits import finish_anyway
 from valkey_bootstrap.operations.servers.programs import check_program, refuse_intact_files
+from valkey_bootstrap.operations.servers.recovery import give_empty_files, keep_endangered_files, start_readable
 from valkey_bootstrap.planning.addressing import LOOPBACK
-from valkey_bootstrap.planning.configuration import empty_data_files
 from valkey_bootstrap.planning.sentinel_file import Lead
 from valkey_bootstrap.planning.text import listing, plural
-from valkey_bootstrap.reconcile.rules.lead import Candidates, choose_primary, sentinels_are_calm, unproven_replicas
+from valkey_bootstrap.reconcile.rules.choose_primary import ShardState, choose_primary
+from valkey_bootstrap.reconcile.rules.lead import sentinels_are_calm, unproven_replicas
 from valkey_bootstrap.reconcile.rules.replicated_views import servers_of
 from valkey_bootstrap.reconcile.rules.views import Silent, Views
 from valkey_bootstrap.runtimes.dialling import LocalVantage
@@ -72,10 +71,12 @@ async def start_group(ctx: ManagedContext, names: Collection[str], *, disposable
     replicas = {*names, *ctx.running}.intersection(cluster.addresses) - {lead.primary}
     if replicas:
         await refuse_foreign_targets(ctx, [lead.primary], "a replica")
-    if decision.chosen_from is not None:
+    if decision.shard is not None and not disposable:
+        await keep_endangered_files(ctx, decision.shard, lead.primary, names)
+    if decision.shard is not None and decision.needs_note:
         with ctx.reporter.phase("lead", "Choosing the primary", f"{lead.primary} is the primary"):
             if not disposable:
-                _warn_of_lost_files(ctx, decision.chosen_from, lead.primary)
+                _warn_of_lost_writes(ctx, decision.shard, lead.primary)
             provided = [node.name for node in idle if not node.sentinel]
             await remember(lead, cluster, {*existing_servers(ctx), *provided})
 
@@ -124,10 +125,11 @@ async def _poll_loaded(ctx: ManagedContext, names: Collection[str]) -> Views:
 
 
 class _Decision(NamedTuple):
-    """Who leads, and the Sentinels that were ended to decide that. `chosen_from` is None if no new note is needed."""
+    """Who leads, and the Sentinels that were ended to decide that. `shard` is None for new servers."""
 
     lead: Lead
-    chosen_from: Candidates | None = None
+    shard: ShardState | None = None
+    needs_note: bool = False
     ended: Collection[str] = ()
 
 
@@ -135,28 +137,29 @@ async def _decide(ctx: ManagedContext, names: Collection[str], frozen: Collectio
     """Choose the primary. If the Sentinels might choose another one meanwhile, end them first."""
     cluster = ctx.cluster
 
-    async def look() -> tuple[Memory, Candidates, Views]:
+    async def look() -> tuple[Memory, ShardState, Views]:
         views = await _poll_loaded(ctx, ctx.running.difference(frozen))
         memory = await recall(cluster)
-        return memory, await find_candidates(cluster, memory.lead.primary, views, ctx.running), views
+        return memory, await read_shard(cluster, memory.lead.primary, views, ctx.running, names), views
 
-    memory, candidates, views = await look()
-    primary = choose_primary(candidates)
+    memory, shard, views = await look()
+    primary = choose_primary(shard)
+    _refuse_outdated(ctx, shard, primary, names)
     awake_sentinels = [name for name in cluster.sentinels if name in ctx.running and name not in frozen]
     if awake_sentinels or any(name in names for name in cluster.sentinels):
         starting = [name for name in cluster.addresses if name in names]
-        _refuse_unproven(ctx, unproven_replicas(primary, candidates, starting), primary)
+        _refuse_unproven(ctx, unproven_replicas(primary, shard, starting), primary)
     if primary == memory.lead.primary:
-        stays_away = primary not in names and primary not in candidates.answering
+        stays_away = primary not in names and primary not in shard.answering
         if stays_away or sentinels_are_calm(primary, views, awake_sentinels):
-            return _Decision(memory.lead)
+            return _Decision(memory.lead, shard)
 
     # Sentinels that are frozen and not named stay so. They learn of the higher epoch when they go on.
     await kill_sentinels(ctx, awake_sentinels)
     if awake_sentinels:
-        memory, candidates, _ = await look()
-        primary = choose_primary(candidates)
-    return _Decision(memory.next_lead(primary), candidates, awake_sentinels)
+        memory, shard, _ = await look()
+        primary = choose_primary(shard)
+    return _Decision(memory.next_lead(primary), shard, needs_note=True, ended=awake_sentinels)
 
 
 def _refuse_unproven(ctx: ManagedContext, replicas: Sequence[str], primary: str) -> None:
@@ -169,15 +172,28 @@ def _refuse_unproven(ctx: ManagedContext, replicas: Sequence[str], primary: str)
     )
 
 
-def _warn_of_lost_files(ctx: ManagedContext, candidates: Candidates, primary: str) -> None:
-    noted = candidates.noted
-    if noted in ctx.running or noted in candidates.written:
+def _refuse_outdated(ctx: ManagedContext, shard: ShardState, primary: str, starting: Collection[str]) -> None:
+    """Raise `Conflict` if the last primary would start without the stopped replica that has a newer snapshot."""
+    last = shard.last_primary
+    if last in starting and primary not in {*starting, *ctx.running} and shard.files_of(last).usable:
+        raise Conflict(
+            f"{primary} may have the last copy of the keys of {last}, but does not answer",
+            code="data-loss",
+            hint=f"start all servers together: {ctx.cluster.command('start')}",
+        )
+
+
+def _warn_of_lost_writes(ctx: ManagedContext, shard: ShardState, primary: str) -> None:
+    last = shard.last_primary
+    if last in ctx.running:
         return
-    if primary != noted:
-        ctx.reporter.warn(f"{primary} takes over from {noted}, which has no data files")
-    elif candidates.saves_every_write and not ctx.cluster.record.blank:
+    has_files = shard.files_of(last).usable
+    if primary != last:
+        reason = "whose snapshot may lack writes" if has_files else "which has no data files"
+        ctx.reporter.warn(f"{primary} takes over from {last}, {reason}")
+    elif shard.aof_enabled and not has_files and not ctx.cluster.record.blank:
         ctx.reporter.warn(
-            f"the data files of {noted} were deleted or emptied, and no other server has any: these keys are gone"
+            f"the data files of {last} were deleted or emptied, and no other server has any: these keys are gone"
         )
 
 
@@ -186,30 +202,20 @@ async def _start_servers(ctx: ManagedContext, names: Sequence[str], lead: Lead, 
         return
     servers = plural(len(names), "container" if ctx.plan.network else "server")
     with ctx.reporter.phase("start", f"Starting {servers}", f"Started {servers}", total=len(names)) as phase:
-        emptied: set[str] = set()
-        while True:
-            try:
-                await launch_nodes(ctx, names, lead, phase)
-            except NodeFailed as error:
-                damaged = await _with_damaged_files(ctx, error) - emptied
-                if not damaged:
-                    raise
-                if not disposable:
-                    await refuse_intact_files(ctx.plan, damaged, ctx.cluster.record, ctx.cluster.runtime)
-                if lead.primary in damaged and not disposable:
-                    error.hint = _advice_for_damaged_primary(ctx, lead.primary, error.nodes[lead.primary])
-                    raise
-            else:
-                return
-            await _start_over(ctx, damaged, quiet=disposable)
-            emptied |= damaged
-
-
-async def _with_damaged_files(ctx: ManagedContext, error: NodeFailed) -> set[str]:
-    if not error.code.startswith("server-"):
-        return set()
-    causes = await causes_of_death(ctx.cluster.runtime, ctx.plan.name, error.nodes)
-    return {name for name, cause in causes.items() if cause.name == UNREADABLE_DATA}
+        start = partial(launch_nodes, ctx, lead=lead, phase=phase)
+        corrupt = await start_readable(ctx, names, start)
+        if not corrupt:
+            return
+        if not disposable:
+            await refuse_intact_files(ctx.plan, corrupt, ctx.cluster.record, ctx.cluster.runtime)
+            if lead.primary in corrupt:
+                error = corrupt[lead.primary]
+                error.hint = _advice_for_damaged_primary(ctx, lead.primary, error.nodes[lead.primary])
+                raise error
+            for name in sorted(corrupt):
+                ctx.reporter.warn(f"{name} is filled from the primary: its own data files are damaged")
+        await give_empty_files(ctx, corrupt)
+        await start(list(corrupt))
 
 
 def _advice_for_damaged_primary(ctx: ManagedContext, name: str, log: str) -> str:
@@ -222,15 +228,6 @@ def _advice_for_damaged_primary(ctx: ManagedContext, name: str, log: str) -> str
     if repair:
         return f"repair its files: {repair}; or {advice}"
     return advice
-
-
-async def _start_over(ctx: ManagedContext, names: Collection[str], *, quiet: bool) -> None:
-    """Give servers that cannot read their data files empty ones. The damaged append-only files stay beside them."""
-    ctx.running.difference_update(names)
-    for name in sorted(names):
-        if not quiet:
-            ctx.reporter.warn(f"{name} is filled from the primary: its own data files are damaged")
-        await ctx.cluster.runtime.put(ctx.plan.name, name, empty_data_files(ctx.plan.spec.settings))
 
 
 async def _start_watching(ctx: ManagedContext, names: Sequence[str], lead: Lead, views: Views) -> None:

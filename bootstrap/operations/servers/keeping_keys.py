@@ -10,8 +10,9 @@ from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.errors import Conflict, NodeFailed, NotConverged
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.context import ManagedContext
+from valkey_bootstrap.operations.servers.data_files import read_files, without_aof
 from valkey_bootstrap.operations.servers.saving import APPEND_ONLY, write_anew
-from valkey_bootstrap.planning.configuration import NODES_FILE, append_only_index, saves_every_write
+from valkey_bootstrap.planning.configuration import NODES_FILE
 from valkey_bootstrap.planning.layout import Layout
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.clients import Clients
@@ -21,7 +22,6 @@ from valkey_bootstrap.reconcile.rules.returning import Claim, outranking, read_c
 from valkey_bootstrap.reconcile.rules.topology import current_layout
 from valkey_bootstrap.reconcile.rules.views import answering_nodes
 from valkey_bootstrap.runtimes.base import Record, Runtime
-from valkey_bootstrap.runtimes.records import spec_of
 
 OUTRANK_SECONDS = 30.0
 """Seconds for raising config epochs. Nodes hear of each other's epochs by pings, a second or more apart."""
@@ -29,7 +29,10 @@ OUTRANK_SECONDS = 30.0
 
 async def read_claims(runtime: Runtime, cluster: str, names: Iterable[str]) -> dict[str, Claim]:
     """Return what stopped nodes remember of their slots. Nodes without a readable `nodes.conf` are left out."""
-    files = await read_files(runtime, cluster, names, NODES_FILE)
+    return parse_claims(await read_files(runtime, cluster, names, NODES_FILE))
+
+
+def parse_claims(files: Mapping[str, bytes]) -> dict[str, Claim]:
     claims = {name: read_claim(content) for name, content in files.items()}
     return {name: claim for name, claim in claims.items() if claim is not None}
 
@@ -59,15 +62,6 @@ async def outrank(
         )
 
 
-async def without_data(runtime: Runtime, record: Record, names: Iterable[str]) -> frozenset[str]:
-    """Return the nodes whose servers save every write, but whose data files are gone."""
-    settings = spec_of(record).settings
-    if not saves_every_write(settings):
-        return frozenset()
-    found = await read_files(runtime, record.name, names, append_only_index(settings))
-    return frozenset(name for name, content in found.items() if not content)
-
-
 async def refuse_deleted_files(record: Record, clients: Clients) -> None:
     """Raise `Conflict` if a server runs without its folder. It saves nothing, and ends when the cluster changes.
 
@@ -94,7 +88,7 @@ async def save_again(ctx: ManagedContext) -> None:
     await refuse_deleted_files(record, ctx.clients)
     if ctx.dry_run:
         return
-    deleted = await without_data(cluster.runtime, record, cluster.running_servers)
+    deleted = await without_aof(cluster.runtime, record, cluster.running_servers)
     if not deleted:
         return
     try:
@@ -106,11 +100,3 @@ async def save_again(ctx: ManagedContext) -> None:
             nodes=error.nodes,
             hint=error.hint,
         ) from error
-
-
-async def read_files(runtime: Runtime, cluster: str, names: Iterable[str], file: str) -> Mapping[str, bytes]:
-    """Return the same file of several nodes, by node. One that does not exist is empty."""
-    found, errors = await run_per_node(names, lambda node: runtime.read(cluster, node, file))
-    if errors:
-        raise next(iter(errors.values()))
-    return found

@@ -5,17 +5,14 @@ A package manager may have replaced or removed the recorded program, and the nam
 
 from __future__ import annotations
 
-import re
 import shlex
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
-from pathlib import PurePosixPath
 from typing import Self
 
-from valkey_bootstrap.data.rdb_format import HEADER_BYTES, format_of
 from valkey_bootstrap.errors import Conflict
 from valkey_bootstrap.events import Reporter
-from valkey_bootstrap.planning.configuration import append_only_index, saves_every_write, snapshot_file
+from valkey_bootstrap.operations.servers.data_files import inspect_data
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.server_facts import (
     Release,
@@ -33,10 +30,6 @@ from valkey_bootstrap.reconcile.abilities import with_formats
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.rules.views import NodeView, answering_nodes
 from valkey_bootstrap.runtimes.base import Record, Runtime
-from valkey_bootstrap.runtimes.records import spec_of
-
-_BASE_FILE = re.compile(rb"^file (?P<name>[^\s/]+) seq \d+ type b", re.MULTILINE)
-"""The line of the list of append-only files that names the snapshot with which they begin."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,22 +123,8 @@ async def stored_format(name: str, record: Record, runtime: Runtime) -> int:
     if record.network is not None and name not in record.programs:
         # Without a container, its volume cannot be read.
         return listed_format(record.program_of(name))
-    settings = spec_of(record).settings
-    file = snapshot_file(settings)
-    if saves_every_write(settings):
-        index = append_only_index(settings)
-        file = base_file(index, await runtime.read(record.name, name, index))
-    if not file:
-        return 0
-    return format_of(await runtime.read_beginning(record.name, name, file, HEADER_BYTES))
-
-
-def base_file(index: str, content: bytes) -> str:
-    """Return the path of the first file in the list of append-only files at the path `index`, "" if it names none."""
-    base = _BASE_FILE.search(content)
-    if base is None:
-        return ""
-    return str(PurePosixPath(index).with_name(base["name"].decode(errors="surrogateescape")))
+    data = await inspect_data(runtime, record, [name])
+    return data[name].rdb_version
 
 
 async def check_program(

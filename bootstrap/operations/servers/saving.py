@@ -33,18 +33,18 @@ _AT_WORK = ("in progress", "Another child process")
 """Words with which a server refuses to save while it is saving."""
 
 
-class DataFiles(NamedTuple):
+class Persistence(NamedTuple):
     """A kind of data files: the command that writes them anew, and the field of INFO that says how that ended."""
 
     command: str
     status: str
 
 
-SNAPSHOT = DataFiles("BGSAVE", "rdb_last_bgsave_status")
-APPEND_ONLY = DataFiles("BGREWRITEAOF", "aof_last_bgrewrite_status")
+SNAPSHOT = Persistence("BGSAVE", "rdb_last_bgsave_status")
+APPEND_ONLY = Persistence("BGREWRITEAOF", "aof_last_bgrewrite_status")
 
 
-async def write_anew(files: DataFiles, cluster: Managed, clients: Clients, reporter: Reporter) -> None:
+async def write_anew(files: Persistence, cluster: Managed, clients: Clients, reporter: Reporter) -> None:
     """Let servers write the keys that they have now, and wait for that. Raises `NodeFailed` if one cannot."""
 
     async def write(name: str) -> None:
@@ -85,7 +85,7 @@ async def _on_each_server(write: Callable[[str], Awaitable[None]], clients: Clie
         )
 
 
-async def _await_written(files: DataFiles, name: str, cluster: Managed, clients: Clients) -> None:
+async def _await_written(files: Persistence, name: str, cluster: Managed, clients: Clients) -> None:
     persistence = await _await_idle(name, clients)
     if persistence[files.status] != "ok":
         raise await cannot_save(cluster, name)

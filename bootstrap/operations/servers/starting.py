@@ -7,34 +7,41 @@ from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
+from typing import NamedTuple
 
 import anyio
 
 from valkey_bootstrap.doctor.file_repair import file_repair_command
-from valkey_bootstrap.doctor.rules.deaths import UNREADABLE_DATA
 from valkey_bootstrap.errors import Conflict, NodeFailed
 from valkey_bootstrap.events import PhaseReporter, Reporter
 from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.forming.formation import hide
-from valkey_bootstrap.operations.observe.liveness import causes_of_death
 from valkey_bootstrap.operations.security.protection import server_files
-from valkey_bootstrap.operations.servers.keeping_keys import outrank, read_claims, refuse_deleted_files, without_data
+from valkey_bootstrap.operations.servers.data_files import inspect_data, read_files
+from valkey_bootstrap.operations.servers.keeping_keys import outrank, parse_claims, read_claims, refuse_deleted_files
 from valkey_bootstrap.operations.servers.launching import await_listening, launch
-from valkey_bootstrap.operations.servers.lost_files import restore_identities, without_base
+from valkey_bootstrap.operations.servers.nodes_conf import restore_identities
 from valkey_bootstrap.operations.servers.programs import check_program, refuse_intact_files
+from valkey_bootstrap.operations.servers.recovery import (
+    give_empty_files,
+    keep_endangered_files,
+    start_readable,
+    with_data_files,
+)
 from valkey_bootstrap.operations.servers.taken_ports import find_taken_ports, taken_ports_error
-from valkey_bootstrap.planning.configuration import NODES_FILE, empty_data_files, saves_every_write
+from valkey_bootstrap.planning.configuration import NODES_FILE, saves_every_write
 from valkey_bootstrap.planning.plan import Plan, PlannedNode
 from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.loop import poll_seconds, run_steps
+from valkey_bootstrap.reconcile.rules.choose_primary import DataFiles, ShardState, choose_primary
 from valkey_bootstrap.reconcile.rules.next_steps import Goal, next_steps, silent_copies, successors
 from valkey_bootstrap.reconcile.rules.placeholder import first_nodes_file
-from valkey_bootstrap.reconcile.rules.returning import Claim, kept_elsewhere
-from valkey_bootstrap.reconcile.rules.views import Views, answering_nodes
+from valkey_bootstrap.reconcile.rules.returning import Claim, claim_in, cluster_shards, kept_elsewhere
+from valkey_bootstrap.reconcile.rules.views import NodeView, Views, answering_nodes
 from valkey_bootstrap.runtimes.base import Record, Runtime
 
-_Launch = Callable[[Sequence[PlannedNode]], Awaitable[None]]
+_Launch = Callable[[Sequence[str]], Awaitable[None]]
 
 _NODE_ID_BYTES = 20
 
@@ -58,14 +65,13 @@ async def start_nodes(ctx: ManagedContext, *, only: Collection[str] | None = Non
     plan = ctx.plan
     record = ctx.cluster.record
     runtime = ctx.cluster.runtime
-    keep_keys = not (ctx.fresh or disposable)
 
     def is_chosen(name: str) -> bool:
         return only is None or name in only
 
     primaries_first = (*plan.primaries, *plan.replicas)
-    idle = [node for node in primaries_first if is_chosen(node.name) and node.name not in record.running]
-    await ctx.load_secrets([node.name for node in idle])
+    idle = [node.name for node in primaries_first if is_chosen(node.name) and node.name not in record.running]
+    await ctx.load_secrets(idle)
     if not ctx.fresh:
         await _resume_paused(runtime, plan.name, is_chosen)
         await await_listening(ctx, [name for name in record.running if is_chosen(name)])
@@ -74,31 +80,21 @@ async def start_nodes(ctx: ManagedContext, *, only: Collection[str] | None = Non
     if not idle:
         return 0
     if not ctx.fresh:
-        await _refuse_foreign_primaries(plan, runtime, record, [node.name for node in idle])
+        await _refuse_foreign_primaries(plan, runtime, record, idle)
 
-    # Servers that have lost their data start last, when other nodes have taken over from them.
-    starting_first = idle
-    damaged: dict[str, str] = {}
-    restored: frozenset[str] = frozenset()
-    if keep_keys:
-        restored = await restore_identities(runtime, record, [node.name for node in idle])
-        record = replace(record, empty=record.empty - restored)
-        with_files = await _with_data_files(runtime, record, idle)
-        damaged = await without_base(runtime, record, [node.name for node in with_files])
-        starting_first = [node for node in with_files if node.name not in damaged]
-        await _outrank_returning(ctx, runtime, [node.name for node in starting_first], record.running)
     servers = plural(len(idle), "container" if plan.network else "server")
     with ctx.reporter.phase("start", f"Starting {servers}", f"Started {servers}", total=len(idle)) as phase:
-        for name in sorted(restored):
-            ctx.reporter.warn(f"the {NODES_FILE} of {name} was damaged or gone: it is made anew from another one")
-        await check_program(plan, [node.name for node in idle], record, runtime, ctx.clients, ctx.reporter)
-        if keep_keys and not saves_every_write(plan.spec.settings):
-            starting_first = await _with_latest_writes(ctx, runtime, record, starting_first)
+        if ctx.fresh or disposable:
+            await check_program(plan, idle, record, runtime, ctx.clients, ctx.reporter)
+            order = _StartOrder(idle, {})
+        else:
+            order = await _prepare_return(ctx, idle)
         start = partial(_launch, ctx, phase, disposable=disposable)
-        damaged |= await _start_readable(ctx, starting_first, start)
+        failed = await start_readable(ctx, order.first, start)
+        damaged = order.corrupt | {name: error.nodes[name] for name, error in failed.items()}
         if damaged:
             await refuse_intact_files(plan, damaged, record, runtime)
-        lost = [node for node in idle if node not in starting_first or node.name in damaged]
+        lost = [name for name in idle if name not in order.first or name in damaged]
         if lost:
             await _start_without_data(ctx, lost, start, damaged)
     return len(idle)
@@ -122,69 +118,99 @@ async def _resume_paused(runtime: Runtime, cluster: str, is_chosen: Callable[[st
             await runtime.control(cluster, name, "resume")
 
 
-async def _with_data_files(runtime: Runtime, record: Record, nodes: Sequence[PlannedNode]) -> list[PlannedNode]:
-    """Return those of the nodes whose data files are not gone."""
-    not_empty = [node for node in nodes if node.name not in record.empty]
-    gone = await without_data(runtime, record, [node.name for node in not_empty])
-    return [node for node in not_empty if node.name not in gone]
+class _StartOrder(NamedTuple):
+    """The servers that start at once. All others wait until a node with their keys has taken over."""
+
+    first: list[str]
+    corrupt: dict[str, str]  # node -> what is wrong with its files
 
 
-async def _outrank_returning(
-    ctx: ManagedContext, runtime: Runtime, returning: Collection[str], running: Collection[str]
-) -> dict[str, Claim]:
-    """Keep returning nodes from taking back slots that running nodes own now. Return what the returning ones claim."""
-    claims = await read_claims(runtime, ctx.plan.name, returning)
-    await outrank(claims.values(), ctx.clients.only(running), ctx.reporter)
-    return claims
+async def _prepare_return(ctx: ManagedContext, idle: Sequence[str]) -> _StartOrder:
+    """Inspect the files of servers that have run before, and keep them from overwriting newer data."""
+    runtime = ctx.cluster.runtime
+    record = ctx.cluster.record
+    nodes_files = await read_files(runtime, record.name, idle, NODES_FILE)
+    restored = await restore_identities(runtime, record, nodes_files)
+    for name in sorted(restored):
+        ctx.reporter.warn(f"the {NODES_FILE} of {name} was damaged or gone: it is made anew from another one")
+    record = replace(record, empty=record.empty.difference(restored))
+    await check_program(ctx.plan, idle, record, runtime, ctx.clients, ctx.reporter)
+
+    aof_enabled = saves_every_write(ctx.plan.spec.settings)
+    data = await inspect_data(runtime, record, [name for name in idle if name not in record.empty])
+    # A server that relies on snapshots may never have saved one.
+    returning = [name for name, files in data.items() if files.usable or not aof_enabled]
+    claims = parse_claims({name: restored.get(name, nodes_files[name]) for name in returning})
+    await outrank(claims.values(), ctx.clients.only(record.running), ctx.reporter)
+
+    outdated: set[str] = set()
+    # A primary with data in its AOF always stays the primary, so that no other node has to be looked at.
+    if not aof_enabled or any(claim.epoch and not data[name].has_data for name, claim in claims.items()):
+        outdated = await _choose_primaries(ctx, returning, claims, data)
+    corrupt = {name: files.corruption for name, files in data.items() if files.corruption}
+    return _StartOrder([name for name in returning if name not in outdated], corrupt)
 
 
-async def _with_latest_writes(
-    ctx: ManagedContext, runtime: Runtime, record: Record, returning: Sequence[PlannedNode]
-) -> list[PlannedNode]:
-    """Return the nodes that may start now, of servers that come back with their last snapshot or without any keys.
+async def _choose_primaries(
+    ctx: ManagedContext, returning: Sequence[str], claims: Mapping[str, Claim], data: Mapping[str, DataFiles]
+) -> set[str]:
+    """Let running replicas with later writes take over. Return the nodes that wait for a stopped one to do so."""
+    views = answering_nodes(await ctx.clients.only(ctx.running).poll_patiently())
+    behind = {name for name, view in views.items() if view.role == "replica" and (not view.synced or view.offset <= 1)}
+    views |= {name: replace(views[name], synced=False) for name in behind}
+    staying = set()
+    outdated: set[str] = set()
+    for shard in await _read_shards(ctx, views, claims, data):
+        primary = choose_primary(shard)
+        await keep_endangered_files(ctx, shard, primary, returning)
+        if primary == shard.last_primary:
+            staying.add(primary)
+        elif shard.last_primary in returning and not shard.is_up_to_date(primary):
+            outdated |= shard.files.keys() - {primary}
+    others = [name for name in returning if name not in staying]
+    if others and not saves_every_write(ctx.plan.spec.settings):
+        await _keep_last_copies(ctx, others, ctx.running - behind)
+    return outdated
 
-    Replicas that went on running have later writes, unless they were never in sync. They take over at once. Stopped
-    replicas with a later snapshot have to start first.
-    """
-    # Imported here, because most clusters save every write.
-    from valkey_bootstrap.operations.servers.stopped_copies import compare_snapshots
 
-    views = answering_nodes(await ctx.clients.only(record.running).poll_patiently())
-    replicas = {name: view for name, view in views.items() if view.myself.role == "replica"}
-    behind = {name for name, view in replicas.items() if not view.synced or view.offset <= 1}
-    up_to_date = answering_nodes(await _keep_last_copies(ctx, record, returning, record.running - behind))
-    outdated = await compare_snapshots(runtime, record, [node.name for node in returning], up_to_date, ctx.reporter)
-    return [node for node in returning if node.name not in outdated]
-
-
-async def _start_readable(ctx: ManagedContext, nodes: Sequence[PlannedNode], start: _Launch) -> dict[str, str]:
-    """Start servers. Return those that cannot read their data files, with the end of their logs."""
-    damaged: dict[str, str] = {}
-    while True:
-        try:
-            await start([node for node in nodes if node.name not in damaged])
-        except NodeFailed as error:
-            if not error.code.startswith("server-"):
-                raise
-            causes = await causes_of_death(ctx.cluster.runtime, ctx.plan.name, error.nodes)
-            found = {name: log for name, log in error.nodes.items() if causes[name].name == UNREADABLE_DATA}
-            if not found:
-                raise
-            damaged |= found
-        else:
-            return damaged
+async def _read_shards(
+    ctx: ManagedContext, views: Mapping[str, NodeView], returning: Mapping[str, Claim], data: Mapping[str, DataFiles]
+) -> list[ShardState]:
+    """Describe the shards of the `returning` nodes. `data` has the files that were inspected already."""
+    runtime = ctx.cluster.runtime
+    record = ctx.cluster.record
+    settings = ctx.plan.spec.settings
+    absent = sorted(record.with_files.difference(views, returning))
+    claims = {**returning, **await read_claims(runtime, record.name, absent)}
+    claims |= {name: claim for name, view in views.items() if (claim := claim_in(view.peers))}
+    shards = []
+    for last_primary, members in cluster_shards(claims, views).items():
+        if returning.keys().isdisjoint(members):
+            continue
+        shard = ShardState(
+            last_primary,
+            settings,
+            answering={name: views[name] for name in members if name in views},
+            unresponsive=[name for name in members if name in ctx.running and name not in views],
+            files={name: data[name] for name in members if name in data},
+            # A former primary cannot take over. It becomes a replica when it hears of its successor.
+            ineligible=[name for name in members if claims[name].epoch],
+        )
+        shards.append(await with_data_files(ctx.cluster, shard, members, returning))
+    return shards
 
 
 async def _start_without_data(
-    ctx: ManagedContext, lost: Sequence[PlannedNode], start: _Launch, damaged: Mapping[str, str]
+    ctx: ManagedContext, lost: Sequence[str], start: _Launch, damaged: Mapping[str, str]
 ) -> None:
     """Start servers whose data files are gone or damaged, once other nodes have their keys. They become replicas."""
     record = ctx.cluster.record
     plan = ctx.plan
-    names = {node.name for node in lost}
+    names = set(lost)
     others = {node.name for node in plan.nodes} - names
-    nodes = answering_nodes(await _keep_last_copies(ctx, record, lost, others))
-    claims = await _outrank_returning(ctx, ctx.cluster.runtime, names, nodes)
+    nodes = answering_nodes(await _keep_last_copies(ctx, lost, others))
+    claims = await read_claims(ctx.cluster.runtime, plan.name, names)
+    await outrank(claims.values(), ctx.clients.only(nodes), ctx.reporter)
     for name in sorted(names & claims.keys()):
         if kept_elsewhere(claims[name], nodes):
             continue
@@ -193,12 +219,12 @@ async def _start_without_data(
         ctx.reporter.warn(f"the data files of {name} were deleted, and no other node has its keys: they are gone")
     for name in damaged:
         ctx.reporter.warn(f"{name} is filled from another node: its own data files are damaged, and are kept")
-    await _give_empty_files(ctx, damaged)
+    await give_empty_files(ctx, damaged)
     # What is left of deleted files may keep a server from starting, too.
-    unreadable = await _start_readable(ctx, lost, start)
+    unreadable = await start_readable(ctx, lost, start)
     if unreadable:
-        await _give_empty_files(ctx, unreadable)
-        await start([node for node in lost if node.name in unreadable])
+        await give_empty_files(ctx, unreadable)
+        await start(list(unreadable))
 
 
 def _last_copy_damaged(record: Record, name: str, logs: Mapping[str, str]) -> NodeFailed:
@@ -210,27 +236,20 @@ def _last_copy_damaged(record: Record, name: str, logs: Mapping[str, str]) -> No
     return NodeFailed(message, code="server-append-only", nodes=logs, hint=hint)
 
 
-async def _give_empty_files(ctx: ManagedContext, names: Collection[str]) -> None:
-    plan = ctx.plan
-    for name in names:
-        await ctx.cluster.runtime.put(plan.name, name, empty_data_files(plan.spec.settings))
-
-
-async def _keep_last_copies(
-    ctx: ManagedContext, record: Record, lost: Sequence[PlannedNode], others: Collection[str]
-) -> Views:
+async def _keep_last_copies(ctx: ManagedContext, names: Sequence[str], others: Collection[str]) -> Views:
     """Let replicas take over from nodes that lost data, before these nodes start again. Return the last views.
 
     Raises `Conflict` if a node among the `others` does not answer, and may have the last copy of these nodes' keys.
     """
     plan = ctx.plan
+    lost = [node for node in plan.nodes if node.name in names]
     views = await promote_last_copies(ctx.clients.only(others), lost, ctx.reporter)
     silent = silent_copies(lost, [node for node in plan.nodes if node.name in others], views)
     if silent:
         hint = f"start all servers together: `valkey-bootstrap start {plan.name}`"
-        if record.running.issuperset(silent):
+        if ctx.cluster.record.running.issuperset(silent):
             hint = f"see why: `valkey-bootstrap doctor {plan.name}`"
-        owners = listing([node.name for node in lost], 3)
+        owners = listing(names, 3)
         verb = "does" if len(silent) == 1 else "do"
         raise Conflict(
             f"{listing(silent, 3)} may have the last copy of the keys of {owners}, but {verb} not answer",
@@ -253,7 +272,7 @@ async def promote_last_copies(clients: Clients, lost: Sequence[PlannedNode], rep
         await anyio.sleep(poll_seconds(len(clients.names)))
 
 
-async def _launch(ctx: ManagedContext, phase: PhaseReporter, nodes: Sequence[PlannedNode], *, disposable: bool) -> None:
+async def _launch(ctx: ManagedContext, phase: PhaseReporter, names: Sequence[str], *, disposable: bool) -> None:
     """Start servers in this order. If their data is `disposable`, primaries start as new ones do."""
 
     async def spawn(node: PlannedNode) -> None:
@@ -263,6 +282,8 @@ async def _launch(ctx: ManagedContext, phase: PhaseReporter, nodes: Sequence[Pla
         first = first_files(node) if ctx.fresh else {}
         await ctx.cluster.runtime.start(ctx.plan.name, node, files, first=first)
 
+    by_name = {node.name: node for node in ctx.plan.nodes}
+    nodes = [by_name[name] for name in names]
     greet = partial(_take_first_steps, ctx) if ctx.fresh else None
     await launch(ctx, nodes, spawn=spawn, greet=greet, progress=phase.progress)
 

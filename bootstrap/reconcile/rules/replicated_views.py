@@ -128,6 +128,7 @@ def make_server_view(name: str, info: Mapping[str, str], libraries: object, iden
         cluster_mode=False,
         state="ok",
         offset=int(info.get("master_repl_offset", 0)),
+        repl_id=info.get("master_replid", ""),
         attached=tuple(sorted(attached_ports(info))),
         keys=dict(keys_by_database(info)),
         functions=parse_functions(libraries),

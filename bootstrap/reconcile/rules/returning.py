@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from valkey_bootstrap.planning.layout import Layout
 from valkey_bootstrap.planning.slots import SlotRange, common, gaps
 from valkey_bootstrap.reconcile.rules.commands import BumpEpoch
-from valkey_bootstrap.reconcile.rules.views import NodeView, parse_nodes
+from valkey_bootstrap.reconcile.rules.views import NodeView, Peer, parse_nodes
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,6 +30,11 @@ def read_claim(nodes_file: bytes) -> Claim | None:
         peers = parse_nodes("\n".join(line for line in lines if not line.startswith("vars ")))
     except ValueError:
         return None
+    return claim_in(peers)
+
+
+def claim_in(peers: Mapping[str, Peer]) -> Claim | None:
+    """Return the claim of the node that knows these peers."""
     for own in peers.values():
         if "myself" in own.flags:
             leader = peers.get(own.primary or own.id)
@@ -38,6 +43,17 @@ def read_claim(nodes_file: bytes) -> Claim | None:
             primary_bus_port = leader.bus_port if leader and own.primary else None
             return Claim(slots, epoch, primary_bus_port)
     return None
+
+
+def cluster_shards(claims: Mapping[str, Claim], answering: Collection[str]) -> dict[str, list[str]]:
+    """Return the last primary of each shard -> all its nodes. An answering one counts, or else the highest epoch."""
+    rank = {name: (name in answering, claim.epoch) for name, claim in claims.items() if claim.epoch and claim.slots}
+    shards = {}
+    for primary, own_rank in rank.items():
+        members = [name for name, claim in claims.items() if common(claim.slots, claims[primary].slots)]
+        if not any(rank[name] > own_rank for name in members if name in rank):
+            shards[primary] = members
+    return shards
 
 
 def kept_elsewhere(claim: Claim | None, nodes: Mapping[str, NodeView]) -> bool:

@@ -80,6 +80,7 @@ class NodeView:
     zone: str = ""  # ``availability_zone``
     run: str = ""  # ``run_id``; servers with copied files have the same node id, but not this
     snapshot_format: int = 0  # a poll does not ask for it; see `reconcile.abilities`
+    repl_id: str = field(default="", compare=False)  # ``master_replid``: offsets are only comparable within one
 
     @property
     def server(self) -> str:
@@ -335,6 +336,7 @@ def make_view(info: Mapping[str, str], state: str, nodes: str, slots: object, li
         peers=peers,
         link=link,
         offset=int(offset or 0),
+        repl_id=info.get("master_replid", ""),
         synced=info.get("master_link_down_since_seconds") != "-1",
         attached=tuple(sorted(attached_ports(info))),
         listed=parse_listed(slots),

@@ -163,7 +163,8 @@ def file_time(api: APIClient, name: str, node: str, file: str) -> float:
             return 0.0
         response.raise_for_status()
     described = json.loads(base64.b64decode(response.headers["X-Docker-Container-Path-Stat"]))
-    return datetime.fromisoformat(described["mtime"]).timestamp()
+    # The files of `put_files` have the time 0, and must not count as missing.
+    return max(1.0, datetime.fromisoformat(described["mtime"]).timestamp())
 
 
 def _read(api: APIClient, container: str, file: str) -> bytes:

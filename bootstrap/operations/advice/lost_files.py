@@ -1,0 +1,32 @@
+"""Finds the servers that have lost their data files, as `start` would."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from valkey_bootstrap.doctor.evidence import Evidence, LostFiles
+from valkey_bootstrap.doctor.rules.deaths import UNREADABLE_DATA, cause_in_log
+from valkey_bootstrap.operations.servers.data_files import inspect_data, read_files
+from valkey_bootstrap.operations.servers.nodes_conf import new_nodes_files
+from valkey_bootstrap.planning.configuration import NODES_FILE, saves_every_write
+from valkey_bootstrap.reconcile.deployment import Managed
+
+
+async def find_lost_files(cluster: Managed, stopped: Collection[str], evidence: Evidence) -> dict[str, LostFiles]:
+    """Return what each of these stopped servers has lost, if anything."""
+    runtime, record = cluster.runtime, cluster.record
+    gone = record.empty.intersection(stopped)
+    if cluster.discovery.has_slots:
+        nodes_files = await read_files(runtime, record.name, stopped, NODES_FILE)
+        gone = gone.difference(await new_nodes_files(runtime, record, nodes_files))
+    data = await inspect_data(runtime, record, [name for name in stopped if name not in gone])
+    lost: dict[str, LostFiles] = {}
+    for name, files in data.items():
+        if files.missing and saves_every_write(cluster.spec.settings):
+            lost[name] = "data"
+        elif files.corruption or cause_in_log(evidence.log(name)).name == UNREADABLE_DATA:
+            lost[name] = "damaged"
+    # Before the first start, no server has files.
+    if not record.blank:
+        lost |= dict.fromkeys(gone, "all")
+    return lost

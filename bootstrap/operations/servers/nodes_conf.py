@@ -1,0 +1,36 @@
+"""Rebuilds the `nodes.conf` of stopped cluster nodes from what other nodes know of them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from valkey_bootstrap.operations.servers.data_files import inspect_data, read_files
+from valkey_bootstrap.planning.configuration import NODES_FILE
+from valkey_bootstrap.reconcile.rules.lost_identity import is_whole, rebuilt
+from valkey_bootstrap.runtimes.base import Record, Runtime
+
+
+async def restore_identities(runtime: Runtime, record: Record, present: Mapping[str, bytes]) -> dict[str, bytes]:
+    """Replace those `present` files that are damaged or gone, and return the new ones. A damaged one is kept."""
+    found = await new_nodes_files(runtime, record, present)
+    for name, content in found.items():
+        damaged = present[name]
+        kept = {f"{NODES_FILE}.damaged": damaged} if damaged else {}
+        await runtime.put(record.name, name, {**kept, NODES_FILE: content})
+    return found
+
+
+async def new_nodes_files(runtime: Runtime, record: Record, present: Mapping[str, bytes]) -> dict[str, bytes]:
+    """Return a `nodes.conf` for each of these servers that has lost only that file, and that another one knows."""
+    damaged = [name for name, content in present.items() if content and not is_whole(content)]
+    gone = [name for name, content in present.items() if not content]
+    data = await inspect_data(runtime, record, gone)
+    lost = {*damaged, *(name for name in gone if not data[name].missing)}
+    if not lost:
+        return {}
+    # A running server knows of the latest changes, even of those that have raised no epoch.
+    witnesses = sorted(record.with_files - lost, key=lambda name: (name not in record.running, name))
+    files = await read_files(runtime, record.name, witnesses, NODES_FILE)
+    others = [files[name] for name in witnesses]
+    found = {node.name: rebuilt(node.addresses.bus_port, others) for node in record.nodes if node.name in lost}
+    return {name: content for name, content in found.items() if content}

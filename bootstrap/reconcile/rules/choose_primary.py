@@ -1,0 +1,163 @@
+"""Decides which server of a shard is the primary after a stop or a crash, in every mode.
+
+A primary that starts with fewer keys than its replicas deletes the other keys from them, too. Each mode supplies the
+last known primary (`returning.cluster_shards`, `lead.last_primary`), and promotes the chosen server in its own way.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+
+from valkey_bootstrap.data.snapshot_head import UNKNOWN_MOMENT, SnapshotHead
+from valkey_bootstrap.planning.configuration import saves_every_write, saves_nothing
+from valkey_bootstrap.reconcile.rules.topology import best_copy
+from valkey_bootstrap.reconcile.rules.views import NodeView
+
+
+@dataclass(frozen=True, slots=True)
+class DataFiles:
+    """Describes the files that a server loads when it starts: its AOF, or else its RDB snapshot.
+
+    Args:
+        paths: the files, relative to the node's directory. Empty if the AOF manifest or the snapshot is missing.
+        corruption: what is visibly wrong with the AOF, "" for nothing. Other damage only shows when a server loads it.
+        has_data: whether the files hold any key, function or command.
+        rdb_version: the format of the snapshot, or of the AOF's base file. 0 if there is none.
+        head: the replication id and offset of the snapshot. An AOF has neither.
+        written_at: when the files were last written, in seconds since 1970.
+    """
+
+    paths: tuple[str, ...] = ()
+    corruption: str = ""
+    has_data: bool = False
+    rdb_version: int = 0
+    head: SnapshotHead | None = None
+    written_at: float = 0.0
+
+    @property
+    def missing(self) -> bool:
+        return not self.paths
+
+    @property
+    def usable(self) -> bool:
+        return not (self.missing or self.corruption)
+
+
+@dataclass(frozen=True, slots=True)
+class ShardState:
+    """Holds what is known of the servers of one shard.
+
+    Args:
+        last_primary: the server that was the primary last.
+        settings: the recorded server settings, which say how keys are persisted.
+        answering: what the servers that answer report.
+        unresponsive: the servers that run and do not answer. They have their keys in memory.
+        files: the data files of those servers that were inspected.
+        ineligible: the servers that the mode cannot promote.
+    """
+
+    last_primary: str
+    settings: Mapping[str, str]
+    answering: Mapping[str, NodeView] = field(default_factory=dict)
+    unresponsive: Sequence[str] = ()
+    files: Mapping[str, DataFiles] = field(default_factory=dict)
+    ineligible: Collection[str] = ()
+
+    @property
+    def aof_enabled(self) -> bool:
+        return saves_every_write(self.settings)
+
+    def files_of(self, name: str) -> DataFiles:
+        return self.files.get(name, DataFiles())
+
+    def is_up_to_date(self, name: str) -> bool:
+        """Return whether a server answers as a primary, or as a replica that has been in sync since its start."""
+        return name in self.answering and self.answering[name].synced
+
+
+def choose_primary(shard: ShardState) -> str:
+    """Return the server that has to be the primary. The first case that applies decides."""
+    last = shard.last_primary
+    own_files = shard.files_of(last)
+
+    # Case 1: the last primary has its keys in memory. It works, or is frozen, or a switchover to it was interrupted.
+    if shard.is_up_to_date(last) or last in shard.unresponsive:
+        return last
+
+    # Case 2: its AOF has every write, even those that no replica has received.
+    if shard.aof_enabled and own_files.usable:
+        return last
+
+    # Case 3: replicas were in sync with it until it ended. After a clean stop, its snapshot has all that they have.
+    in_sync = {name: view for name, view in shard.answering.items() if view.role == "replica" and view.synced}
+    if in_sync:
+        has_all = all(_contains(own_files.head, view.repl_id, view.offset) for view in in_sync.values())
+        return last if has_all else best_copy(in_sync, in_sync)
+
+    # Case 4: a frozen replica may have keys that its files lack.
+    for name in shard.unresponsive:
+        if not (shard.aof_enabled and shard.files_of(name).usable):
+            return name
+
+    # Case 5: only files are left.
+    return _with_newest_files(shard)
+
+
+def _with_newest_files(shard: ShardState) -> str:
+    candidates = {name: files for name, files in shard.files.items() if files.usable and name not in shard.ineligible}
+    newest = shard.last_primary
+    if shard.aof_enabled:
+        return max(candidates, key=lambda name: candidates[name].written_at, default=newest)
+    if saves_nothing(shard.settings):
+        # Users expect these servers to start empty, so an old snapshot is no reason for a failover.
+        return newest
+    for name, files in candidates.items():
+        if files.head and _is_later(files.head, shard.files_of(newest).head):
+            newest = name
+    return newest
+
+
+def _is_later(head: SnapshotHead, other: SnapshotHead | None) -> bool:
+    # Case 1: the other server has never saved, or its file was deleted. Had it been emptied, it would have saved that.
+    if other is None:
+        return head.has_data
+    # Case 2: both have the same history, so the offsets prove the order.
+    if head.history and head.history == other.history:
+        return head.offset > other.offset
+    # Case 3: a primary has started or changed in between. This is no proof, so the other snapshot is kept.
+    is_known = other != UNKNOWN_MOMENT
+    return is_known and head.has_data and head.offset > other.offset and head.saved_at > other.saved_at
+
+
+def _contains(head: SnapshotHead | None, repl_id: str, offset: int) -> bool:
+    """Return whether a snapshot provably has all writes up to a replication offset."""
+    return head is not None and head.history == repl_id != "" and head.offset >= offset
+
+
+def files_to_keep(shard: ShardState, primary: str, starting: Collection[str]) -> list[str]:
+    """Return the servers whose files a full sync will replace, although they may have writes that `primary` lacks."""
+    if saves_nothing(shard.settings):
+        return []
+    others = {name: files for name, files in shard.files.items() if name != primary and files.has_data}
+    heads = {name: files.head for name, files in others.items() if files.head and not shard.is_up_to_date(name)}
+
+    # Case 1: the primary has its keys in memory. It may have restarted empty, so that a snapshot is ahead of it.
+    if shard.is_up_to_date(primary):
+        offset = shard.answering[primary].offset
+        return [name for name, head in heads.items() if name in starting and head.offset > offset]
+
+    # Case 2: the primary stays stopped, or has its keys in memory and cannot be asked.
+    if primary in shard.unresponsive or not (primary in starting or primary in shard.answering):
+        return []
+
+    # Case 3: it loads its snapshot.
+    own_files = shard.files_of(primary)
+    if not shard.aof_enabled:
+        return [name for name, head in heads.items() if not _contains(own_files.head, head.history, head.offset)]
+
+    # Case 4: it loads its AOF. That has no offset, but a power cut can leave it empty.
+    if own_files.has_data:
+        return []
+    known_empty = {name for name, view in shard.answering.items() if not (view.keys or view.functions)}
+    return [name for name in others if name not in known_empty]
