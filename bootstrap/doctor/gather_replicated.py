@@ -19,9 +19,9 @@ from valkey_bootstrap.runtimes.dialling import LocalVantage
 
 
 async def ask_nodes(clients: Clients, known: ReplicatedEvidence) -> ReplicatedEvidence:
-    """Add what the nodes report. If something is wrong, they are asked again after a pause."""
+    """Add what the nodes report. If something is wrong, and there is no poll from `before`, they are asked twice."""
     evidence = await _poll(clients, known)
-    if not judge_replicated(evidence.views, evidence.refusals).healthy:
+    if not known.before and not judge_replicated(evidence.views, evidence.refusals).healthy:
         await anyio.sleep(SETTLE_SECONDS)
         evidence = await _poll(clients, replace(known, before=evidence.views))
     servers = evidence.answering_servers

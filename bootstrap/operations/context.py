@@ -16,13 +16,15 @@ from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, nullcontext
 from copy import copy
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Generic, Self, TypeVar, cast
 
 import anyio
 
+from valkey_bootstrap.concurrency import beside
 from valkey_bootstrap.errors import BootstrapError, NotConverged
 from valkey_bootstrap.events import Reporter
-from valkey_bootstrap.operations.observe.polling import Tell, poll_until
+from valkey_bootstrap.operations.observe.polling import Tell, poll_until, raise_if_refused
 from valkey_bootstrap.operations.security.protection import checked_secrets, load_secrets
 from valkey_bootstrap.operations.state.cluster_state import ClusterState, describe_state, read_state
 from valkey_bootstrap.operations.state.fault_kinds import KINDS
@@ -37,9 +39,10 @@ from valkey_bootstrap.operations.state.table import (
     refuse_in_mode,
 )
 from valkey_bootstrap.planning.plan import Plan
-from valkey_bootstrap.reconcile.clients import Clients, several_failed
+from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment, Managed, managed
 from valkey_bootstrap.reconcile.rules.views import Silent, Views
+from valkey_bootstrap.reconcile.stalls import StallDetector
 from valkey_bootstrap.runtimes.base import Secrets
 from valkey_bootstrap.runtimes.stored_state import InjectedFault, StoredState
 
@@ -207,12 +210,18 @@ class OperationContext(Generic[D]):
         """Poll some nodes until `find_missing` finds nothing, and return their views.
 
         Raises:
-            NodeFailed: one of them has ended, or refuses this tool.
-            NotConverged: the deadline has passed.
+            NodeFailed: one of them has ended, or refuses the password.
+            NotConverged: the deadline has passed, or waiting cannot help.
         """
-        last = await poll_until(
-            self.all_clients.only(names), find_missing, self.deadline.remaining, tell, between=self._check_responding
-        )
+        stalls = StallDetector()
+
+        async def check(views: Views) -> None:
+            stalls.observe(views)
+            await self._check_responding(views)
+
+        async with beside(partial(self._fail_on_permanent_cause, names, stalls)):
+            clients = self.all_clients.only(names)
+            last = await poll_until(clients, find_missing, self.deadline.remaining, tell, between=check)
         if not last.missing:
             return last.views
         # Without their primary, the replicas that were waited for would seem to have none.
@@ -223,6 +232,14 @@ class OperationContext(Generic[D]):
             hint=f"see what is wrong: {self.cluster.command('doctor')}",
         )
 
+    async def _fail_on_permanent_cause(self, names: Collection[str], stalls: StallDetector) -> None:
+        await stalls.wait_for_stall()
+        # Imported here, because most waits do not need the doctor.
+        from valkey_bootstrap.operations.observe.timeout_causes import wait_for_permanent_failure
+
+        what = f'"{self.cluster.name}" cannot become ready'
+        raise await wait_for_permanent_failure(self.cluster, self.all_clients, stalls, what, names)
+
     async def _check_responding(self, views: Views) -> None:
         silent = {name: view for name, view in views.items() if isinstance(view, Silent)}
         unreachable = {name for name, view in silent.items() if view.code in ("unreachable", "no-connection")}
@@ -230,11 +247,7 @@ class OperationContext(Generic[D]):
             from valkey_bootstrap.operations.observe.liveness import check_alive
 
             await check_alive(self.plan, unreachable, self.cluster.runtime, fresh=self.fresh)
-        refused = {name: view.reason for name, view in silent.items() if view.code == "login"}
-        if refused:
-            error = several_failed(refused, "login-failed")
-            error.hint = f"see what is wrong: {self.cluster.command('doctor')}"
-            raise error
+        raise_if_refused(self.cluster, silent)
 
     # The recorded state.
 

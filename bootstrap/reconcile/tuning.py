@@ -20,6 +20,7 @@ from valkey_bootstrap.errors import BootstrapError, Conflict, NodeFailed, Runtim
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.server_facts import moves_ranges
+from valkey_bootstrap.planning.settings import as_servers_read
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.clients import Clients, error_text, several_failed
 from valkey_bootstrap.reconcile.journal import Entry, Journal, Values, left_by, read_entries
@@ -119,6 +120,24 @@ def own_window(plan: Plan, opening: Opening = while_forming) -> Window:
     # Servers accept `No`, and report `no`.
     originals = {node.name: {key: node.setting(key, DEFAULTS[key]).lower() for key in keys} for node in plan.nodes}
     return Window(opening(pace), originals, pace)
+
+
+def sync_window(plan: Plan) -> Window | None:
+    """Return the window in which servers without cluster mode sync at once. None if their settings have no delay.
+
+    By default they have none. But users may pass a configuration file with the servers' own defaults.
+    """
+    configured = as_servers_read(dict(plan.servers[0].settings))
+    values = {key: configured.get(key, default) for key, default in DEFAULTS.items()}
+    temporary = {}
+    if configured.get("repl-diskless-sync") == "yes":
+        temporary["repl-diskless-sync-delay"] = "0"
+    if values["repl-diskless-load"] == "disabled":
+        temporary["repl-diskless-load"] = "swapdb"
+    if not (temporary and plan.replicas):
+        return None
+    originals = {node.name: {key: values[key] for key in temporary} for node in plan.servers}
+    return Window(temporary, originals, BRISK)
 
 
 async def foreign_window(

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 
 from valkey_bootstrap.doctor.evidence import Evidence, Finding
 from valkey_bootstrap.planning.configuration import ANNOUNCE_HOSTNAME
 from valkey_bootstrap.reconcile.rules.agreement import agree
+from valkey_bootstrap.reconcile.rules.replicated_agreement import judge_replicated
+from valkey_bootstrap.reconcile.rules.replicated_views import servers_of
 from valkey_bootstrap.reconcile.rules.views import Silent, Views, answering_nodes
 
 LASTING = frozenset({
@@ -14,7 +16,7 @@ LASTING = frozenset({
     "protected-mode", "tls-differs", "tls-one-side", "certificate-expired", "certificate-name", "certificate-authority",
     "announced-loopback", "announced-address-differs", "announced-port-differs", "announce-host-unresolvable",
     "announce-host-elsewhere", "not-bound", "bus-port-blocked", "bus-port-not-published", "data-port-blocked",
-    "data-port-not-published",
+    "data-port-not-published", "sentinel-login",
 })  # fmt: skip
 """The causes that stay until a setting, a user or a firewall is changed."""
 
@@ -34,6 +36,17 @@ def lasting(evidence: Evidence, findings: Iterable[Finding]) -> list[Finding]:
         return finding.cause in LASTING and finding.level == "error" and finding.node in apart
 
     return list(filter(lasts, findings))
+
+
+def lasting_replicated(evidence: Evidence, findings: Iterable[Finding], awaited: Collection[str]) -> list[Finding]:
+    """Do what `lasting` does, without cluster mode. Only causes count that hold up one of the `awaited` nodes."""
+    servers = servers_of(evidence.views)
+    apart = set()
+    for doubt in judge_replicated(evidence.views, {}).of("silent", "replication", "sentinel"):
+        if doubt.node in awaited:
+            other = servers[doubt.node].follows if doubt.kind == "replication" else doubt.about
+            apart |= {doubt.node, other}
+    return [each for each in findings if each.cause in LASTING and each.level == "error" and each.node in apart]
 
 
 def _nodes_apart(views: Views) -> set[str]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import fields, replace
+from dataclasses import replace
 
 from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.doctor.file_repair import file_repair_command
@@ -12,7 +12,7 @@ from valkey_bootstrap.doctor.replicated_evidence import ReplicatedEvidence
 from valkey_bootstrap.doctor.watch_copies import watch_copies
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.advice.lost_files import find_lost_files
-from valkey_bootstrap.operations.observe.runtime_facts import known_of, with_runtime_facts
+from valkey_bootstrap.operations.observe.runtime_facts import known_of_replicated, with_runtime_facts
 from valkey_bootstrap.operations.observe.status import with_stopped
 from valkey_bootstrap.operations.replicated.notes import recall
 from valkey_bootstrap.operations.servers.data_files import without_aof
@@ -29,7 +29,7 @@ async def gather_replicated(
     """Return the evidence. With `quick`, the nodes are only asked. Nothing is changed."""
     nodes = plural(len(deployment.nodes), "node")
     with reporter.phase("ask", f"Asking {nodes}", f"Asked {nodes}"):
-        evidence = await ask_nodes(clients, _known_of(deployment))
+        evidence = await ask_nodes(clients, known_of_replicated(deployment))
         evidence = replace(evidence, locked=await _find_locked(deployment, evidence.views))
     if quick:
         evidence = replace(evidence, views=await with_stopped(deployment, evidence.views))
@@ -41,16 +41,6 @@ async def gather_replicated(
         if isinstance(deployment, Managed) and not deployment.record.blank:
             evidence = await _with_files(deployment, evidence)
     return await watch_copies(clients, evidence, reporter)
-
-
-def _known_of(deployment: Deployment) -> ReplicatedEvidence:
-    common = known_of(deployment)
-    return ReplicatedEvidence(
-        **{each.name: getattr(common, each.name) for each in fields(common)},
-        sentinels=tuple(deployment.sentinels),
-        primary_name=deployment.discovery.primary_name,
-        logins=deployment.logins,
-    )
 
 
 async def _find_locked(deployment: Deployment, views: Views) -> dict[str, bool]:

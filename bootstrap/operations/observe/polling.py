@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from typing import NamedTuple
 
 import anyio
 
+from valkey_bootstrap.errors import NotConverged
+from valkey_bootstrap.planning.spec import DEFAULT_USER
 from valkey_bootstrap.planning.text import listing
-from valkey_bootstrap.reconcile.clients import Clients
+from valkey_bootstrap.reconcile.clients import Clients, several_failed
+from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.loop import poll_seconds
+from valkey_bootstrap.reconcile.rules.users import ALL_PERMISSIONS
 from valkey_bootstrap.reconcile.rules.views import Silent, Views, answering_members
 
 Tell = Callable[[str], None]
@@ -69,3 +73,21 @@ def still_loading(views: Views) -> str:
     """A `find_missing` that waits until no server loads its data files."""
     loading = [name for name, view in views.items() if isinstance(view, Silent) and view.loading]
     return f"{listing(loading, 3)} still loads its data" if loading else ""
+
+
+def raise_if_refused(deployment: Deployment, silent: Mapping[str, Silent]) -> None:
+    """Raise an error if nodes refuse the password or a command of the poll, since no wait cures that."""
+    refused = {name: view.reason for name, view in silent.items() if view.code == "login"}
+    if refused:
+        error = several_failed(refused, "login-failed")
+        error.hint = f"see what is wrong: {deployment.command('doctor')}"
+        raise error
+    for name, view in silent.items():
+        if view.code == "forbidden":
+            hint = f"give the user {deployment.credentials.user or DEFAULT_USER} `{' '.join(ALL_PERMISSIONS)}`"
+        elif view.reply.startswith("ERR unknown command"):
+            hint = "remove its `rename-command`"
+        else:
+            continue
+        message = f'"{deployment.name}" cannot become ready: {name} {view.reason}'
+        raise NotConverged(message, nodes={name: view.reason}, hint=hint)

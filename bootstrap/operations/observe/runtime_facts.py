@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import fields, replace
 
 from valkey_bootstrap.doctor.evidence import Evidence
+from valkey_bootstrap.doctor.replicated_evidence import ReplicatedEvidence
 from valkey_bootstrap.errors import RuntimeUnavailable
 from valkey_bootstrap.planning.placement import Place
 from valkey_bootstrap.reconcile.deployment import Deployment, Managed
@@ -59,3 +60,13 @@ async def with_engine_facts(known: Evidence) -> tuple[Evidence, Sequence[Vantage
     if not servers and not local:
         untried = (f"from inside the nodes' network: {why_not}",)
     return replace(known, servers=servers, untried=untried), [LocalVantage(among_servers=not servers), *inside]
+
+
+def known_of_replicated(deployment: Deployment) -> ReplicatedEvidence:
+    common = known_of(deployment)
+    return ReplicatedEvidence(
+        **{each.name: getattr(common, each.name) for each in fields(common)},
+        sentinels=tuple(deployment.sentinels),
+        primary_name=deployment.discovery.primary_name,
+        logins=deployment.logins,
+    )

@@ -89,9 +89,7 @@ class _Suspicion:
             # The polls of `wait_healthy` report a cluster that cannot be asked.
             with suppress(Unreachable, RuntimeUnavailable):
                 deployment = await find()
-                if not deployment.discovery.has_slots:
-                    continue
-                async with deployment.clients() as clients:
+                async with deployment.all_clients() as clients:
                     self.findings = await lasting_findings(deployment, clients, self.stalls)
                 for finding in self.findings:
                     self.warn(_cause(finding), finding.repair)

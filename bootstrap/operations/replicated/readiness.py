@@ -9,13 +9,14 @@ from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.forming.formation import check_writes
 from valkey_bootstrap.operations.observe.polling import Tell
-from valkey_bootstrap.operations.replicated.roles import STEADY
+from valkey_bootstrap.operations.replicated.roles import STEADY, unlinked_replicas
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.proof import check_modules, write_everywhere
 from valkey_bootstrap.reconcile.rules.replicated_agreement import present_primary
 from valkey_bootstrap.reconcile.rules.replicated_views import servers_of
 from valkey_bootstrap.reconcile.rules.topology import current_layout
 from valkey_bootstrap.reconcile.rules.views import Views, answering_members, answering_nodes
+from valkey_bootstrap.reconcile.tuning import restore, sync_window
 
 _CHANNEL = "valkey-bootstrap:ready"
 
@@ -51,13 +52,7 @@ async def await_offset(ctx: ManagedContext, primary: str, replicas: Collection[s
 
 async def await_links(ctx: ManagedContext, primary: str, names: Collection[str], tell: Tell) -> None:
     """Wait until the replicas among these servers are linked to the primary."""
-
-    def unlinked(views: Views) -> str:
-        servers = servers_of(views)
-        late = [name for name in views if name not in servers or servers[name].link != "up"]
-        return f"{listing(late, 3)} not in sync with {primary}" if late else ""
-
-    await ctx.wait_until(set(names) - {primary}, unlinked, tell)
+    await ctx.wait_until(set(names) - {primary}, partial(unlinked_replicas, primary), tell)
 
 
 async def await_joined(ctx: ManagedContext, names: Collection[str], tell: Tell) -> None:
@@ -74,6 +69,10 @@ async def prove_group(ctx: ManagedContext) -> Views:
         # A Sentinel that Docker has restarted has the default periods.
         await run_per_node(ctx.cluster.sentinels, lambda name: ctx.all_clients.run(name, STEADY))
         views = await await_ready(ctx, names, partial(phase.progress, 0))
+        window = sync_window(ctx.plan)
+        if window is not None:
+            # A killed command may have left the temporary settings.
+            await restore(window, ctx.clients, ctx.reporter)
         await check_writes(ctx, views)
         if ctx.fresh:
             layout = current_layout(answering_nodes(views))

@@ -2,23 +2,28 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from functools import partial
 
 from valkey_bootstrap.concurrency import run_per_node, to_the_end, together
 from valkey_bootstrap.operations.context import ManagedContext
-from valkey_bootstrap.operations.observe.polling import Tell
+from valkey_bootstrap.operations.observe.polling import Tell, poll_until
 from valkey_bootstrap.operations.replicated.nodes import launch_nodes, node_files
 from valkey_bootstrap.planning.addressing import LOOPBACK, Address
 from valkey_bootstrap.planning.configuration import CONFIG_FILE
 from valkey_bootstrap.planning.plan import PlannedNode
 from valkey_bootstrap.planning.sentinel_file import Lead, primary_address
+from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.nodes import ServerError
 from valkey_bootstrap.reconcile.rules.commands import Command
 from valkey_bootstrap.reconcile.rules.replicated_views import ServerView, sentinels_of, servers_of
 from valkey_bootstrap.reconcile.rules.views import Views
+from valkey_bootstrap.reconcile.tuning import fast_window, sync_window
 
 _NO_SERVER = Address(LOOPBACK, 0)
+
+_SYNC_START_SECONDS = 1.0
+"""How long the temporary settings for a full sync stay at most. They only matter until it has begun."""
 
 FOLLOW_NO_SERVER: Command = ("REPLICAOF", _NO_SERVER.host, str(_NO_SERVER.port))
 """Makes a server a replica that keeps its keys, and takes no writes."""
@@ -46,6 +51,27 @@ EAGER: Command = ("SENTINEL", "DEBUG", "ping-period", "20", "min-link-reconnect-
 async def give_roles(ctx: ManagedContext, lead: Lead, views: Views) -> None:
     """Make the noted server the primary, and all others of these views its replicas."""
     servers = servers_of(views)
+    window = sync_window(ctx.plan)
+    if window is None or lead.primary not in servers or not unlinked_replicas(lead.primary, servers):
+        await _send_roles(ctx, lead, servers, delayed=False)
+        return
+    clients = ctx.clients.only(servers)
+    async with fast_window(window, clients, ctx.reporter):
+        await _send_roles(ctx, lead, servers, delayed=True)
+        views, _ = await poll_until(clients, partial(unlinked_replicas, lead.primary), _SYNC_START_SECONDS)
+    # After a diskless sync, a primary sends writes only when the replica has acknowledged it.
+    await clients.acknowledge(views)
+
+
+def unlinked_replicas(primary: str, views: Views) -> str:
+    """A `find_missing` that waits until all other nodes of the views are linked to the primary."""
+    linked = {name for name, view in servers_of(views).items() if view.follows == primary and view.link == "up"}
+    late = [name for name in views if name != primary and name not in linked]
+    return f"{listing(late, 3)} not in sync with {primary}" if late else ""
+
+
+async def _send_roles(ctx: ManagedContext, lead: Lead, servers: Mapping[str, ServerView], *, delayed: bool) -> None:
+    """`delayed` says that connected replicas may be waiting out a `repl-diskless-sync-delay` that is over now."""
     primary = servers.get(lead.primary)
     promotes = primary is not None and primary.follows is not None
     if promotes:
@@ -66,7 +92,7 @@ async def give_roles(ctx: ManagedContext, lead: Lead, views: Views) -> None:
             deposed.append(name)
         elif server.follows != lead.primary:
             commands[name] = [follow]
-        elif primary is not None and _waits_to_connect(server, primary):
+        elif primary is not None and _waits_to_sync(server, primary, delayed=delayed):
             # By itself, it would try again after a second.
             commands[name] = [FOLLOW_NO_SERVER, follow]
     for name in deposed:
@@ -100,8 +126,10 @@ async def demote(ctx: ManagedContext, name: str, follow: Command) -> bool:
     return not isinstance(replies[name][-1], ServerError)
 
 
-def _waits_to_connect(replica: ServerView, primary: ServerView) -> bool:
-    return replica.link != "up" and not replica.copying and replica.port not in primary.attached
+def _waits_to_sync(replica: ServerView, primary: ServerView, *, delayed: bool) -> bool:
+    if replica.link == "up" or replica.copying:
+        return False
+    return delayed or replica.port not in primary.attached
 
 
 async def _store_role(ctx: ManagedContext, node: PlannedNode, lead: Lead) -> None:

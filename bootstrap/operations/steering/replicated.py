@@ -59,7 +59,7 @@ class ReplicatedSteering:
         return await await_ready(ctx, ctx.cluster.names, tell)
 
     def hurried(self, plan: Plan, clients: Clients, reporter: Reporter) -> AbstractAsyncContextManager[object]:
-        """These servers always have the settings with which replicas follow at once."""
+        """Do nothing: these servers have no gossip, and `give_roles` lets replicas follow at once."""
         del plan, clients, reporter
         return nullcontext()
 

@@ -1,0 +1,52 @@
+"""No mode waits for what cannot happen, or for the replication delays of a stock configuration."""
+
+import pytest
+
+from tests.support.asking import ask
+from tests.support.commands.rigs import every_mode
+
+PAIR = ("--nodes", 2, "--replicas", 1)
+
+
+@pytest.fixture
+def password(tmp_path):
+    (tmp_path / "password").write_text("secret")
+    return ("--password-file", tmp_path / "password")
+
+
+@pytest.mark.sampled("standalone")
+@every_mode
+def test_create_fails_early_if_its_user_may_not_run_info(processes, tmp_path, password):
+    (tmp_path / "acl").write_text("user app on >secret ~* &* +@all -info\n")
+    exit_code = 5 if processes.mode == "cluster" else 6
+    told = processes.fails(exit_code, *PAIR, *password, "--acl-file", tmp_path / "acl", "--user", "app")
+    assert "NOPERM" in told
+    assert "not ready after" not in told
+
+
+@pytest.mark.sampled("sentinel")
+@every_mode
+def test_start_fails_early_if_a_replica_cannot_authenticate(processes, password):
+    rig = processes
+    rig.ok(*PAIR, *password)
+    rig.ok("call", "--node", 1, "CONFIG", "SET", "masterauth", "wrong")
+    rig.ok("call", "--node", 0, "CLIENT", "KILL", "TYPE", "replica")
+    told = rig.error(6, "not-converged", "start")
+    assert f"cannot become ready: {rig.node(1)}: cannot log in" in told
+    assert "CONFIG SET masterauth" in told
+
+
+@pytest.mark.sampled("standalone")
+@every_mode
+def test_no_command_waits_for_the_configured_sync_delay(processes):
+    rig = processes
+    # This delay is far longer than the timeout of any command.
+    settings = {"repl-diskless-sync": "yes", "repl-diskless-sync-delay": "3600", "repl-diskless-load": "disabled"}
+    rig.ok(*PAIR, *(f"--set={key}={value}" for key, value in settings.items()))
+    rig.fill()
+    rig.ok("stop")
+    rig.ok("start")
+    rig.ok("restart")
+    assert rig.kept()
+    for port in rig.ports():
+        assert {key: ask(port, "CONFIG", "GET", key)[1] for key in settings} == settings
