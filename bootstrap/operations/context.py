@@ -17,7 +17,7 @@ from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontext
 from copy import copy
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Generic, Self, TypeVar, cast
+from typing import Generic, Self, TypeVar, Unpack, cast
 
 import anyio
 
@@ -39,6 +39,8 @@ from valkey_bootstrap.operations.state.table import (
     refuse_in_mode,
 )
 from valkey_bootstrap.planning.plan import Plan
+from valkey_bootstrap.planning.site import Site
+from valkey_bootstrap.planning.spec import SpecFields
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment, Managed, managed
 from valkey_bootstrap.reconcile.rules.views import Silent, Views
@@ -106,6 +108,7 @@ class OperationContext(Generic[D]):
         self.running = set(cluster.running_nodes)
         self.secrets: Secrets | None = None
         self._plan: Plan | None = None
+        self._site: Site | None = None
         self._shared = _Shared()
 
     @property
@@ -146,6 +149,7 @@ class OperationContext(Generic[D]):
         self.cluster = cluster
         self.running = set(cluster.running_nodes)
         self.secrets = None
+        self._site = None
         if self.all_clients.names and not clients_fit:
             await self._open_clients()
 
@@ -157,16 +161,25 @@ class OperationContext(Generic[D]):
         return self._plan
 
     async def load_plan(self: ManagedContext) -> Plan:
-        """Plan the recorded cluster, once. Except in a dry run, this also creates what its nodes lack."""
+        """Plan the recorded cluster, once."""
         if self._plan is None:
-            from valkey_bootstrap.operations.plans import plan_again, plan_with
-
-            if self.dry_run:
-                self._plan = await plan_with(self.cluster)
-            else:
-                self._plan = await plan_again(self.cluster, self.reporter)
-            self.deadline.begin_again()  # pulling an image does not count
+            self._plan = await self.plan_with()
         return self._plan
+
+    async def plan_with(self: ManagedContext, **changes: Unpack[SpecFields]) -> Plan:
+        """Plan the cluster with other values. Except in a dry run, this also creates what its nodes lack."""
+        from valkey_bootstrap.operations.plans import prepared, survey
+        from valkey_bootstrap.planning.build import build_plan
+
+        cluster = self.cluster
+        if self._site is None:
+            if not (cluster.record.running or self.dry_run):
+                # The image may have been removed, since no container uses it.
+                await cluster.runtime.fetch(cluster.record, self.reporter)
+            self._site = await survey(cluster.spec, cluster.runtime, cluster.record)
+            self.deadline.begin_again()  # pulling an image does not count
+        plan = build_plan(replace(cluster.spec, **changes), self._site, kept=cluster.record.kept)
+        return plan if self.dry_run else await prepared(plan, cluster.runtime)
 
     async def load_secrets(self: ManagedContext, starting: Collection[str] = ()) -> Secrets:
         """Load the secret files, once, with valid certificates for the `starting` nodes. A wrong password raises."""

@@ -9,7 +9,6 @@ from typing import Any, Unpack
 
 from valkey_bootstrap.concurrency import in_thread
 from valkey_bootstrap.errors import Conflict
-from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.plan import Plan, fill_symbols
 from valkey_bootstrap.planning.settings import set_command
@@ -41,14 +40,6 @@ async def plan_here(
     site = await survey(spec, runtime, record)
     site = replace(site, taken_ports={**(busy or {}), **site.taken_ports})
     return build_plan(spec, site, kept=record.kept if record else None)
-
-
-async def plan_again(cluster: Managed, reporter: Reporter) -> Plan:
-    """Return the plan of an existing cluster, and create what its nodes lack, such as folders or their image."""
-    if not cluster.record.running:
-        # The image may have been removed, since no container uses it.
-        await cluster.runtime.fetch(cluster.record, reporter)
-    return await prepared(await plan_with(cluster), cluster.runtime)
 
 
 async def plan_with(cluster: Managed, **changes: Unpack[SpecFields]) -> Plan:

@@ -77,6 +77,14 @@ class Clients:
         found._locks = self._locks
         return found
 
+    async def disconnect(self) -> None:
+        """Close the connections before their servers stop. The next command opens a new one.
+
+        Closing one later sends packets to a container that is gone. The failed ARP lookup then delays the first
+        connection after its next start by up to a second.
+        """
+        await together(client.aclose for client in self._clients.values())
+
     async def poll(self) -> Views:
         """Poll all nodes: ask each one for its state. A node that cannot be asked is `Silent` in the result."""
         return await self._poll(self.names)

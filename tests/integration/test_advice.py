@@ -193,7 +193,7 @@ def test_a_server_that_cannot_read_its_files_keeps_or_gets_its_keys(command, dam
     assert "`valkey-bootstrap start valkey`" in advice_in(report(command))
     started = command("start")
     assert started.returncode == 0, started.stderr
-    assert ("took over from valkey0" if replicas else "is made anew") in started.stderr
+    assert ("took over from valkey0" if replicas else "is rebuilt") in started.stderr
     assert readable(ports[0]) == KEYS
 
 

@@ -16,7 +16,7 @@ from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.context import ManagedContext, begin_operation
 from valkey_bootstrap.operations.lifecycle.unblock import end_write_pauses, recover_servers
-from valkey_bootstrap.operations.plans import plan_again, plan_with, prepared
+from valkey_bootstrap.operations.plans import plan_with, prepared
 from valkey_bootstrap.operations.servers.stopping import delete_nodes
 from valkey_bootstrap.operations.servers.taken_ports import find_taken_host_ports
 from valkey_bootstrap.operations.state.preview import Preview, Step
@@ -84,8 +84,8 @@ async def reset(
         if sources is not None and not sources.was_loaded:
             await ctx.record(replace(ctx.stored, loading=await sources.full_names()))
         await ctx.finish_other_work()
-        cluster, plan = await _restore_nodes(ctx.cluster, plan, reporter)
-        await ctx.switch_to(cluster)
+        plan = await _restore_nodes(ctx, plan)
+        cluster = ctx.cluster
         await _empty_and_repair(ctx.with_plan(plan))
         if sources is not None:
             await _load(cluster, plan, sources, reporter, timeout, allow_eviction=allow_eviction)
@@ -186,18 +186,19 @@ async def _load(
     sources.was_loaded = True
 
 
-async def _restore_nodes(cluster: Managed, plan: Plan | None, reporter: Reporter) -> tuple[Managed, Plan]:
+async def _restore_nodes(ctx: ManagedContext, plan: Plan | None) -> Plan:
     """Record the planned nodes again, and remove added ones. What `set` and `upgrade` have changed stays."""
     if plan is None:
-        return cluster, await plan_again(cluster, reporter)
+        return await ctx.load_plan()
+    cluster = ctx.cluster
     if not _is_configured_as_planned(cluster, plan):
         with_planned_nodes = replace(cluster, record=replace(cluster.record, nodes=plan.nodes))
         plan = await plan_with(with_planned_nodes, nodes=len(plan.servers), replicas=plan.spec.replicas)
         plan = await prepared(plan, cluster.runtime)
     if await _undo_changes(plan, cluster.record, cluster.runtime):
-        cluster = await cluster.refreshed()
-        plan = await plan_again(cluster, reporter)
-    return cluster, plan
+        await ctx.switch_to(await cluster.refreshed())
+        plan = await ctx.plan_with()
+    return plan
 
 
 async def _empty_and_repair(ctx: ManagedContext) -> None:

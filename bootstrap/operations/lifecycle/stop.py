@@ -26,4 +26,5 @@ async def stop(cluster: Deployment, refs: Sequence[str | int], reporter: Reporte
         await warn_of_losses(ctx, ctx.clients.only(running), restarts=False)
         if running and deployment.saves_nothing:
             reporter.warn("these servers save nothing: keys that no running replica has are lost")
+        await ctx.clients.disconnect()
         return await steering_of(deployment).stop(deployment, running, reporter)

@@ -19,7 +19,6 @@ from valkey_bootstrap.operations.maintain.put_back import OldSettings
 from valkey_bootstrap.operations.maintain.restart import RollingRestart, lone_primaries, refuse_unhealthy, restart_steps
 from valkey_bootstrap.operations.maintain.user_listing import User, list_users
 from valkey_bootstrap.operations.observe.status import require_answers
-from valkey_bootstrap.operations.plans import plan_with, prepared
 from valkey_bootstrap.operations.security.protection import write_configuration
 from valkey_bootstrap.operations.servers.saving import SNAPSHOT, switch_on_appending, write_anew
 from valkey_bootstrap.operations.servers.unsaved_settings import outdated_nodes, set_by_hand, warn_of_losses
@@ -189,7 +188,7 @@ async def configure(
         plan = replace(await ctx.load_plan(), underway=cluster.record.underway)
         before = ctx.with_plan(plan)
         settings = with_changes(cluster.spec.settings, request.given, unset)
-        after = await _with_settings(before, settings)
+        after = ctx.with_plan(replace(await ctx.plan_with(settings=settings), underway=plan.underway))
         _refuse_appendonly_while_stopped(cluster, settings)
         await weigh(ctx, _new_settings(cluster, request))
         _warn_of_risks(cluster, request, reporter)
@@ -293,14 +292,6 @@ def intent_to_set(given: Collection[str], unset: Collection[str] = ()) -> Intent
     if unset or not keys.issubset(MEMORY_SETTINGS):
         return Intent("set maxmemory and more")
     return Intent("set maxmemory=VALUE")
-
-
-async def _with_settings(before: ManagedContext, settings: Mapping[str, str]) -> ManagedContext:
-    """Return the context in which servers start with these settings."""
-    plan = replace(await plan_with(before.cluster, settings=settings), underway=before.plan.underway)
-    if not before.dry_run:
-        plan = await prepared(plan, before.cluster.runtime)
-    return before.with_plan(plan)
 
 
 def _refuse_appendonly_while_stopped(cluster: Managed, settings: Mapping[str, str]) -> None:

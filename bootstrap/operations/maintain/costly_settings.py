@@ -12,7 +12,6 @@ from valkey_bootstrap.errors import BootstrapError, Conflict, UsageError
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.observe.status import require_answers
-from valkey_bootstrap.operations.plans import plan_with, prepared
 from valkey_bootstrap.operations.servers.saving import APPEND_ONLY, SNAPSHOT, write_anew
 from valkey_bootstrap.operations.steering.temporary_start import temporarily_started
 from valkey_bootstrap.planning.configuration import relies_on_snapshots, saves_every_write
@@ -63,7 +62,7 @@ async def weigh(ctx: ManagedContext, new: NewSettings) -> None:
     needed = [] if ctx.dry_run else _needed_servers(cluster, census, at_stake)
     async with AsyncExitStack() as stack:
         if needed:
-            trial = ctx.with_plan(await _plan_without(at_stake, cluster, new))
+            trial = ctx.with_plan(await _plan_without(at_stake, ctx, new))
             servers = plural(len(needed), "stopped server")
             with ctx.reporter.phase("look", f"Asking {servers} for their keys", f"Asked {servers}"):
                 await stack.enter_async_context(temporarily_started(trial, needed, in_sync=removes_databases))
@@ -120,13 +119,14 @@ def _needed_servers(cluster: Managed, census: Census, at_stake: Collection[str])
     return [name for name in cluster.addresses if name not in record.running | record.empty]
 
 
-async def _plan_without(at_stake: set[str], cluster: Managed, new: NewSettings) -> Plan:
+async def _plan_without(at_stake: set[str], ctx: ManagedContext, new: NewSettings) -> Plan:
     """Return the plan with the new settings, except those that are `at_stake`."""
+    cluster = ctx.cluster
     # With the old values of the other settings, the servers may not start or not answer.
     harmless = {key: value for key, value in new.given.items() if key not in at_stake}
     settings = with_changes(cluster.spec.settings, harmless, set(new.unset) - at_stake)
     _refuse(find_costs([replace(_recorded_case(cluster), settings=settings)], harmless), new)
-    return await prepared(await plan_with(cluster, settings=settings, modules=tuple(new.modules)), cluster.runtime)
+    return await ctx.plan_with(settings=settings, modules=tuple(new.modules))
 
 
 def _refuse_or_warn(cases: list[Case], new: NewSettings, reporter: Reporter) -> None:

@@ -17,7 +17,6 @@ from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.context import ManagedContext, begin_operation
 from valkey_bootstrap.operations.maintain.configure import warn_if_served
 from valkey_bootstrap.operations.observe.status import require_answers
-from valkey_bootstrap.operations.plans import plan_with, prepared
 from valkey_bootstrap.operations.security.acl_file import file_with
 from valkey_bootstrap.operations.security.protection import (
     OLD_PASSWORD_FILE,
@@ -158,7 +157,7 @@ async def _set_first_password(ctx: ManagedContext, password: str | None, preview
             await ctx.record(replace(ctx.stored, first_password=True))
             await _run_everywhere(clients, [("CONFIG", "SET", "masterauth", new, "requirepass", new)])
             await _save_users(cluster, clients)
-            plan = await prepared(await plan_with(cluster, user=DEFAULT_USER), runtime)
+            plan = await ctx.plan_with(user=DEFAULT_USER)
             await runtime.amend(plan)
             cluster = await with_stored_login(await cluster.refreshed())
             await write_configuration(plan, cluster, clients)

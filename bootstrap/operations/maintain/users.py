@@ -18,7 +18,6 @@ from valkey_bootstrap.operations.lookup.find import find_node
 from valkey_bootstrap.operations.maintain.configure import warn_if_served
 from valkey_bootstrap.operations.maintain.lockout import needed_commands, refuse_lockout
 from valkey_bootstrap.operations.observe.status import require_answers
-from valkey_bootstrap.operations.plans import plan_with, prepared
 from valkey_bootstrap.operations.security.acl_file import bad_line, file_with, line_numbers, missing_users, named_users
 from valkey_bootstrap.operations.security.open_nodes import warn_if_open
 from valkey_bootstrap.operations.security.protection import (
@@ -128,7 +127,7 @@ async def _replace_users(ctx: ManagedContext, acl: str, user: str, preview: Prev
         if user != old_user:
             await give_users(running, {**wanted, old_user: before.present[old_user]})
             await store_users(cluster, plan, running, {**written, old_user: before.to_store[old_user]})
-            plan = await prepared(await plan_with(cluster, user=user), cluster.runtime)
+            plan = await ctx.plan_with(user=user)
             await cluster.runtime.amend(plan)
             cluster = await with_stored_login(await cluster.refreshed())
             await ctx.switch_to(cluster)

@@ -132,7 +132,7 @@ async def _prepare_return(ctx: ManagedContext, idle: Sequence[str]) -> _StartOrd
     nodes_files = await read_files(runtime, record.name, idle, NODES_FILE)
     restored = await restore_identities(runtime, record, nodes_files)
     for name in sorted(restored):
-        ctx.reporter.warn(f"the {NODES_FILE} of {name} was damaged or gone: it is made anew from another one")
+        ctx.reporter.warn(f"the {NODES_FILE} of {name} was damaged or gone: it is rebuilt from another one")
     record = replace(record, empty=record.empty.difference(restored))
     await check_program(ctx.plan, idle, record, runtime, ctx.clients, ctx.reporter)
 

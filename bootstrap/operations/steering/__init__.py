@@ -33,6 +33,7 @@ async def start_if_stopped(
 async def stop_if_running(ctx: ManagedContext, names: Sequence[str]) -> None:
     """Stop those of these nodes that run now."""
     present = await ctx.cluster.refreshed()
+    await ctx.all_clients.only(names).disconnect()
     await steering_of(present).stop(present, [name for name in names if name in present.record.running], ctx.reporter)
 
 

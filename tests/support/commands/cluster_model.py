@@ -21,7 +21,7 @@ from valkey_bootstrap.api import access_with
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.lifecycle.create import CreateOptions
 from valkey_bootstrap.operations.lifecycle.reset import reset
-from valkey_bootstrap.operations.plans import plan_again
+from valkey_bootstrap.operations.plans import plan_with, prepared
 from valkey_bootstrap.operations.serve import served
 from valkey_bootstrap.planning.site import parse_version
 from valkey_bootstrap.testing.simulation import slot_of
@@ -318,4 +318,5 @@ async def _deployment():
 
 
 async def _plan():
-    return await plan_again(await _deployment(), Reporter(NAME))
+    cluster = await _deployment()
+    return await prepared(await plan_with(cluster), cluster.runtime)
