@@ -107,7 +107,7 @@ def test_a_server_that_saves_nothing_warns_of_an_old_snapshot(processes):
 
 @pytest.mark.sampled("standalone")
 @every_mode
-def test_a_trial_of_settings_starts_the_server_with_the_newer_snapshot_too(processes):
+def test_a_trial_of_settings_after_a_crash_keeps_the_newer_snapshot(processes):
     rig = processes
     rig.ok(*SHARD)
     rig.ok("failover", rig.node(1))
@@ -121,3 +121,35 @@ def test_a_trial_of_settings_starts_the_server_with_the_newer_snapshot_too(proce
     assert not rig.running()
     rig.ok("start")
     assert rig.kept()
+
+
+@pytest.mark.sampled("cluster", "standalone")
+@every_mode
+def test_a_replica_that_ran_alone_does_not_look_newer(processes):
+    rig = processes
+    rig.ok(*SHARD, "--set", "repl-backlog-ttl=1")
+    primary = fill_and_stop_the_replica(rig)
+    # Without a backlog, the primary's snapshot has no offset.
+    until(lambda: ask(primary, "INFO", "replication")["repl_backlog_active"] == 0)
+    ask(primary, "SET", "last", "write")
+    rig.ok("stop")
+    snapshot = rig.folder / rig.node(1) / "dump.rdb"
+    saved_at = snapshot.stat().st_mtime_ns
+    rig.ok("set", "timeout=77")
+    rig.ok("start", "--node", 1)
+    rig.ok("stop")
+    assert snapshot.stat().st_mtime_ns == saved_at
+    rig.ok("start")
+    assert ask(primary, "GET", "last") == "write"
+
+
+@pytest.mark.sampled("standalone")
+@every_mode
+def test_a_trial_of_settings_after_a_failover_leaves_the_snapshots_comparable(processes):
+    rig = processes
+    rig.ok(*SHARD)
+    rig.fill()
+    rig.ok("failover", rig.node(1))
+    rig.ok("stop")
+    assert "warning" not in rig.stderr("set", "timeout=77") + rig.stderr("start")
+    assert rig.primaries() == [rig.node(1)]

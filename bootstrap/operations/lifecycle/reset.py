@@ -152,12 +152,12 @@ async def _recover_and_check(ctx: ManagedContext, check: _CommandCheck) -> None:
     if await check_on(ctx.running - ctx.state.lost_nodes):
         return
     await ctx.finish_other_work()
-    plan = await ctx.load_plan()
+    await ctx.load_plan()
     if cluster.running_servers:
         await recover_servers(ctx, await cluster.runtime.inspect(cluster.name), disposable=False)
         checked = await check_on(cluster.addresses)
     else:
-        name = trial_server(plan)
+        name = await trial_server(ctx)
         async with temporarily_started(ctx, [name]):
             checked = await check_on([name])
     if not checked:

@@ -521,7 +521,7 @@ async def _suggest_setting(name: str, clients: Clients, misspelt: str) -> str:
 async def _change_stopped(before: ManagedContext, after: ManagedContext) -> None:
     """Let one server start with the new settings, stop it again, and record them."""
     plan = after.plan
-    name = trial_server(plan)
+    name = await trial_server(after)
     with after.reporter.phase("trial", f"Trying {name}", f"Tried {name}"):
         try:
             async with temporarily_started(after, [name]):

@@ -72,9 +72,9 @@ async def set_users(
     ) as ctx:
         _check_new_user(ctx.cluster, user)
         await warn_if_served(ctx.cluster, reporter)
-        plan = await ctx.load_plan()
+        await ctx.load_plan()
         # Only a server can judge rules.
-        needed = [] if ctx.cluster.running_servers else [trial_server(plan)]
+        needed = [] if ctx.cluster.running_servers else [await trial_server(ctx)]
         if needed and ctx.dry_run:
             message = f'no server of "{own.name}" runs, and only a server can check the users'
             raise Conflict(message, code="not-running", hint=f"start them first: {own.command('start')}")

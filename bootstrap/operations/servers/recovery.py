@@ -49,7 +49,7 @@ async def keep_endangered_files(
         location = await _copy_files(ctx.cluster, name, shard.files[name])
         if shard.aof_enabled:
             ctx.reporter.warn(
-                f"the primary {primary} has an empty AOF, and empties {name}, whose AOF is kept as {location}"
+                f"the primary {primary} has an empty AOF, but {name} may have keys: its AOF is kept as {location}"
             )
         else:
             ctx.reporter.warn(

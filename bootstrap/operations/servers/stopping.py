@@ -11,7 +11,9 @@ import anyio
 from valkey_bootstrap.concurrency import beside, run_per_node
 from valkey_bootstrap.errors import BootstrapError, NodeFailed
 from valkey_bootstrap.events import HEARTBEAT_SECONDS, Reporter
+from valkey_bootstrap.operations.servers.data_files import inspect_data
 from valkey_bootstrap.operations.servers.saving import cannot_save, is_saving
+from valkey_bootstrap.planning.configuration import relies_on_snapshots
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Managed
@@ -51,10 +53,30 @@ async def stop_servers(cluster: Managed, running: Sequence[str], reporter: Repor
         reporter.mention("note.made", message=message, important=True)
 
     async with cluster.clients() as clients, beside(note_wait):
+        if relies_on_snapshots(cluster.spec.settings):
+            # A server that cannot be asked saves as usual.
+            await run_per_node(running, partial(_keep_unchanged_snapshot, cluster, clients))
+            await clients.disconnect()
         _, errors = await run_per_node(running, stop)
     if errors:
         raise _not_stopped(cluster.name, errors)
     return tuple(running)
+
+
+async def _keep_unchanged_snapshot(cluster: Managed, clients: Clients, name: str) -> None:
+    """Keep a replica that has only loaded its snapshot from saving it again. Its old data would then look new."""
+    [reply] = await clients.run(name, ("INFO", "replication", "persistence"))
+    info = parse_info(str(reply))
+    never_synced = info.get("master_link_down_since_seconds") == "-1"
+    if not never_synced or info.get("rdb_changes_since_last_save") != "0":
+        return
+    head = (await inspect_data(cluster.runtime, cluster.record, [name]))[name].head
+    if (
+        head is not None
+        and head.history == info.get("master_replid")
+        and str(head.offset) == info.get("master_repl_offset")
+    ):
+        await clients.run(name, ("CONFIG", "SET", _AT_SIGNAL, "nosave"))
 
 
 async def _watch_for_refusal(name: str, cluster: Managed, clients: Clients) -> None:

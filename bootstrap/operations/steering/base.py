@@ -67,6 +67,9 @@ class Steering(Protocol):
     def refuse_without_successor(self, cluster: Managed, victims: Victims) -> None:
         """Raise `Conflict` unless a replica can take over from each primary among the victims of a fault."""
 
+    async def stored_primaries(self, cluster: Managed) -> Collection[str]:
+        """Return the servers that are primaries according to their files."""
+
     async def note_roles(self, cluster: Managed) -> None:
         """Make sure that the present roles outlast a fault, whatever has changed them."""
 

@@ -12,6 +12,7 @@ from valkey_bootstrap.operations.context import ManagedContext, OperationContext
 from valkey_bootstrap.operations.forming.formation import form_and_prove
 from valkey_bootstrap.operations.observe.polling import Tell
 from valkey_bootstrap.operations.observe.status import Status, not_in_time
+from valkey_bootstrap.operations.servers.keeping_keys import read_claims
 from valkey_bootstrap.operations.servers.starting import start_nodes
 from valkey_bootstrap.operations.state.fault_kinds import FaultKind, Victims
 from valkey_bootstrap.planning.layout import Layout
@@ -84,6 +85,10 @@ class ClusterSteering:
 
         del cluster
         refuse_without_successor(victims.names, victims.all_views)
+
+    async def stored_primaries(self, cluster: Managed) -> Collection[str]:
+        claims = await read_claims(cluster.runtime, cluster.name, cluster.addresses)
+        return [name for name, claim in claims.items() if claim.epoch]
 
     async def note_roles(self, cluster: Managed) -> None:
         """Do nothing, since every node of a cluster keeps them in its `nodes.conf`."""

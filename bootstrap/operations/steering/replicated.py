@@ -14,7 +14,7 @@ from valkey_bootstrap.operations.observe.status import Status, make_status, with
 from valkey_bootstrap.operations.replicated.failover import fail_over, hand_over
 from valkey_bootstrap.operations.replicated.faults import await_loss, refuse_without_successor
 from valkey_bootstrap.operations.replicated.freezes import frozen_nodes
-from valkey_bootstrap.operations.replicated.notes import note_primary
+from valkey_bootstrap.operations.replicated.notes import note_primary, recall
 from valkey_bootstrap.operations.replicated.readiness import await_joined, await_ready, prove_group
 from valkey_bootstrap.operations.replicated.starting import renew_sentinels, start_group
 from valkey_bootstrap.operations.replicated.stopping import stop_group
@@ -82,6 +82,9 @@ class ReplicatedSteering:
 
     def refuse_without_successor(self, cluster: Managed, victims: Victims) -> None:
         refuse_without_successor(victims, len(cluster.sentinels))
+
+    async def stored_primaries(self, cluster: Managed) -> Collection[str]:
+        return [(await recall(cluster)).lead.primary]
 
     async def note_roles(self, cluster: Managed) -> None:
         watched = not cluster.record.running.isdisjoint(cluster.sentinels)

@@ -12,16 +12,21 @@ from valkey_bootstrap.operations.observe.polling import poll_until
 from valkey_bootstrap.operations.servers.long_waits import finish_anyway
 from valkey_bootstrap.operations.steering import start_if_stopped, steering_of, stop_if_running
 from valkey_bootstrap.planning.configuration import relies_on_snapshots
-from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.rules.views import Views, answering_nodes
 
 _SYNC_SECONDS = 4.0
 
 
-def trial_server(plan: Plan) -> str:
-    """Return the server to start if any one is enough."""
-    return (plan.replicas or plan.primaries)[0].name
+async def trial_server(ctx: ManagedContext) -> str:
+    """Return the server to start if any one is enough: a replica, if there is one."""
+    plan = await ctx.load_plan()
+    names = [node.name for node in (*plan.replicas, *plan.primaries)]
+    if not (plan.replicas and relies_on_snapshots(plan.spec.settings)):
+        return names[0]
+    # A planned replica may be a primary by now. It would save its snapshot with a new replication id.
+    primaries = await steering_of(ctx.cluster).stored_primaries(ctx.cluster)
+    return min(names, key=lambda name: name in primaries)
 
 
 @asynccontextmanager
