@@ -8,6 +8,7 @@ from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.context import begin_operation
 from valkey_bootstrap.operations.lookup.find import find_node
 from valkey_bootstrap.operations.servers.keeping_keys import save_again
+from valkey_bootstrap.operations.servers.stopping import prepare_stop
 from valkey_bootstrap.operations.servers.unsaved_settings import warn_of_losses
 from valkey_bootstrap.operations.state.table import Intent
 from valkey_bootstrap.operations.steering import steering_of
@@ -26,5 +27,5 @@ async def stop(cluster: Deployment, refs: Sequence[str | int], reporter: Reporte
         await warn_of_losses(ctx, ctx.clients.only(running), restarts=False)
         if running and deployment.saves_nothing:
             reporter.warn("these servers save nothing: keys that no running replica has are lost")
-        await ctx.clients.disconnect()
+        await prepare_stop(ctx, running)
         return await steering_of(deployment).stop(deployment, running, reporter)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 
@@ -11,6 +11,7 @@ import anyio
 from valkey_bootstrap.concurrency import beside, run_per_node
 from valkey_bootstrap.errors import BootstrapError, NodeFailed
 from valkey_bootstrap.events import HEARTBEAT_SECONDS, Reporter
+from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.servers.data_files import inspect_data
 from valkey_bootstrap.operations.servers.saving import cannot_save, is_saving
 from valkey_bootstrap.planning.configuration import relies_on_snapshots
@@ -53,14 +54,19 @@ async def stop_servers(cluster: Managed, running: Sequence[str], reporter: Repor
         reporter.mention("note.made", message=message, important=True)
 
     async with cluster.clients() as clients, beside(note_wait):
-        if relies_on_snapshots(cluster.spec.settings):
-            # A server that cannot be asked saves as usual.
-            await run_per_node(running, partial(_keep_unchanged_snapshot, cluster, clients))
-            await clients.disconnect()
         _, errors = await run_per_node(running, stop)
     if errors:
         raise _not_stopped(cluster.name, errors)
     return tuple(running)
+
+
+async def prepare_stop(ctx: ManagedContext, names: Collection[str]) -> None:
+    """Use the open connections to nodes that are about to stop for the last time, and close them."""
+    if relies_on_snapshots(ctx.cluster.spec.settings):
+        servers = ctx.clients.only(names)
+        # A server that cannot be asked saves as usual.
+        await run_per_node(servers.names, partial(_keep_unchanged_snapshot, ctx.cluster, servers))
+    await ctx.all_clients.only(names).disconnect()
 
 
 async def _keep_unchanged_snapshot(cluster: Managed, clients: Clients, name: str) -> None:

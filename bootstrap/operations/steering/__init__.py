@@ -32,9 +32,12 @@ async def start_if_stopped(
 
 async def stop_if_running(ctx: ManagedContext, names: Sequence[str]) -> None:
     """Stop those of these nodes that run now."""
+    from valkey_bootstrap.operations.servers.stopping import prepare_stop
+
     present = await ctx.cluster.refreshed()
-    await ctx.all_clients.only(names).disconnect()
-    await steering_of(present).stop(present, [name for name in names if name in present.record.running], ctx.reporter)
+    running = [name for name in names if name in present.record.running]
+    await prepare_stop(ctx, running)
+    await steering_of(present).stop(present, running, ctx.reporter)
 
 
 async def converge(
