@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from valkey_bootstrap import blocking
     from valkey_bootstrap.api import Changing, Cluster, attach, cluster, clusters, create, delete, form, plan
     from valkey_bootstrap.doctor.evidence import Finding
+    from valkey_bootstrap.doctor.steps import RepairStep
     from valkey_bootstrap.errors import (
         BootstrapError,
         Conflict,
@@ -39,7 +40,6 @@ if TYPE_CHECKING:
     from valkey_bootstrap.exports.client_access import ClientAccess as Contact  # noqa: F401
     from valkey_bootstrap.exports.clients import snippet
     from valkey_bootstrap.operations.advice.doctor import Diagnosis
-    from valkey_bootstrap.operations.advice.steps import RepairStep
     from valkey_bootstrap.operations.lookup.call import Answer
     from valkey_bootstrap.operations.maintain.configure import Settings
     from valkey_bootstrap.operations.maintain.faults import Fault
@@ -81,7 +81,7 @@ _NAMES = {
     "valkey_bootstrap.operations.transfer.save": "Saved",
     "valkey_bootstrap.operations.maintain.faults": "Fault",
     "valkey_bootstrap.operations.advice.doctor": "Diagnosis",
-    "valkey_bootstrap.operations.advice.steps": "RepairStep",
+    "valkey_bootstrap.doctor.steps": "RepairStep",
     "valkey_bootstrap.operations.security.protection": "Certificates Login",
     "valkey_bootstrap.operations.reshape.change": "ShapeChange",
     "valkey_bootstrap.operations.observe.status": "NodeStatus Status",

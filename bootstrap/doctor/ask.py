@@ -28,9 +28,10 @@ SETTINGS = (
 _QUESTIONS: tuple[Command, ...] = (("INFO",), ("CONFIG", "GET", *SETTINGS), ("CLUSTER", "LINKS"))
 
 
-async def read_node_details(clients: Clients, names: Iterable[str]) -> dict[str, NodeDetails]:
-    """Ask these nodes for their details. Nodes that do not answer are left out."""
-    results, _ = await run_per_node(names, lambda name: clients.run(name, *_QUESTIONS))
+async def read_node_details(clients: Clients, names: Iterable[str], *, links: bool = False) -> dict[str, NodeDetails]:
+    """Ask these nodes for their details, and with `links` for their bus links. Unresponsive nodes are left out."""
+    questions = _QUESTIONS if links else _QUESTIONS[:-1]
+    results, _ = await run_per_node(names, lambda name: clients.run(name, *questions))
     return {name: make_node_details(replies) for name, replies in results.items()}
 
 
@@ -89,13 +90,14 @@ def judge_login(user: str, password: str, known: Reply) -> WrongLogin | None:
 
 
 def make_node_details(replies: Sequence[Reply]) -> NodeDetails:
-    """Make the details of a node from its replies to `_QUESTIONS`."""
+    """Make the details of a node from its replies to `_QUESTIONS`. The last one may be missing."""
     refused = {
         " ".join(command[:2]): reply.text
-        for command, reply in zip(_QUESTIONS, replies, strict=True)
+        for command, reply in zip(_QUESTIONS, replies, strict=False)
         if isinstance(reply, ServerError)
     }
-    info, config, links = (None if isinstance(reply, ServerError) else reply for reply in replies)
+    info, config, *rest = (None if isinstance(reply, ServerError) else reply for reply in replies)
+    links = rest[0] if rest else None
     return NodeDetails(
         info=parse_info(str(info or "")),
         settings=_table(config),

@@ -1,59 +1,64 @@
-"""Finds out from the evidence what is wrong with a cluster, and which node causes it.
+"""Applies the rules to the evidence. Each mode has a list of rules, and both lists include `_shared_findings`.
 
-Each rule finds one kind of fault. If nodes report a fault that no rule explains, the finding repeats their report. So
-an unhealthy cluster is never called healthy.
+Each rule finds one kind of fault. Whatever makes `status` unhealthy leads to an error here, or follows from one.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
-from typing import NamedTuple
+from functools import partial
 
-from valkey_bootstrap.doctor.advice import with_advice
 from valkey_bootstrap.doctor.evidence import Evidence, Finding
-from valkey_bootstrap.doctor.needs import Complete, Direct, Need
-from valkey_bootstrap.doctor.rules import (
-    copies,
-    full_copies,
-    membership,
-    not_answering,
-    refusals,
-    replication_and_settings,
-    shape,
-    slot_owners,
-)
-from valkey_bootstrap.doctor.rules.reachability import connections, lacking_more, met_themselves, one_way
+from valkey_bootstrap.doctor.needs import Complete
+from valkey_bootstrap.doctor.planner import with_advice
+from valkey_bootstrap.doctor.replicated_evidence import ReplicatedEvidence
+from valkey_bootstrap.doctor.rules import full_copies, refusals, replication
+from valkey_bootstrap.doctor.rules.cluster import copies, membership, reachability, settings, shape, slot_owners
+from valkey_bootstrap.doctor.rules.cluster import processes as cluster_processes
+from valkey_bootstrap.doctor.rules.cluster.unexplained import unexplained
+from valkey_bootstrap.doctor.rules.not_running import not_running
+from valkey_bootstrap.doctor.rules.replicated import addresses, logins, roles, sentinels
+from valkey_bootstrap.doctor.rules.replicated import processes as replicated_processes
 from valkey_bootstrap.doctor.rules.users import differing_users
-from valkey_bootstrap.errors import see_log
-from valkey_bootstrap.reconcile.rules.agreement import Agreement, Doubt, DoubtKind
 from valkey_bootstrap.reconcile.rules.placeholder import never_met
-from valkey_bootstrap.reconcile.rules.verdict import judge
-from valkey_bootstrap.reconcile.rules.views import Silent, answering_nodes
 
 EVIDENCE_LINES = 3
 """How many lines of evidence a finding shows. The others are only counted."""
 
 
 def diagnose(evidence: Evidence) -> tuple[Finding, ...]:
-    """Find everything that is wrong with a cluster. The result is empty if nothing is wrong.
-
-    Errors come before warnings. What a repair settles is not reported.
-    """
-    advised = [with_advice(finding, evidence) for finding in merge(_find(evidence))]
+    """Find everything that is wrong, errors first. What the repair of another finding settles is not reported."""
+    found = _replicated_findings(evidence) if isinstance(evidence, ReplicatedEvidence) else _cluster_findings(evidence)
+    advised = [with_advice(finding, evidence) for finding in _merge(found)]
     return tuple(sorted(advised, key=lambda finding: (finding.level == "warning", finding.turn)))
 
 
-def _find(evidence: Evidence) -> list[Finding]:
-    agreement = judge(evidence.views, evidence.announced, evidence.refusals, evidence.before)
+def _shared_findings(evidence: Evidence, found: Sequence[Finding]) -> Iterator[Finding]:
+    """Apply the rules that need nothing from a mode. `found` are the findings so far."""
+    yield from replication.early_timeouts(evidence)
+    yield from replication.saving(evidence)
+    yield from replication.versions(evidence)
+    if not any(finding.setting == "ACL" for finding in found):
+        # Otherwise the difference is known to do harm, and has its own repair.
+        yield from differing_users(evidence)
+
+
+def _cluster_findings(evidence: Evidence) -> list[Finding]:
+    agreement = evidence.judge()
 
     # 1. What is wrong with single servers, and with the way to them. Three causes explain everything else.
-    found = [*not_answering.ended(evidence), *not_answering.silence(evidence), *membership.identities(evidence)]
+    found = [
+        *cluster_processes.deleted_directories(evidence),
+        *not_running(evidence, partial(cluster_processes.bring_back, evidence)),
+        *cluster_processes.silence(evidence),
+        *membership.identities(evidence),
+    ]
     not_formed = membership.not_formed(evidence)
     if not_formed:
         return [*found, not_formed]
-    found += [*connections(evidence, agreement), *met_themselves(evidence)]
-    found += replication_and_settings.encryption(evidence)
+    found += [*reachability.connections(evidence, agreement), *reachability.met_themselves(evidence)]
+    found += settings.encryption(evidence)
     if evidence.cluster and evidence.finishing and never_met(evidence.views):
         # All other faults of these servers follow from that.
         words = "the creation of this cluster was interrupted"
@@ -66,7 +71,7 @@ def _find(evidence: Evidence) -> list[Finding]:
     # 2. What is wrong with the cluster that these servers form.
     found += membership.handshakes(evidence, {finding.node for finding in found})
     found += slot_owners.without_identity(evidence)
-    apart = {finding.node for finding in found if finding.level == "error"}
+    apart = _blamed(found)
     explained = {finding.node for finding in found if finding.cause not in ("silent", "no-answer")}
     failing = list(full_copies.failing_copies(evidence))
     stuck = {finding.node for finding in failing}
@@ -79,26 +84,54 @@ def _find(evidence: Evidence) -> list[Finding]:
         *membership.strangers(evidence),
         *slot_owners.slots(evidence, agreement, explained),
         *membership.epochs(evidence),
-        *replication_and_settings.replication(evidence, agreement, stuck),
-        *replication_and_settings.early_timeouts(evidence),
-        *replication_and_settings.saving(evidence),
-        *replication_and_settings.host_names(evidence),
-        *replication_and_settings.settings(evidence),
-        *replication_and_settings.no_failover(evidence),
-        *replication_and_settings.versions(evidence),
+        *copies.unlinked_replicas(evidence, agreement, stuck),
+        *settings.host_names(evidence),
+        *settings.settings(evidence),
+        *settings.no_failover(evidence),
         *shape.topology(evidence, agreement),
         *shape.redundancy(evidence, agreement, stuck),
+        *membership.unknown(evidence, agreement, apart),
     ]
-    found += membership.unknown(evidence, agreement, apart)
-    if not any(finding.setting == "ACL" for finding in found):
-        # Otherwise the difference is known to do harm, and has its own repair.
-        found += differing_users(evidence)
+    found = [*found, *_shared_findings(evidence, found)]
 
     # 3. What the nodes report, and no rule has explained.
-    return [*found, *_unexplained(evidence, agreement, found)]
+    return [*found, *unexplained(evidence, agreement, found)]
 
 
-def merge(found: Iterable[Finding]) -> Iterator[Finding]:
+def _replicated_findings(evidence: ReplicatedEvidence) -> list[Finding]:
+    # 1. What is wrong with single nodes, and with the way to them.
+    found = [*addresses.unusable_addresses(evidence), *addresses.vanished_names(evidence)]
+    found += [
+        *not_running(evidence, partial(replicated_processes.bring_back, evidence)),
+        *replicated_processes.silence(evidence, explained={finding.node for finding in found}),
+        *replicated_processes.deleted_files(evidence),
+        *logins.refused_logins(evidence),
+    ]
+    if any(finding.cause == "leads-elsewhere" for finding in found):
+        # What the servers at these addresses report says nothing about the deployment.
+        return found
+
+    # 2. What is wrong with the roles of the servers, with their copies, and with writes.
+    found += [*roles.wrong_roles(evidence), *full_copies.failing_copies(evidence)]
+    found += roles.unlinked_replicas(evidence, _blamed(found))
+    found += roles.later_logins(evidence, _blamed(found))
+    found += roles.refused_writes(evidence)
+
+    # 3. What keeps the Sentinels from a failover. What they report about a node with a fault follows from that fault.
+    found += [*addresses.other_announcements(evidence), *logins.refused_sentinels(evidence)]
+    found += sentinels.faulty_sentinels(evidence, _blamed(found))
+    found += sentinels.strangers(evidence)
+    # A Sentinel finds the replicas and its peers through the primary. Until then, their numbers say nothing.
+    if not any(finding.cause in sentinels.UNINFORMED for finding in found):
+        found += [*sentinels.too_few(evidence), *sentinels.without_successor(evidence)]
+    return [*found, *_shared_findings(evidence, found)]
+
+
+def _blamed(found: Iterable[Finding]) -> set[str]:
+    return {finding.node for finding in found if finding.level == "error"}
+
+
+def _merge(found: Iterable[Finding]) -> Iterator[Finding]:
     """Merge findings with the same node, cause and text into one finding, which has the evidence of all of them."""
     alike: dict[tuple[str, str, str], list[Finding]] = {}
     for finding in found:
@@ -109,90 +142,3 @@ def merge(found: Iterable[Finding]) -> Iterator[Finding]:
         if more > 1:
             lines = (*lines[:EVIDENCE_LINES], f"and {more} more like that")
         yield replace(findings[0], evidence=lines)
-
-
-class _Wording(NamedTuple):
-    """How a doubt is reported if no rule explains it."""
-
-    cause: str
-    text: str  # if another node reports it
-    need: Need
-
-
-# Rules explain the other kinds of doubts.
-_UNEXPLAINED: Mapping[DoubtKind, _Wording] = {
-    "belief": _Wording(
-        cause="views-differ",
-        text="other nodes show it in a wrong role",
-        need=Complete("make them agree; if that does not help, look for `Ignore stale message` in the logs"),
-    ),
-    "link": _Wording(
-        cause="no-link",
-        text="it and other nodes do not reach each other",
-        need=Direct("check whether it is overloaded, and whether the bus ports of all nodes can be reached"),
-    ),
-    "address": _Wording(
-        cause="announced-other",
-        text="is announced at another address than planned",
-        need=Direct("correct the address that it announces"),
-    ),
-    "state": _Wording(cause="not-ok", text="", need=Complete("take the steps that are missing")),
-}
-
-
-_SLOT_CAUSES = ("slots-uncovered", "slots-twice", "slots-down", "open-slots", "identity-lost")
-
-
-def _unexplained(evidence: Evidence, agreement: Agreement, found: Collection[Finding]) -> list[Finding]:
-    """Make findings of silent nodes, missing links and other doubts that no finding explains."""
-    nodes = answering_nodes(evidence.views)
-    errors = [finding for finding in found if finding.level == "error"]
-    # A node that does not know a primary cannot show the roles of its replicas correctly.
-    unknown = {nodes[finding.node].id for finding in errors if finding.cause == "unknown"}
-    blamed = {each.node for each in errors} | {name for name, view in nodes.items() if view.myself.primary in unknown}
-    blamed_addresses = {where.meet for name, where in evidence.nodes.items() if name in blamed}
-    down = {name: view for name, view in evidence.views.items() if isinstance(view, Silent)}
-    apart = list(_disconnected(evidence, agreement, blamed, "link" if down else "flag"))
-    # `not_answering.silence` explains every refused login.
-    silent = [name for name, view in down.items() if name not in blamed and view.code != "login"]
-    blamed |= {finding.node for finding in apart}
-    wrong_slots = any(finding.cause in _SLOT_CAUSES for finding in errors)
-
-    def is_explained(doubt: Doubt) -> bool:
-        if blamed & {doubt.node, doubt.about}:
-            return True
-        if doubt.kind == "state":
-            return bool(errors or apart)
-        if doubt.kind == "belief":
-            # It may be about a slot that went to a node that does not answer, or about one that is reported.
-            return bool(down or (wrong_slots and nodes[doubt.about].myself.slots))
-        return doubt.peer is not None and doubt.peer.handshake and doubt.peer.address in blamed_addresses
-
-    return [
-        *(Finding(name, "silent", down[name].reason, see_log(name)) for name in silent),
-        *apart,
-        *(_repeat_doubt(evidence, doubt) for doubt in agreement.of(*_UNEXPLAINED) if not is_explained(doubt)),
-    ]
-
-
-def _repeat_doubt(evidence: Evidence, doubt: Doubt) -> Finding:
-    wording = _UNEXPLAINED[doubt.kind]
-    if not doubt.about:
-        return Finding(doubt.node, wording.cause, doubt.text, needs=(wording.need,))
-    seen = (f"{doubt.node} {doubt.text}",)
-    finding = Finding(doubt.about, wording.cause, wording.text, evidence=seen, needs=(wording.need,))
-    if doubt.kind == "address":
-        return evidence.restart_if_managed(finding, "restores the address that it announces")
-    return finding
-
-
-def _disconnected(evidence: Evidence, agreement: Agreement, blamed: set[str], *kinds: DoubtKind) -> Iterator[Finding]:
-    """Find nodes that are not connected to others, for which no other finding names a cause.
-
-    Of two nodes that do not reach each other, the one that lacks more connections is reported.
-    """
-    doubts = [doubt for doubt in agreement.of("link", *kinds) if not {doubt.node, doubt.about} & blamed]
-    wording = _UNEXPLAINED["link"]
-    for doubt, node in lacking_more(doubts):
-        lines = (f"{doubt.node} {doubt.text}", *one_way(evidence, node))
-        yield Finding(node, wording.cause, wording.text, evidence=lines, needs=(wording.need,))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, Literal, NamedTuple, TypeVar
+from typing import Any, ClassVar, Literal, NamedTuple, TypeVar
 
 from valkey_bootstrap.doctor.needs import Complete, Direct, Need, Restart, Turn
 from valkey_bootstrap.guard import guarded
@@ -14,9 +14,11 @@ from valkey_bootstrap.planning.addressing import Address, NodeAddresses
 from valkey_bootstrap.planning.placement import Place
 from valkey_bootstrap.planning.spec import DEFAULT_USER
 from valkey_bootstrap.reconcile.nodes import Credentials
+from valkey_bootstrap.reconcile.rules.agreement import Agreement, agree
 from valkey_bootstrap.reconcile.rules.topology import is_at
 from valkey_bootstrap.reconcile.rules.users import Users
-from valkey_bootstrap.reconcile.rules.views import Peer, Views, answering_nodes
+from valkey_bootstrap.reconcile.rules.verdict import judge
+from valkey_bootstrap.reconcile.rules.views import Peer, Views, answering_members, answering_nodes
 from valkey_bootstrap.runtimes.servers import OUTCOME_WORDS, Contact, Outcome, Server
 
 Port = Literal["data", "bus"]
@@ -85,7 +87,12 @@ class CopyWatch(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Evidence:
-    """Everything that is known about a cluster. The keys of all mappings are node names."""
+    """Everything that is known about a cluster. The keys of all mappings are node names.
+
+    `ReplicatedEvidence` extends it for the modes ``standalone`` and ``sentinel``.
+    """
+
+    cluster_mode: ClassVar[bool] = True
 
     views: Views = field(default_factory=dict)
     dials: tuple[Dial, ...] = ()
@@ -112,11 +119,59 @@ class Evidence:
     stray_keys: Mapping[str, Mapping[int, int]] = field(default_factory=dict)  # primary -> another's slot -> number
     logs: Mapping[str, str] = field(default_factory=dict, repr=False)  # of external servers that are no `servers`
     lost_files: Mapping[str, LostFiles] = field(default_factory=dict)  # as far as that is seen before a start
+    file_repairs: Mapping[str, str] = field(default_factory=dict)  # server -> its `file_repair_command`
     recorded: Mapping[str, str] = field(default_factory=dict, repr=False)  # the settings in the cluster's record
 
     @property
     def user(self) -> str:
         return self.credentials.user or DEFAULT_USER
+
+    @property
+    def has_commands(self) -> bool:
+        """Whether the other commands of this tool work on these nodes. They refuse external Sentinels."""
+        return self.cluster_mode or bool(self.cluster)
+
+    @property
+    def notes(self) -> tuple[str, ...]:
+        """What clients have to know, although it is no fault."""
+        return ()
+
+    def judge(self) -> Agreement:
+        """Judge the health as `status` does: what ends by itself is no fault."""
+        return judge(self.views, self.announced, self.refusals, self.before)
+
+    def agree(self) -> Agreement:
+        """Judge strictly, as a command does that waits for the nodes."""
+        return agree(self.views)
+
+    def kind_of(self, node: str) -> str:
+        """Return the word for a node in a finding."""
+        del node
+        return "server"
+
+    @property
+    def unlinked(self) -> dict[str, str]:
+        """The replicas whose replication link is down, each with its primary. Both of them answer."""
+        nodes = answering_nodes(self.views)
+        names = {view.id: name for name, view in nodes.items()}
+        followed = {doubt.node: nodes[doubt.node].primary for doubt in self.agree().of("replication")}
+        return {name: names[primary] for name, primary in followed.items() if primary in names}
+
+    @property
+    def logins_to_check(self) -> dict[str, str]:
+        """The servers whose `masterauth` matters, each with a server that has to accept it."""
+        return self.unlinked
+
+    @property
+    def not_running(self) -> set[str]:
+        """The nodes that the runtime does not show as running in their network."""
+        return {name for name, server in self.servers.items() if server.state != "running"} | self.off_network
+
+    @property
+    def without_directory(self) -> list[str]:
+        """The local processes that answer, although their directory was deleted."""
+        missing = [name for name, server in self.servers.items() if server.state == "missing" and not server.container]
+        return [name for name in missing if name in answering_members(self.views)]
 
     def start_again(self, node: str) -> Need:
         """Return the need to start a stopped server. Of external servers, only containers have a known command."""

@@ -1,24 +1,23 @@
-"""Gathers the evidence about a cluster: what every node reports, and whether its addresses answer from every place."""
+"""Gathers the evidence in every mode: what each node reports, and whether its addresses answer from every place."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 
 import anyio
 
 from valkey_bootstrap.doctor.ask import read_barred, read_node_details, read_wrong_logins
-from valkey_bootstrap.doctor.dial import choose_dials, dial_all, targets
-from valkey_bootstrap.doctor.evidence import Evidence, NodeDetails
-from valkey_bootstrap.doctor.rules.copies import differences
+from valkey_bootstrap.doctor.dial import DialTarget, choose_dials, dial_all, targets
+from valkey_bootstrap.doctor.evidence import AnyEvidence, Evidence, NodeDetails
+from valkey_bootstrap.doctor.replicated_evidence import ReplicatedEvidence, watched_by
+from valkey_bootstrap.doctor.rules.cluster.copies import differences
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.clients import Clients
-from valkey_bootstrap.reconcile.probe import read_holders, refused_writes
-from valkey_bootstrap.reconcile.rules.agreement import Agreement, DoubtKind, agree
-from valkey_bootstrap.reconcile.rules.verdict import judge
-from valkey_bootstrap.reconcile.rules.views import Views, answering_nodes
-from valkey_bootstrap.reconcile.rules.writes import only_reads
+from valkey_bootstrap.reconcile.probe import check_health, read_holders
+from valkey_bootstrap.reconcile.rules.agreement import Agreement, DoubtKind
+from valkey_bootstrap.reconcile.rules.views import answering_nodes
 from valkey_bootstrap.runtimes.base import Vantage
 
 SETTLE_SECONDS = 1.5
@@ -32,50 +31,59 @@ had lost the majority reports ok up to 5 seconds later (`CLUSTER_MAX_REJOIN_DELA
 """
 
 
-def _refused(details: Mapping[str, NodeDetails]) -> Iterator[str]:
-    """Describe the commands that nodes refused. Managed services rename some commands."""
-    refusals: dict[tuple[str, str], list[str]] = {}
-    for name, each in details.items():
-        for command, reply in each.refused.items():
-            refusals.setdefault((command, reply), []).append(name)
-    for (command, reply), names in refusals.items():
-        yield f"`{command}`, which {listing(names, 3)} refused: {reply}"
+async def gather(clients: Clients, known: AnyEvidence, vantages: Sequence[Vantage], reporter: Reporter) -> AnyEvidence:
+    """Ask every node, and dial its addresses from every place. Nothing is changed.
 
-
-async def gather_reports(clients: Clients, known: Evidence) -> Evidence:
-    """Gather only what the nodes report. The nodes of an unhealthy cluster are asked again after a pause."""
-    found = await _ask_nodes(clients, known)
-    if not (found.refusals or differences(found.views)):
-        return found
-    # The details show why, and which other nodes have the same settings.
-    return replace(found, details=await read_node_details(clients, answering_nodes(found.views)))
-
-
-async def _ask_nodes(clients: Clients, known: Evidence) -> Evidence:
-    """Add what the nodes report about each other, and which of them refuse writes.
-
-    They are asked once if it is known what they reported before.
+    This takes about a second, and longer if something does not answer.
     """
+    evidence = await gather_reports(clients, known, reporter, quick=False)
+    running = {name for name, server in evidence.servers.items() if server.state in ("running", "paused")}
+    places = [each for each in vantages if not each.node or each.node in running]
+    with reporter.phase("dial", "Testing connections", "Tested connections") as phase:
+        dials = await dial_all(_dials_to_make(evidence, places), evidence.credentials.tls_context())
+        if dials:
+            phase.done_title = f"Tested {plural(len(dials), 'connection')}"
+    stopped = (f"from inside {each.node}: its server does not run" for each in vantages if each not in places)
+    return replace(evidence, dials=dials, untried=(*evidence.untried, *stopped))
+
+
+async def gather_reports(clients: Clients, known: AnyEvidence, reporter: Reporter, *, quick: bool) -> AnyEvidence:
+    """Gather what the nodes report. With `quick`, the many nodes of a cluster give details only about a fault."""
+    nodes = plural(len(known.nodes), "node")
+    with reporter.phase("ask", f"Asking {nodes}", f"Asked {nodes}"):
+        evidence = await _poll_until_settled(clients, known)
+        unlinked = evidence.unlinked
+        if evidence.cluster_mode:
+            evidence = replace(evidence, holders=await read_holders(clients, evidence.views))
+            if quick and not (evidence.refusals or unlinked or differences(evidence.views)):
+                return evidence
+        details = await read_node_details(clients, answering_nodes(evidence.views), links=evidence.cluster_mode)
+        return replace(
+            evidence,
+            details=details,
+            barred=await read_barred(clients, unlinked, details),
+            wrong_logins=await read_wrong_logins(clients, evidence.logins_to_check),
+            untried=(*evidence.untried, *_refused(details)),
+        )
+
+
+async def _poll_until_settled(clients: Clients, known: AnyEvidence) -> AnyEvidence:
+    """Add a health check. Unhealthy nodes are asked again after a pause, unless there is a poll from `before`."""
     began = anyio.current_time()
     before = known.before
     while True:
-        views = await clients.poll()
-        refusals = await refused_writes(clients, views)
-        read_only = only_reads(refusals, views, known.watcher)
-        if read_only:
-            refusals = {}
-        agreement = judge(views, known.announced, refusals, before)
-        seconds = _seconds_to_keep_asking(agreement)
-        is_fine = agreement.healthy and not differences(views)
+        health = await check_health(clients, known.watcher)
+        evidence = replace(known, views=health.views, before=before, refusals=health.refusals)
+        agreement = evidence.judge()
+        is_fine = agreement.healthy and not (evidence.cluster_mode and differences(health.views))
+        seconds = _seconds_to_keep_asking(agreement) if evidence.cluster_mode else 0
         if is_fine or known.before or (before and anyio.current_time() - began > seconds):
             break
-        before = views
+        before = health.views
         await anyio.sleep(SETTLE_SECONDS)
-    holders = await read_holders(clients, views)
-    untried = known.untried
-    if read_only:
-        untried = (f"to write: {known.watcher} may not write on any primary", *untried)
-    return replace(known, views=views, before=before, refusals=refusals, holders=holders, untried=untried)
+    if health.read_only:
+        return replace(evidence, untried=(f"to write: {known.watcher} may not write on any primary", *known.untried))
+    return evidence
 
 
 def _seconds_to_keep_asking(agreement: Agreement) -> float:
@@ -89,35 +97,30 @@ def _seconds_to_keep_asking(agreement: Agreement) -> float:
     return min(gossip_waits, default=SETTLE_SECONDS)
 
 
-def _without_link(views: Views, agreement: Agreement) -> dict[str, str]:
-    """Return the replicas whose replication link is down, each with its primary. Both of them answer."""
-    nodes = answering_nodes(views)
-    names = {view.id: name for name, view in nodes.items()}
-    unlinked = {doubt.node: nodes[doubt.node].myself.primary for doubt in agreement.of("replication")}
-    return {name: names[primary] for name, primary in unlinked.items() if primary in names}
+def _dials_to_make(evidence: Evidence, places: Sequence[Vantage]) -> Iterable[tuple[Vantage, DialTarget]]:
+    if isinstance(evidence, ReplicatedEvidence):
+        return [(place, target) for place in places for target in _handed_out(evidence)]
+    unlinked = [(doubt.node, doubt.about) for doubt in evidence.agree().of("link", "unknown", "flag")]
+    return choose_dials(targets(evidence.nodes, evidence.views), places, unlinked)
 
 
-async def gather(clients: Clients, known: Evidence, vantages: Sequence[Vantage], reporter: Reporter) -> Evidence:
-    """Ask every node, and dial its addresses from every place. Nothing is changed.
+def _handed_out(evidence: ReplicatedEvidence) -> list[DialTarget]:
+    """Return the addresses that Sentinels hand out to clients."""
+    return [
+        DialTarget(name, "data", watched.address, for_nodes=False)
+        for sentinel in evidence.answering_sentinels.values()
+        for name, watched in watched_by(sentinel).items()
+        # Addresses for clients on other machines need not work here.
+        if name in evidence.nodes and not (evidence.cluster and evidence.nodes[name].outward)
+    ]
 
-    This takes about a second, and longer if something does not answer.
-    """
-    total = len(known.nodes)
-    with reporter.phase("ask", f"Asking {plural(total, 'node')}", f"Asked {plural(total, 'node')}"):
-        found = await _ask_nodes(clients, known)
-        views = found.views
-        agreement = agree(views)
-        details = await read_node_details(clients, answering_nodes(views))
-        replicas = _without_link(views, agreement)
-        barred = await read_barred(clients, replicas, details)
-        wrong_logins = await read_wrong_logins(clients, replicas)
-    unlinked = [(doubt.node, doubt.about) for doubt in agreement.of("link", "unknown", "flag")]
-    running = {name for name, server in found.servers.items() if server.state in ("running", "paused")}
-    places = [each for each in vantages if not each.node or each.node in running]
-    with reporter.phase("dial", "Testing connections", "Tested connections") as phase:
-        encryption = found.credentials.tls_context()
-        dials = await dial_all(choose_dials(targets(found.nodes, views), places, unlinked), encryption)
-        phase.done_title = f"Tested {plural(len(dials), 'connection')}"
-    stopped = (f"from inside {each.node}: its server does not run" for each in vantages if each not in places)
-    untried = (*found.untried, *stopped, *_refused(details))
-    return replace(found, dials=dials, details=details, barred=barred, wrong_logins=wrong_logins, untried=untried)
+
+def _refused(details: Mapping[str, NodeDetails]) -> Iterator[str]:
+    """Describe the commands that nodes refused. Managed services rename some commands."""
+    refusals: dict[tuple[str, str], list[str]] = {}
+    for name, each in details.items():
+        for command, reply in each.refused.items():
+            reason, _, _ = reply.partition(", with args beginning with")
+            refusals.setdefault((command, reason), []).append(name)
+    for (command, reply), names in refusals.items():
+        yield f"`{command}`, which {listing(names, 3)} refused: {reply}"

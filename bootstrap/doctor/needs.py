@@ -1,4 +1,4 @@
-"""What findings need from the commands of this tool. `operations/advice/` makes one plan of all needs of a run.
+"""What findings need from the commands of this tool. `planner.py` makes one plan of all needs of a run.
 
 The `words` of a need say what its command does for the node of the finding: "restart it, which restores its password".
 """

@@ -5,12 +5,14 @@ from __future__ import annotations
 import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from typing import ClassVar
 
 from valkey_bootstrap.doctor.evidence import Evidence
 from valkey_bootstrap.doctor.needs import Complete, Direct, Need, Restart, Wait
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.reconcile.nodes import Credentials
-from valkey_bootstrap.reconcile.rules.replicated_agreement import present_primary
+from valkey_bootstrap.reconcile.rules.agreement import Agreement
+from valkey_bootstrap.reconcile.rules.replicated_agreement import agree_replicated, judge_replicated, present_primary
 from valkey_bootstrap.reconcile.rules.replicated_views import (
     SentinelView,
     ServerView,
@@ -27,12 +29,31 @@ _PONG_SECONDS = 0.5
 class ReplicatedEvidence(Evidence):
     """Everything that is known about a deployment without cluster mode. `details` and `users` are of servers only."""
 
+    cluster_mode: ClassVar[bool] = False
+
     sentinels: tuple[str, ...] = ()  # all of them, whether they answer or not
     primary_name: str = ""  # by which they know the primary
     logins: Mapping[str, Credentials] = field(default_factory=dict, repr=False)  # with which each node was asked
     locked: Mapping[str, bool] = field(default_factory=dict)  # whether it asks for a password, where that is known
     noted: str = ""  # the primary according to the files of a deployment of this tool, if they were read
-    file_repairs: Mapping[str, str] = field(default_factory=dict)  # server -> its `file_repair_command`
+
+    def judge(self) -> Agreement:
+        return judge_replicated(self.views, self.refusals)
+
+    def agree(self) -> Agreement:
+        return agree_replicated(self.views)
+
+    def kind_of(self, node: str) -> str:
+        return "Sentinel" if node in self.sentinels else "server"
+
+    @property
+    def logins_to_check(self) -> dict[str, str]:
+        """All servers count, since the primary becomes a replica after a failover."""
+        primary = self.primary
+        replicas = [name for name in self.answering_servers if name != primary]
+        if primary is None or primary not in self.answering_servers or not replicas:
+            return {}
+        return {**dict.fromkeys(replicas, primary), primary: replicas[0]}
 
     @property
     def answering_servers(self) -> dict[str, ServerView]:
@@ -100,17 +121,17 @@ class ReplicatedEvidence(Evidence):
         return by_hand if isinstance(by_hand, Wait) else Direct(by_hand)
 
     @property
-    def password_note(self) -> str:
-        """Which of the servers and the Sentinels ask clients for a password. "" if none does, or if they differ."""
+    def notes(self) -> tuple[str, ...]:
+        """Which of the servers and the Sentinels ask clients for a password. Empty if none does, or if they differ."""
         servers, sentinels = self.need_password(sentinels=False), self.need_password(sentinels=True)
         if servers is None or sentinels is None or not (servers or sentinels):
-            return ""
+            return ()
         which = "both the servers and the Sentinels"
         if not sentinels:
             which = "the servers, and none for the Sentinels"
         if not servers:
             which = "the Sentinels, and none for the servers"
-        return f'Clients need a password for {which}. A mistake with that of the Sentinels reads "No master found"'
+        return (f'Clients need a password for {which}. A mistake with that of the Sentinels reads "No master found"',)
 
     def need_password(self, *, sentinels: bool) -> bool | None:
         """Return whether the Sentinels, or else the servers, ask for a password. None if that is unknown or mixed."""

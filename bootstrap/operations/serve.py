@@ -38,7 +38,7 @@ from valkey_bootstrap.reconcile.deployment import (
     managed,
     record_of,
 )
-from valkey_bootstrap.reconcile.probe import refused_writes
+from valkey_bootstrap.reconcile.probe import check_health
 from valkey_bootstrap.reconcile.rules.views import Views
 from valkey_bootstrap.runtimes import choose_runtime
 from valkey_bootstrap.runtimes.base import Record, Runtime
@@ -237,7 +237,7 @@ class Poll:
 async def watch(deployment: Deployment, report: Callable[[Poll], None]) -> NoReturn:
     """Poll a cluster every second, over connections that stay open, until none of its servers runs."""
     runtime = managed(deployment).runtime
-    views: Views = {}
+    before: Views = {}
     while True:
         async with deployment.all_clients() as clients:
             while True:
@@ -247,8 +247,9 @@ async def watch(deployment: Deployment, report: Callable[[Poll], None]) -> NoRet
                 latest = await with_stored_login(Managed.of(record, runtime, deployment.access))
                 if (latest.addresses, latest.access) != (deployment.addresses, deployment.access):
                     break
-                before, views = views, await clients.poll()
-                problem = deployment.topology.unserved(views, await refused_writes(clients, views), before)
+                health = await check_health(clients)
+                problem = deployment.topology.unserved(health.views, health.refusals, before)
+                before = health.views
                 ended = tuple(node.name for node in record.nodes if node.name not in record.running)
                 report(Poll(latest.nodes, ended, problem))
                 await anyio.sleep(POLL_SECONDS)

@@ -1,6 +1,9 @@
-"""Finds out which primaries refuse the writes of clients, or have keys without an owner. Nothing is changed."""
+"""Checks the health of nodes: polls them, and finds refused writes and keys without an owner. Nothing is changed."""
 
 from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import NamedTuple
 
 import anyio
 
@@ -16,6 +19,28 @@ PROBE_SECONDS = 1.0
 
 ROUND_TRIPS = 10
 """How many times as long as a poll a write may take. On an overloaded machine, that is more than `PROBE_SECONDS`."""
+
+
+class HealthCheck(NamedTuple):
+    """What the nodes reported in one health check. `Topology.judge` decides whether that is healthy."""
+
+    views: Views
+    refusals: Mapping[str, str]  # see `refused_writes`
+    probed: bool = True  # whether writes were tested
+    read_only: bool = False  # whether the user may not write at all, so that the probe showed nothing
+
+
+async def check_health(
+    clients: Clients, watcher: str = "", *, probe_if: Callable[[Views], bool] | None = None
+) -> HealthCheck:
+    """Poll all nodes, and test whether the primaries take writes. `probe_if` can skip that test for some views."""
+    views = await clients.poll()
+    if probe_if is not None and not probe_if(views):
+        return HealthCheck(views, {}, probed=False)
+    refused = await refused_writes(clients, views)
+    if only_reads(refused, views, watcher):
+        return HealthCheck(views, {}, read_only=True)
+    return HealthCheck(views, refused)
 
 
 async def refused_writes(clients: Clients, views: Views, watcher: str = "") -> dict[str, str]:

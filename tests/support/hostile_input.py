@@ -16,7 +16,7 @@ from valkey_bootstrap.data.opening import open_stream
 from valkey_bootstrap.doctor.ask import make_node_details
 from valkey_bootstrap.doctor.diagnose import diagnose
 from valkey_bootstrap.doctor.evidence import Evidence
-from valkey_bootstrap.doctor.rules.not_answering import cause_in_log
+from valkey_bootstrap.doctor.rules.deaths import cause_in_log
 from valkey_bootstrap.errors import SpecError, UsageError
 from valkey_bootstrap.operations.transfer.batches import BatchReader
 from valkey_bootstrap.operations.transfer.survey import survey

@@ -14,7 +14,7 @@ from valkey_bootstrap.doctor.diagnose import diagnose
 from valkey_bootstrap.doctor.evidence import Dial, Evidence, NodeDetails, WrongLogin
 from valkey_bootstrap.doctor.rules.deaths import cause_in_log, last_words
 from valkey_bootstrap.doctor.rules.lasting import lasting
-from valkey_bootstrap.operations.advice.plan import plan_repairs
+from valkey_bootstrap.operations.advice.doctor import plan_repairs
 from valkey_bootstrap.operations.advice.rehearsal import Rehearsal
 from valkey_bootstrap.planning.addressing import Address, external_addresses
 from valkey_bootstrap.planning.build import build_plan

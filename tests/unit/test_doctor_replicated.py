@@ -6,12 +6,14 @@ from dataclasses import replace
 import pytest
 
 from valkey_bootstrap import Address
-from valkey_bootstrap.doctor.diagnose_replicated import diagnose_replicated
+from valkey_bootstrap.doctor.diagnose import diagnose
 from valkey_bootstrap.doctor.evidence import Dial, NodeDetails
 from valkey_bootstrap.doctor.replicated_evidence import ReplicatedEvidence
 from valkey_bootstrap.doctor.rules.deaths import cause_in_log
-from valkey_bootstrap.operations.advice.replicated_plan import plan_replicated_repairs
+from valkey_bootstrap.operations.advice.doctor import plan_repairs
+from valkey_bootstrap.operations.advice.rehearsal import Rehearsal
 from valkey_bootstrap.planning.addressing import local_addresses
+from valkey_bootstrap.reconcile.deployment import Access, Deployment
 from valkey_bootstrap.reconcile.nodes import Credentials
 from valkey_bootstrap.reconcile.rules.replicated_agreement import judge_replicated
 from valkey_bootstrap.reconcile.rules.replicated_views import SentinelView, ServerView, Watched, make_sentinel_view
@@ -58,11 +60,12 @@ def evidence(views=(), *, cluster="q", **facts):
 
 
 def causes(found):
-    return [(finding.node, finding.cause) for finding in diagnose_replicated(found)]
+    return [(finding.node, finding.cause) for finding in diagnose(found)]
 
 
 def plan(found):
-    return [step.text for step in plan_replicated_repairs(diagnose_replicated(found), found)]
+    rehearsal = Rehearsal(Deployment("q", None, Access(None), ()), ())
+    return [step.text for step in plan_repairs(diagnose(found), found, rehearsal)]
 
 
 def commands(found):
@@ -118,13 +121,13 @@ def test_each_fault_has_one_cause(views, expected, cluster):
 def test_the_doctor_and_status_agree_on_any_two_faults():
     changes = [{}, *(views for views, _ in (*FAULTS, *ONLY_FAILOVERS))]
     for found in (evidence({**one, **other}) for one in changes for other in changes):
-        has_errors = any(finding.level == "error" for finding in diagnose_replicated(found))
+        has_errors = any(finding.level == "error" for finding in diagnose(found))
         assert has_errors != judge_replicated(found.views, {}).healthy, found.views
 
 
 @pytest.mark.parametrize("views", [views for views, _ in ONLY_FAILOVERS])
 def test_for_external_sentinels_an_impossible_failover_is_an_error(views):
-    assert [finding.level for finding in diagnose_replicated(evidence(views, cluster=""))] == ["error"]
+    assert [finding.level for finding in diagnose(evidence(views, cluster=""))] == ["error"]
 
 
 def test_one_start_ends_the_plan():
@@ -175,12 +178,12 @@ def test_a_replica_that_stalls_is_not_blamed_for_the_name_of_its_primary():
 def test_servers_may_have_another_password_than_the_sentinels(sentinels_locked, level):
     locked = {"a": True, "b": True, "s": sentinels_locked, "t": sentinels_locked}
     found = evidence({"a": REFUSES, "b": REFUSES}, cluster="", locked=locked, credentials=Credentials("secret"))
-    assert [(each.cause, each.level) for each in diagnose_replicated(found)] == [("login-refused", level)]
-    assert ("none for the Sentinels" in found.password_note) != sentinels_locked
+    assert [(each.cause, each.level) for each in diagnose(found)] == [("login-refused", level)]
+    assert ("none for the Sentinels" in found.notes[0]) != sentinels_locked
 
 
 def test_a_wrong_masterauth_of_the_primary_is_a_warning():
-    [finding] = diagnose_replicated(evidence(wrong_logins={"a": "refused"}))
+    [finding] = diagnose(evidence(wrong_logins={"a": "refused"}))
     assert (finding.node, finding.cause, finding.level) == ("a", "replica-login", "warning")
 
 
@@ -391,7 +394,7 @@ def test_an_unknown_node_is_reported_if_it_is_down(faults, expected):
 )
 def test_clients_need_the_announced_addresses_of_servers_but_not_of_sentinels(node, outcome, levels):
     dial = Dial(node, "data", watched(node).address, "this machine", Contact(outcome))
-    assert [each.level for each in diagnose_replicated(evidence(cluster="", dials=(dial,)))] == levels
+    assert [each.level for each in diagnose(evidence(cluster="", dials=(dial,)))] == levels
 
 
 @pytest.mark.parametrize(
@@ -429,12 +432,12 @@ def test_an_unplanned_announced_address_is_reported(port, facts, expected):
 
 
 def test_a_wrong_masterauth_explains_a_broken_link():
-    [finding] = diagnose_replicated(evidence({"b": ORPHAN}, wrong_logins={"b": "refused"}))
+    [finding] = diagnose(evidence({"b": ORPHAN}, wrong_logins={"b": "refused"}))
     assert (finding.node, finding.cause, finding.level) == ("b", "replica-login", "error")
 
 
 def test_users_that_differ_between_servers_are_reported():
-    [finding] = diagnose_replicated(evidence(users={"a": {"default": OPEN, "app": OPEN}, "b": {"default": OPEN}}))
+    [finding] = diagnose(evidence(users={"a": {"default": OPEN, "app": OPEN}, "b": {"default": OPEN}}))
     assert finding.cause == "users-differ"
 
 

@@ -1,1 +1,1 @@
-"""The rules of the doctor: pure functions over the evidence, with one file for each question."""
+"""The rules of the doctor, which are pure. Those in this directory apply in every mode; `diagnose.py` lists all."""

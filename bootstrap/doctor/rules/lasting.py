@@ -6,10 +6,8 @@ from collections.abc import Collection, Iterable
 
 from valkey_bootstrap.doctor.evidence import Evidence, Finding
 from valkey_bootstrap.planning.configuration import ANNOUNCE_HOSTNAME
-from valkey_bootstrap.reconcile.rules.agreement import agree
-from valkey_bootstrap.reconcile.rules.replicated_agreement import judge_replicated
-from valkey_bootstrap.reconcile.rules.replicated_views import servers_of
-from valkey_bootstrap.reconcile.rules.views import Silent, Views, answering_nodes
+from valkey_bootstrap.reconcile.rules.replicated_views import ServerView
+from valkey_bootstrap.reconcile.rules.views import NodeView, Silent, answering_nodes
 
 LASTING = frozenset({
     "replica-login", "replica-forbidden", "password-differs", "login-refused", "acl-forbidden", "no-cluster-mode",
@@ -21,14 +19,15 @@ LASTING = frozenset({
 """The causes that stay until a setting, a user or a firewall is changed."""
 
 
-def lasting(evidence: Evidence, findings: Iterable[Finding]) -> list[Finding]:
+def lasting(evidence: Evidence, findings: Iterable[Finding], awaited: Collection[str] | None = None) -> list[Finding]:
     """Return the findings that keep nodes apart for good, or clients out. It is empty as long as waiting may help.
 
-    An address that only clients need, or that only this machine cannot reach, keeps no nodes apart.
+    An address that only clients need, or that only this machine cannot reach, keeps no nodes apart. With `awaited`,
+    only causes count that hold up one of these nodes.
     """
     if any(isinstance(view, Silent) and view.code == "busy" for view in evidence.views.values()):
         return []  # for example a server that loads its data
-    apart = _nodes_apart(evidence.views)
+    apart = _nodes_apart(evidence, awaited or evidence.views.keys())
 
     def lasts(finding: Finding) -> bool:
         if finding.setting == ANNOUNCE_HOSTNAME:
@@ -38,29 +37,20 @@ def lasting(evidence: Evidence, findings: Iterable[Finding]) -> list[Finding]:
     return list(filter(lasts, findings))
 
 
-def lasting_replicated(evidence: Evidence, findings: Iterable[Finding], awaited: Collection[str]) -> list[Finding]:
-    """Do what `lasting` does, without cluster mode. Only causes count that hold up one of the `awaited` nodes."""
-    servers = servers_of(evidence.views)
-    apart = set()
-    for doubt in judge_replicated(evidence.views, {}).of("silent", "replication", "sentinel"):
-        if doubt.node in awaited:
-            other = servers[doubt.node].follows if doubt.kind == "replication" else doubt.about
-            apart |= {doubt.node, other}
-    return [each for each in findings if each.cause in LASTING and each.level == "error" and each.node in apart]
-
-
-def _nodes_apart(views: Views) -> set[str]:
+def _nodes_apart(evidence: Evidence, awaited: Collection[str]) -> set[str]:
     """Return the nodes that lack a connection to another one. As in findings, "" stands for the whole cluster."""
-    nodes = answering_nodes(views)
-    names = {view.id: name for name, view in nodes.items()}
+    nodes = answering_nodes(evidence.views)
+    unlinked = evidence.unlinked
     apart: set[str] = set()
-    if len(nodes) < len(views):
-        apart.add("")
-    for doubt in agree(views).of("unknown", "link", "flag", "replication", "silent", "mode"):
-        primary = ""
-        if doubt.kind == "replication":
-            primary = names.get(nodes[doubt.node].myself.primary or "", "")
+    for doubt in evidence.agree().of("unknown", "link", "flag", "replication", "silent", "mode", "sentinel"):
+        if doubt.node not in awaited:
+            continue
+        primary = unlinked.get(doubt.node, "") if doubt.kind == "replication" else ""
         # A replica that its primary knows is only copying data, which may take long.
-        if not primary or nodes[doubt.node].myself.address.port not in nodes[primary].attached:
+        if not primary or _port_of(nodes[doubt.node]) not in nodes[primary].attached:
             apart |= {doubt.node, doubt.about or primary}
     return apart
+
+
+def _port_of(view: NodeView) -> int:
+    return view.port if isinstance(view, ServerView) else view.myself.address.port

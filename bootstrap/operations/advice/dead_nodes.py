@@ -6,8 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from valkey_bootstrap.doctor.evidence import Evidence
-from valkey_bootstrap.doctor.file_repair import file_repair_command
-from valkey_bootstrap.doctor.rules.slot_owners import former_ids
+from valkey_bootstrap.doctor.rules.cluster.slot_owners import former_ids
 from valkey_bootstrap.operations.advice.forecast import after_forgetting, after_meeting, after_reset, after_takeover
 from valkey_bootstrap.operations.advice.goal import DeadNode
 from valkey_bootstrap.operations.advice.rehearsal import Rehearsal
@@ -15,7 +14,6 @@ from valkey_bootstrap.operations.reshape.requests import RemoveNodes
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.slots import common, expand, slots_text
 from valkey_bootstrap.planning.text import listing, plural
-from valkey_bootstrap.reconcile.deployment import Managed
 from valkey_bootstrap.reconcile.rules.commands import Meet
 from valkey_bootstrap.reconcile.rules.views import Views, answering_nodes
 
@@ -117,11 +115,8 @@ class Replacement:
         self.texts.append(f"add an empty primary for each: {self.evidence.command('add-node', '--primary', *count)}")
 
     def _repair_of_files(self, name: str) -> str:
-        cluster = self.rehearsal.cluster
         again = "and run the doctor again once it has started"
-        fix = ""
-        if isinstance(cluster, Managed):
-            fix = file_repair_command(cluster.record, name, self.evidence.log(name))
+        fix = self.evidence.file_repairs.get(name)
         if fix:
             return f"put a backup in its folder, or cut off what is damaged with {fix}, {again}"
         return f"put a backup in its folder, {again}"

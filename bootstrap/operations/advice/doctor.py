@@ -6,35 +6,26 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from valkey_bootstrap.doctor.advice import THEN
 from valkey_bootstrap.doctor.diagnose import diagnose
-from valkey_bootstrap.doctor.diagnose_replicated import diagnose_replicated
 from valkey_bootstrap.doctor.evidence import Evidence, Finding
-from valkey_bootstrap.doctor.gather import gather, gather_reports
-from valkey_bootstrap.doctor.local_servers import with_local_facts
 from valkey_bootstrap.doctor.needs import Complete, Direct, Turn
-from valkey_bootstrap.doctor.stray_keys import with_stray_keys
-from valkey_bootstrap.doctor.watch_copies import watch_copies
+from valkey_bootstrap.doctor.planner import THEN, Planner
+from valkey_bootstrap.doctor.replicated_evidence import ReplicatedEvidence
+from valkey_bootstrap.doctor.steps import RepairStep
 from valkey_bootstrap.events import Reporter
-from valkey_bootstrap.operations.advice.lost_files import find_lost_files
-from valkey_bootstrap.operations.advice.plan import plan_repairs
+from valkey_bootstrap.operations.advice.cluster_plan import ClusterPlanner
+from valkey_bootstrap.operations.advice.facts import collect_evidence
 from valkey_bootstrap.operations.advice.rehearsal import Rehearsal
-from valkey_bootstrap.operations.advice.replicated_facts import gather_replicated
-from valkey_bootstrap.operations.advice.replicated_plan import plan_replicated_repairs
-from valkey_bootstrap.operations.advice.steps import RepairStep
-from valkey_bootstrap.operations.observe.runtime_facts import known_of, with_runtime_facts
 from valkey_bootstrap.operations.observe.status import Status, make_status, observed_state, with_stopped
 from valkey_bootstrap.operations.security.open_nodes import closing_advice, find_open_nodes, open_text, open_warning
-from valkey_bootstrap.operations.state.cluster_state import ClusterState, read_state
+from valkey_bootstrap.operations.state.cluster_state import ClusterState
 from valkey_bootstrap.operations.state.fault_kinds import effect_of
 from valkey_bootstrap.operations.state.table import Condition
 from valkey_bootstrap.planning.addressing import EVERYWHERE, LOOPBACK, Address
 from valkey_bootstrap.planning.open_sentinels import describe_open_sentinels, sentinel_auth_command
 from valkey_bootstrap.planning.plan import FORMAT_VERSION, Node
-from valkey_bootstrap.planning.text import plural
-from valkey_bootstrap.reconcile.deployment import Deployment, Managed, interrupted
+from valkey_bootstrap.reconcile.deployment import Deployment, Managed
 from valkey_bootstrap.reconcile.rules.views import answering_nodes
-from valkey_bootstrap.reconcile.users import read_users
 from valkey_bootstrap.runtimes.stored_state import InjectedFault
 
 _ALL_INTERFACES = (EVERYWHERE, "::", "")
@@ -97,64 +88,37 @@ class Diagnosis:
 
 
 async def examine(deployment: Deployment, reporter: Reporter, *, quick: bool = False) -> Diagnosis:
-    """Find out what is wrong with a cluster. With `quick`, the nodes are only asked, and no address is dialled."""
-    if deployment.discovery.has_slots:
-        return await _examine_cluster(deployment, reporter, quick=quick)
-    return await _examine_replicated(deployment, reporter, quick=quick)
-
-
-async def _examine_cluster(deployment: Deployment, reporter: Reporter, *, quick: bool) -> Diagnosis:
-    async with deployment.clients() as clients:
-        unfinished = await interrupted(deployment, clients)
-        known = replace(known_of(deployment), expected=unfinished.settings, finishing=unfinished.command)
-        total = len(deployment.nodes)
-        if quick:
-            with reporter.phase("ask", f"Asking {plural(total, 'node')}", f"Asked {plural(total, 'node')}"):
-                evidence = await gather_reports(clients, known)
-        else:
-            known, vantages = await with_runtime_facts(deployment, known)
-            evidence = await with_local_facts(await gather(clients, known, vantages, reporter))
-            evidence = await _with_lost_files(deployment, evidence)
-            evidence = await with_stray_keys(clients, evidence)
-        evidence = await watch_copies(clients, evidence, reporter)
-        answering = clients.only(answering_nodes(evidence.views))
-        evidence = replace(evidence, users=await read_users(answering))
+    """Find out what is wrong, in every mode. With `quick`, the nodes are only asked, and no address is dialled."""
+    # 1. Gather the evidence.
+    async with deployment.all_clients() as clients:
+        evidence = await collect_evidence(deployment, clients, reporter, quick=quick)
         state = await observed_state(deployment, clients, evidence.views)
-    open_nodes = await find_open_nodes(deployment, evidence.views)
-    # All other findings may follow from faults that were caused on purpose.
+    logins = deployment.logins
+    logged_in = {name: view for name, view in evidence.views.items() if logins[name].password}
+    open_nodes = await find_open_nodes(deployment, logged_in)
+
+    # 2. Diagnose it. All other findings may follow from injected faults.
     findings = _on_purpose(deployment, state.stored.faults) or _with_unfinished_work(diagnose(evidence), state)
-    if open_nodes:
-        findings += (_open_to_all(deployment, open_nodes, closing_advice(deployment)),)
+    if isinstance(deployment, Managed) and deployment.record.blank and not evidence.cluster_mode:
+        findings = _of_interrupted_creation(findings)
+    findings += (*_open_to_all(deployment, evidence, open_nodes), *_open_sentinels(deployment))
+
+    # 3. Plan the repairs.
     steps = plan_repairs(findings, evidence, Rehearsal(deployment, state.lasting))
+
     views = await with_stopped(deployment, evidence.views)
     status = make_status(deployment, state, views, evidence.refusals, evidence.before)
-    status = replace(status, unprotected=open_warning(deployment, open_nodes))
-    return Diagnosis(status, _with_steps(findings, steps), evidence, remap(deployment.nodes, evidence), steps)
-
-
-async def _examine_replicated(deployment: Deployment, reporter: Reporter, *, quick: bool) -> Diagnosis:
-    async with deployment.all_clients() as clients:
-        evidence = await gather_replicated(deployment, clients, reporter, quick=quick)
-        state = await read_state(deployment)
-    # All other findings may follow from faults that were caused on purpose.
-    findings = _on_purpose(deployment, state.stored.faults)
-    findings = findings or _with_unfinished_work(diagnose_replicated(evidence), state)
-    if isinstance(deployment, Managed) and deployment.record.blank:
-        state = replace(state, finishing=state.finishing or deployment.finishing)
-        findings = _of_interrupted_creation(findings)
-    logged_in = {name: view for name, view in evidence.views.items() if evidence.logins[name].password}
-    open_nodes = await find_open_nodes(deployment, logged_in)
-    if open_nodes:
-        by_hand = f"switch that user off: {evidence.change('ACL SETUSER default off', nodes=open_nodes)}"
-        advice = closing_advice(deployment) if deployment.runtime else by_hand
-        findings += (_open_to_all(deployment, open_nodes, advice),)
-    findings += _open_sentinels(deployment)
-    steps = plan_replicated_repairs(findings, evidence)
-    status = make_status(deployment, state, await with_stopped(deployment, evidence.views), evidence.refusals)
-    if deployment.runtime is not None:
+    if evidence.has_commands:
         status = replace(status, unprotected=open_warning(deployment, open_nodes))
-    notes = tuple(filter(None, [evidence.password_note]))
-    return Diagnosis(status, _with_steps(findings, steps), evidence, {}, steps, notes)
+    mapped = remap(deployment.nodes, evidence) if evidence.cluster_mode else {}
+    return Diagnosis(status, _with_steps(findings, steps), evidence, mapped, steps, evidence.notes)
+
+
+def plan_repairs(findings: Sequence[Finding], evidence: Evidence, rehearsal: Rehearsal) -> tuple[RepairStep, ...]:
+    """Return the steps that repair all findings, in their order. This function is pure."""
+    if isinstance(evidence, ReplicatedEvidence):
+        return Planner(findings, evidence, rehearsal).plan()
+    return ClusterPlanner(findings, evidence, rehearsal).plan()
 
 
 def _of_interrupted_creation(findings: Sequence[Finding]) -> tuple[Finding, ...]:
@@ -166,9 +130,15 @@ def _of_interrupted_creation(findings: Sequence[Finding]) -> tuple[Finding, ...]
     return (Finding("", "unfinished", words, needs=(Complete("start them empty"),)), *others)
 
 
-def _open_to_all(deployment: Deployment, nodes: Sequence[str], advice: str) -> Finding:
+def _open_to_all(deployment: Deployment, evidence: Evidence, nodes: Sequence[str]) -> tuple[Finding, ...]:
+    if not nodes:
+        return ()
+    if evidence.has_commands:
+        advice = closing_advice(deployment)
+    else:
+        advice = f"switch that user off: {evidence.change('ACL SETUSER default off', nodes=nodes)}"
     needs = (Direct(advice, Turn.GROW),)
-    return Finding("", "open-to-all", open_text(deployment, nodes), setting="ACL", level="warning", needs=needs)
+    return (Finding("", "open-to-all", open_text(deployment, nodes), setting="ACL", level="warning", needs=needs),)
 
 
 def _open_sentinels(deployment: Deployment) -> tuple[Finding, ...]:
@@ -179,14 +149,6 @@ def _open_sentinels(deployment: Deployment) -> tuple[Finding, ...]:
         return ()
     advice = f"give them the servers' password, which their clients then need: {sentinel_auth_command(deployment.name)}"
     return (Finding("", "open-sentinels", danger, level="warning", needs=(Direct(advice, Turn.GROW),)),)
-
-
-async def _with_lost_files(deployment: Deployment, evidence: Evidence) -> Evidence:
-    """Add which stopped servers have lost their keys, as `start` would find out."""
-    stopped = [name for name, server in evidence.servers.items() if server.state in ("stopped", "missing")]
-    if not isinstance(deployment, Managed) or not stopped:
-        return evidence
-    return replace(evidence, lost_files=await find_lost_files(deployment, stopped, evidence))
 
 
 def _with_steps(findings: Sequence[Finding], steps: Sequence[RepairStep]) -> tuple[Finding, ...]:

@@ -3,16 +3,36 @@
 from __future__ import annotations
 
 from collections.abc import Collection
+from dataclasses import replace
 
 from valkey_bootstrap.doctor.evidence import Evidence, LostFiles
+from valkey_bootstrap.doctor.file_repair import file_repair_command
 from valkey_bootstrap.doctor.rules.deaths import UNREADABLE_DATA, cause_in_log
-from valkey_bootstrap.operations.servers.data_files import inspect_data, read_files
+from valkey_bootstrap.operations.servers.data_files import inspect_data, read_files, without_aof
 from valkey_bootstrap.operations.servers.nodes_conf import new_nodes_files
 from valkey_bootstrap.planning.configuration import NODES_FILE, saves_every_write
 from valkey_bootstrap.reconcile.deployment import Managed
+from valkey_bootstrap.reconcile.rules.replicated_views import servers_of
 
 
-async def find_lost_files(cluster: Managed, stopped: Collection[str], evidence: Evidence) -> dict[str, LostFiles]:
+async def with_lost_files(cluster: Managed, evidence: Evidence) -> Evidence:
+    """Add which servers have lost their data files, and the commands that repair damaged ones."""
+    runtime, record = cluster.runtime, cluster.record
+    states = {name: server.state for name, server in evidence.servers.items()}
+    stopped = [name for name in cluster.addresses if states.get(name) in ("stopped", "missing")]
+    lost = await _find_lost_files(cluster, stopped, evidence) if stopped else {}
+    # Of running servers, only plain ones report whether they are replacing their files after a full sync.
+    plain = servers_of(evidence.views)
+    settled = record.with_files & {
+        name for name, view in plain.items() if not view.writes_files and view.link != "down"
+    }
+    lost |= dict.fromkeys(await without_aof(runtime, record, settled), "data")
+    damaged = [name for name, kind in lost.items() if kind == "damaged"]
+    repairs = {name: file_repair_command(record, name, evidence.log(name)) for name in damaged}
+    return replace(evidence, lost_files=lost, file_repairs=repairs)
+
+
+async def _find_lost_files(cluster: Managed, stopped: Collection[str], evidence: Evidence) -> dict[str, LostFiles]:
     """Return what each of these stopped servers has lost, if anything."""
     runtime, record = cluster.runtime, cluster.record
     gone = record.empty.intersection(stopped)

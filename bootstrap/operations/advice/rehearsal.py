@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
+from valkey_bootstrap.doctor.planner import Preflight
 from valkey_bootstrap.errors import BootstrapError, Conflict, UsageError
 from valkey_bootstrap.operations.forming.formation import refusal
+from valkey_bootstrap.operations.maintain.configure import intent_to_set
 from valkey_bootstrap.operations.reshape.change import intent_of
 from valkey_bootstrap.operations.reshape.decision import Situation, decide_change
 from valkey_bootstrap.operations.reshape.managed import recorded_plan
@@ -27,13 +29,19 @@ from valkey_bootstrap.reconcile.rules.views import NodeView, Views
 
 
 @dataclass(frozen=True, slots=True)
-class Rehearsal:
+class Rehearsal(Preflight):
     """A cluster, and what earlier commands have left in it. Each method gets the views that its command would get."""
 
     cluster: Deployment
     lasting: Sequence[Lasting]
 
-    def may_begin(self, intent: Intent) -> bool:
+    def may_run(self, row: str) -> bool:
+        return self._may_begin(Intent(row))
+
+    def may_set(self, settings: Mapping[str, str]) -> bool:
+        return self._may_begin(intent_to_set(settings))
+
+    def _may_begin(self, intent: Intent) -> bool:
         """Return whether the table of commands and states lets a command begin."""
         try:
             decide(intent, self.lasting)
@@ -61,7 +69,7 @@ class Rehearsal:
             decide_change(situation, views)
         except (Conflict, UsageError):
             return False
-        return self.may_begin(intent_of(request))
+        return self._may_begin(intent_of(request))
 
     def refusal_to_complete(self, goal: Layout, views: Views) -> BootstrapError | None:
         """Return the error of `start`, or of `form` with the shards of the goal. None if the command would begin."""

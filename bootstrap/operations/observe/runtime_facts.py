@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import fields, replace
+from dataclasses import replace
 
 from valkey_bootstrap.doctor.evidence import Evidence
 from valkey_bootstrap.doctor.replicated_evidence import ReplicatedEvidence
@@ -16,7 +16,9 @@ from valkey_bootstrap.runtimes.dialling import LocalVantage
 
 def known_of(deployment: Deployment) -> Evidence:
     """Return what is known of a cluster before its nodes are asked."""
-    return Evidence(
+    known = Evidence() if deployment.discovery.has_slots else _known_of_replicated(deployment)
+    return replace(
+        known,
         nodes={node.name: node.addresses for node in deployment.nodes},
         announced=deployment.announced,
         cluster=deployment.name if deployment.runtime else "",
@@ -27,8 +29,25 @@ def known_of(deployment: Deployment) -> Evidence:
     )
 
 
+def _known_of_replicated(deployment: Deployment) -> ReplicatedEvidence:
+    return ReplicatedEvidence(
+        sentinels=tuple(deployment.sentinels),
+        primary_name=deployment.discovery.primary_name,
+        logins=deployment.logins,
+        locked={name: login.password is not None for name, login in deployment.logins.items()},
+    )
+
+
 async def with_runtime_facts(deployment: Deployment, known: Evidence) -> tuple[Evidence, Sequence[Vantage]]:
     """Add what the runtime knows: the state of processes or containers. Also return the places to dial from."""
+    evidence, vantages = await _ask_runtime(deployment, known)
+    if known.cluster_mode:
+        return evidence, vantages
+    # Replicas and Sentinels report their own links. Only the addresses for clients are left to test.
+    return replace(known, servers=evidence.servers), [LocalVantage(among_servers=False)]
+
+
+async def _ask_runtime(deployment: Deployment, known: Evidence) -> tuple[Evidence, Sequence[Vantage]]:
     if deployment.runtime is None:
         return await with_engine_facts(known)
     records = await deployment.runtime.inventory(deployment.name)
@@ -60,13 +79,3 @@ async def with_engine_facts(known: Evidence) -> tuple[Evidence, Sequence[Vantage
     if not servers and not local:
         untried = (f"from inside the nodes' network: {why_not}",)
     return replace(known, servers=servers, untried=untried), [LocalVantage(among_servers=not servers), *inside]
-
-
-def known_of_replicated(deployment: Deployment) -> ReplicatedEvidence:
-    common = known_of(deployment)
-    return ReplicatedEvidence(
-        **{each.name: getattr(common, each.name) for each in fields(common)},
-        sentinels=tuple(deployment.sentinels),
-        primary_name=deployment.discovery.primary_name,
-        logins=deployment.logins,
-    )

@@ -23,7 +23,7 @@ from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment, Managed, interrupted
 from valkey_bootstrap.reconcile.login_fields import LoginFields, takes_login_fields
 from valkey_bootstrap.reconcile.nodes import Credentials
-from valkey_bootstrap.reconcile.probe import refused_writes
+from valkey_bootstrap.reconcile.probe import check_health
 from valkey_bootstrap.reconcile.rules.agreement import Agreement, Doubt, summarize
 from valkey_bootstrap.reconcile.rules.pace import left_by_command
 from valkey_bootstrap.reconcile.rules.placeholder import never_met
@@ -188,16 +188,17 @@ class Status(LoginFields):
 
 async def read_status(deployment: Deployment) -> Status:
     """Ask every node for its state, and change nothing. A node that does not answer raises no error."""
+    is_changing = deployment.topology.is_changing
     async with deployment.all_clients() as clients:
-        views = await clients.poll()
+        health = await check_health(clients, deployment.watcher, probe_if=lambda views: not is_changing(views))
         before: Views = {}
-        if deployment.topology.is_changing(views):
+        if not health.probed:
             await anyio.sleep(MOVE_SECONDS)
-            before = views
-            views = await clients.poll()
-        refusals = await refused_writes(clients, views, deployment.watcher)
+            before = health.views
+            health = await check_health(clients, deployment.watcher)
+        views = health.views
         state = await observed_state(deployment, clients, views)
-    status = make_status(deployment, state, await with_stopped(deployment, views), refusals, before)
+    status = make_status(deployment, state, await with_stopped(deployment, views), health.refusals, before)
     open_nodes = await find_open_nodes(deployment, views)
     return replace(status, unprotected=open_warning(deployment, open_nodes))
 

@@ -6,25 +6,18 @@ If waiting cannot cure a cause, the error comes long before the deadline.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import partial
 
 import anyio
 
-from valkey_bootstrap.doctor.advice import with_advice
 from valkey_bootstrap.doctor.diagnose import diagnose
 from valkey_bootstrap.doctor.evidence import Evidence, Finding
 from valkey_bootstrap.doctor.gather import SETTLE_SECONDS, gather
-from valkey_bootstrap.doctor.rules.lasting import lasting, lasting_replicated
+from valkey_bootstrap.doctor.rules.lasting import lasting
 from valkey_bootstrap.errors import NotConverged
 from valkey_bootstrap.events import Reporter
-from valkey_bootstrap.operations.observe.runtime_facts import (
-    known_of,
-    known_of_replicated,
-    with_engine_facts,
-    with_runtime_facts,
-)
+from valkey_bootstrap.operations.observe.runtime_facts import known_of, with_engine_facts, with_runtime_facts
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.clients import Clients
@@ -41,9 +34,6 @@ EVIDENCE_SECONDS = 8.0
 
 LOOKS = 3
 """How many times in a row a cause must be found. Lost packets and late gossip look like some of these causes."""
-
-_Look = Callable[[Evidence], Awaitable[tuple[Evidence, Sequence[Finding]]]]
-"""Gathers evidence again, and returns it with the findings that waiting cannot cure."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,9 +59,7 @@ class Inquiry:
 
     async def lasting_cause(self, stalls: StallDetector) -> NotConverged:
         """Return the error as soon as a cause is certain that waiting cannot cure."""
-        evidence, found = await _await_lasting(
-            partial(_look_at_cluster, self.clients, self.vantages), self._known(), stalls
-        )
+        evidence, found = await _await_lasting(self.clients, self._known(), self.vantages, stalls)
         # Only now, since most formations need no container engine.
         known, vantages = await self._with_containers()
         if known.servers:
@@ -114,36 +102,13 @@ async def lasting_findings(
 
     Without cluster mode, only those count that hold up the `awaited` nodes. None stands for all.
     """
-    look: _Look
-    if deployment.discovery.has_slots:
-        known, vantages = await with_runtime_facts(deployment, known_of(deployment))
-        look = partial(_look_at_cluster, clients, vantages)
-    else:
-        known = known_of(deployment)
-        look = partial(_look_at_replicated, deployment, clients, awaited or deployment.names)
-    _, found = await _await_lasting(look, known, stalls)
+    known = known_of(deployment)
+    vantages: Sequence[Vantage] = ()
+    if known.cluster_mode:
+        known, vantages = await with_runtime_facts(deployment, known)
+        awaited = None
+    _, found = await _await_lasting(clients, known, vantages, stalls, awaited)
     return found
-
-
-async def _look_at_cluster(
-    clients: Clients, vantages: Sequence[Vantage], known: Evidence
-) -> tuple[Evidence, Sequence[Finding]]:
-    quick = [each for each in vantages if not each.slow]
-    known = replace(known, before=known.views or await clients.poll())
-    evidence = await gather(clients, known, quick, Reporter(known.cluster))
-    return evidence, lasting(evidence, diagnose(evidence))
-
-
-async def _look_at_replicated(
-    deployment: Deployment, clients: Clients, awaited: Collection[str], known: Evidence
-) -> tuple[Evidence, Sequence[Finding]]:
-    from valkey_bootstrap.doctor.diagnose_replicated import diagnose_replicated
-    from valkey_bootstrap.doctor.gather_replicated import ask_nodes
-
-    before = known.views or await clients.poll()
-    evidence = await ask_nodes(clients, replace(known_of_replicated(deployment), before=before))
-    findings = lasting_replicated(evidence, diagnose_replicated(evidence), awaited)
-    return evidence, [with_advice(finding, evidence) for finding in findings]
 
 
 async def wait_for_permanent_failure(
@@ -160,19 +125,28 @@ def _first_causes(causes: Mapping[str, str]) -> str:
     return listing([f"{node}: {cause}" for node, cause in causes.items()], 3, separator="; ")
 
 
-async def _await_lasting(look: _Look, known: Evidence, stalls: StallDetector) -> tuple[Evidence, Sequence[Finding]]:
+async def _await_lasting(
+    clients: Clients,
+    known: Evidence,
+    vantages: Sequence[Vantage],
+    stalls: StallDetector,
+    awaited: Collection[str] | None = None,
+) -> tuple[Evidence, Sequence[Finding]]:
     """Look for causes until some are certain that waiting cannot cure. Return the evidence and these findings.
 
     Each look waits for a stall. Without a suspicion, the pauses between the looks also get longer: most of these causes
     are there from the beginning.
     """
     looks_in_a_row: Counter[tuple[str, str]] = Counter()  # by node and cause
+    quick = [each for each in vantages if not each.slow]
     first_pause = look_seconds(len(known.nodes))
     pause = first_pause
     while True:
         await stalls.wait_for_stall()
         began = anyio.current_time()
-        known, findings = await look(known)
+        known = replace(known, before=known.views or await clients.poll())
+        known = await gather(clients, known, quick, Reporter(known.cluster))
+        findings = lasting(known, diagnose(known), awaited)
         found = {(each.node, each.cause): each for each in findings}
         looks_in_a_row = Counter({key: looks_in_a_row[key] + 1 for key in found})
         certain = [finding for key, finding in found.items() if looks_in_a_row[key] >= LOOKS]

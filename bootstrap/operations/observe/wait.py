@@ -17,8 +17,8 @@ from valkey_bootstrap.operations.state.cluster_state import read_state
 from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.loop import look_seconds, poll_seconds
 from valkey_bootstrap.reconcile.nodes import Unreachable
-from valkey_bootstrap.reconcile.probe import refused_writes
-from valkey_bootstrap.reconcile.rules.views import answering_nodes
+from valkey_bootstrap.reconcile.probe import check_health
+from valkey_bootstrap.reconcile.rules.views import Views, answering_nodes
 from valkey_bootstrap.reconcile.stalls import StallDetector
 
 if TYPE_CHECKING:
@@ -154,20 +154,20 @@ async def _poll(
             return _Poll(error.message)
         return _Poll(error.message, refusal=error)
     state = await read_state(deployment)
+    topology = deployment.topology
+
+    def looks_ready(views: Views) -> bool:
+        return not topology.unserved(views, {}) if serving else topology.agree(views).healthy
+
     async with deployment.all_clients() as clients:
-        views = await clients.poll()
-        stalls.observe(views)
-        if not answering_nodes(views):
-            views = await with_stopped(deployment, views)
-        # The status tolerates replicas that still copy data or that clients are not told of yet.
-        status = make_status(deployment, state, views)
-        strict = deployment.topology.agree(views)
-        looks_healthy = status.healthy and strict.healthy
-        looks_serving = not status.unserved
-        looks_ready = looks_serving if serving else looks_healthy
-        if looks_ready:
-            refusals = await refused_writes(clients, views, deployment.watcher)
-            status = make_status(deployment, state, views, refusals)
+        health = await check_health(clients, deployment.watcher, probe_if=looks_ready)
+    views = health.views
+    stalls.observe(views)
+    if not answering_nodes(views):
+        views = await with_stopped(deployment, views)
+    # The status tolerates replicas that still copy data or that clients are not told of yet.
+    status = make_status(deployment, state, views, health.refusals)
+    strict = topology.agree(views)
     agreement = status.agreement if strict.healthy else strict
 
     found = len(deployment.nodes)

@@ -7,10 +7,9 @@ from collections.abc import Iterator, Sequence
 from valkey_bootstrap.doctor.evidence import Finding
 from valkey_bootstrap.doctor.needs import Direct, Wait
 from valkey_bootstrap.doctor.replicated_evidence import ReplicatedEvidence, watched_by
+from valkey_bootstrap.doctor.rules.not_answering import PASS_CREDENTIALS, all_refuse
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.rules.views import NodeView, Silent
-
-_GIVE_PASSWORD = "give it with --password-file or VALKEY_BOOTSTRAP_PASSWORD, and its user with --user"  # noqa: S105
 
 
 def refused_logins(evidence: ReplicatedEvidence) -> Iterator[Finding]:
@@ -47,22 +46,14 @@ def _refused_by(evidence: ReplicatedEvidence, names: Sequence[str], kind: str) -
 
     # Case 3: the password is missing or wrong.
     words = f"the {kind} refuse this password" if has_password else f"the {kind} need a password"
-    yield Finding("", "login-refused", words, _GIVE_PASSWORD, evidence=seen)
+    yield Finding("", "login-refused", words, PASS_CREDENTIALS, evidence=seen)
 
 
 def _all_refuse(evidence: ReplicatedEvidence) -> bool:
-    """Return whether the credentials are wrong for a whole managed deployment, so that no restart would help.
-
-    The stored password may be lost, or the caller may have passed another one. One refusal among several servers does
-    not show that.
-    """
-    if evidence.answering_servers:
+    """Managed Sentinels with a password have that of the servers. So it is right if one of them accepts it."""
+    if any(evidence.locked.get(name) for name in evidence.answering_sentinels):
         return False
-    if any(isinstance(evidence.views[name], NodeView) and evidence.locked.get(name) for name in evidence.sentinels):
-        return False
-    servers = [view for name, view in evidence.views.items() if name not in evidence.sentinels]
-    refusing = [view for view in servers if isinstance(view, Silent) and view.code == "login"]
-    return len(refusing) > 1 or refusing == servers
+    return all_refuse({name: view for name, view in evidence.views.items() if name not in evidence.sentinels})
 
 
 def _differs(evidence: ReplicatedEvidence, name: str, words: str, reason: str) -> Finding:

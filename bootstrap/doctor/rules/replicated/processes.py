@@ -1,4 +1,4 @@
-"""Finds servers and Sentinels that do not run, do not answer, or have lost their files."""
+"""Finds servers and Sentinels that do not answer or have lost their files, and says how they come back."""
 
 from __future__ import annotations
 
@@ -8,79 +8,17 @@ from dataclasses import replace
 from valkey_bootstrap.doctor.evidence import Finding
 from valkey_bootstrap.doctor.needs import Complete, Direct, Need, Turn
 from valkey_bootstrap.doctor.replicated_evidence import ReplicatedEvidence
-from valkey_bootstrap.doctor.rules.deaths import UNREADABLE_DATA, cause_in_log, last_words
-from valkey_bootstrap.doctor.rules.not_answering import (
-    LAST_LOG_LINES,
-    LOST_FILES,
-    death_repair,
-    explain_silence,
-    paused,
-    port_taken,
-)
+from valkey_bootstrap.doctor.rules.not_answering import explain_silence
+from valkey_bootstrap.doctor.rules.not_running import NOT_CONNECTED, port_taken
 from valkey_bootstrap.reconcile.rules.topology import best_copy
-from valkey_bootstrap.reconcile.rules.views import NodeView, Silent
-from valkey_bootstrap.runtimes.servers import Server
-
-NOT_CONNECTED = ("unreachable", "no-connection")
-"""The codes of nodes at whose address nothing accepts a connection."""
+from valkey_bootstrap.reconcile.rules.views import Silent
 
 
-def not_answering(evidence: ReplicatedEvidence, explained: Collection[str]) -> Iterator[Finding]:
-    """Explain each node that does not run or answer, apart from the `explained` ones and those that refuse a login."""
+def silence(evidence: ReplicatedEvidence, explained: Collection[str]) -> Iterator[Finding]:
+    """Explain each node that does not answer, apart from the `explained` ones and those that refuse the credentials."""
     for name, view in evidence.views.items():
-        server = evidence.servers.get(name)
-        if server is not None and server.state != "running":
-            yield from _not_running(evidence, name, server)
-        elif name in evidence.off_network:
-            finding = Finding(name, "container-disconnected", "its container has left the deployment's network")
-            yield evidence.restart_if_managed(finding, "connects it again")
-        elif isinstance(view, Silent) and view.code != "login" and name not in explained:
+        if isinstance(view, Silent) and view.code != "login" and name not in {*explained, *evidence.not_running}:
             yield _silent(evidence, name, view)
-
-
-def _kind(evidence: ReplicatedEvidence, name: str) -> str:
-    return "Sentinel" if name in evidence.sentinels else "server"
-
-
-def _not_running(evidence: ReplicatedEvidence, name: str, server: Server) -> Iterator[Finding]:
-    """`deleted_files` reports local processes that count as missing, and answer."""
-    if server.state == "paused":
-        words = f"the {_kind(evidence, name)} is paused: it accepts connections, but does not answer"
-        yield replace(paused(evidence, name, server), text=words)
-    elif server.state == "stopped":
-        yield _stopped(evidence, name, server)
-    elif isinstance(evidence.views[name], Silent):
-        words = f"the {_kind(evidence, name)} does not exist any more"
-        yield Finding(name, "server-missing", words, needs=_bring_back(evidence, name))
-    elif server.container:
-        repair = f"replace NAME with its present name, which `docker ps` shows: `docker rename NAME {name}`"
-        yield Finding(name, "container-renamed", "the server answers, but its container was renamed", repair)
-
-
-def _stopped(evidence: ReplicatedEvidence, name: str, server: Server) -> Finding:
-    # The engine says whether a container ran out of memory. Its log does not.
-    cause, why = cause_in_log(f"{server.log}\n{server.detail}")
-    view = evidence.views[name]
-    needs = _bring_back(evidence, name)
-    if isinstance(view, Silent) and view.port_taken:
-        return port_taken(name, view, needs)
-    if isinstance(view, NodeView) or view.code not in NOT_CONNECTED:
-        cause = "port-taken"
-        why = "another program answers at its port"
-    kind = _kind(evidence, name)
-    if cause == "died":
-        words = f"the {kind} is stopped"
-        if name in evidence.lost_files:
-            words += f", and {LOST_FILES[evidence.lost_files[name]]}"
-        detail = (server.detail,) if server.detail else ()
-        return Finding(name, "server-stopped", words, evidence=detail, needs=needs)
-    repair = death_repair(evidence, cause, name, server)
-    if cause == "port-taken":
-        repair = "free its port, whose user `ss -ltnp` shows"
-    if cause == UNREADABLE_DATA and _has_to_lead(evidence, name):
-        needs = _without_damaged_primary(evidence, name)
-    last = tuple(line.strip() for line in last_words(server.log, LAST_LOG_LINES))
-    return Finding(name, f"server-{cause}", f"the {kind} stopped: {why}", repair, evidence=last, needs=needs)
 
 
 def _has_to_lead(evidence: ReplicatedEvidence, name: str) -> bool:
@@ -88,14 +26,14 @@ def _has_to_lead(evidence: ReplicatedEvidence, name: str) -> bool:
     return name == evidence.noted and evidence.primary is None
 
 
-def _bring_back(evidence: ReplicatedEvidence, name: str) -> tuple[Need, ...]:
+def bring_back(evidence: ReplicatedEvidence, name: str) -> tuple[Need, ...]:
     lost = evidence.lost_files.get(name)
     if lost is None:
         return (evidence.start_again(name),)
-    if not _servers_with_keys(evidence):
-        return (Complete("no other server has the keys; give them up, and start it empty"),)
     if lost == "damaged" and _has_to_lead(evidence, name):
         return _without_damaged_primary(evidence, name)
+    if not _servers_with_keys(evidence):
+        return (Complete("no other server has the keys; give them up, and start it empty"),)
     return (Complete("start it again, which fills it from a server that has the keys"),)
 
 
@@ -130,12 +68,10 @@ def _silent(evidence: ReplicatedEvidence, name: str, view: Silent) -> Finding:
     if view.port_taken:
         return port_taken(name, view, (evidence.start_again(name),))
     if view.stopped:
-        words = f"the {_kind(evidence, name)} is stopped"
+        words = f"the {evidence.kind_of(name)} is stopped"
         return Finding(name, "server-stopped", words, needs=(evidence.start_again(name),))
     if view.code not in NOT_CONNECTED:
-        finding = explain_silence(evidence, name, view)
-        assert finding is not None, "only a failed connection may have no finding"
-        return finding
+        return explain_silence(evidence, name, view)
     seen = tuple(
         f"{sentinel} reports it as {','.join(watched.faults)}"
         for sentinel, watched in evidence.reports_on(name).items()
@@ -165,11 +101,7 @@ def forget_advice(evidence: ReplicatedEvidence) -> str:
 
 def deleted_files(evidence: ReplicatedEvidence) -> Iterator[Finding]:
     """Find nodes that run, although their folder or their data files were deleted."""
-    folderless = [
-        name
-        for name, server in evidence.servers.items()
-        if server.state == "missing" and not server.container and isinstance(evidence.views[name], NodeView)
-    ]
+    folderless = evidence.without_directory
     for name in folderless:
         words = "runs, but its folder was deleted: it can save nothing"
         needs = _new_folder(evidence, name, folderless)

@@ -10,7 +10,7 @@ from valkey_bootstrap.doctor.needs import Configure, Wait
 from valkey_bootstrap.doctor.replicated_evidence import ReplicatedEvidence
 from valkey_bootstrap.doctor.rules.full_copies import last_lines
 from valkey_bootstrap.doctor.rules.refusals import explain
-from valkey_bootstrap.doctor.rules.replication_and_settings import refused_login, why_no_link
+from valkey_bootstrap.doctor.rules.replication import refused_login, why_no_link
 from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.rules.replicated_agreement import copying_replicas
 from valkey_bootstrap.reconcile.rules.topology import best_copy

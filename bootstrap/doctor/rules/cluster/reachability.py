@@ -12,8 +12,8 @@ from typing import NamedTuple
 from valkey_bootstrap.doctor.evidence import Dial, Evidence, Finding
 from valkey_bootstrap.doctor.needs import (
     Complete,
-    Need,
 )
+from valkey_bootstrap.doctor.rules.not_answering import certificate, protected
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.configuration import ANNOUNCE_HOSTNAME
 from valkey_bootstrap.planning.spec import BUS_OFFSET
@@ -47,38 +47,6 @@ def lacking_more(doubts: Iterable[Doubt]) -> Iterator[tuple[Doubt, str]]:
     lacking = Counter(name for pair in {frozenset((each.node, each.about)) for each in among} for name in pair)
     for doubt in among:
         yield doubt, max((doubt.about, doubt.node), key=lambda name: lacking[name])
-
-
-def protected(evidence: Evidence, node: str, seen_as: str) -> Finding:
-    words = "is in protected mode: it refuses clients and replicas on other machines"
-    repair = "write `requirepass` or, if only your machines can reach it, `protected-mode no` in its configuration file"
-    found = Finding(node, "protected-mode", words, f"{repair}, and restart it", "protected-mode", (seen_as,))
-    return evidence.restart_if_managed(found, "restores its settings")
-
-
-def certificate(evidence: Evidence, node: str, seen_as: str) -> Finding:
-    """The finding for a server whose certificate clients do not accept. `seen_as` contains OpenSSL's message."""
-    if "expired" in seen_as.lower():
-        cause = "certificate-expired"
-        words = "its certificate has expired"
-        repair = "install a new one, and restart the server, which reads it only then"
-    elif "mismatch" in seen_as.lower():
-        cause = "certificate-name"
-        words = "its certificate is not valid for its address"
-        repair = "use a certificate that lists this address, too (subjectAltName)"
-    else:
-        cause = "certificate-authority"
-        words = "its certificate is signed by an authority that is not trusted"
-        repair = "use certificates of one authority on all nodes, and name that authority with --tls-ca FILE"
-    finding = Finding(node, cause, words, repair, "tls-cert-file", (seen_as,))
-    if not evidence.cluster:
-        return finding
-    own = "unless it is your own certificate, which `create` replaces with --tls-ca, --tls-cert and --tls-key"
-    need: Need = Complete(f"{own}, renew it")
-    if cause != "certificate-expired":
-        restart = evidence.restart(node, "installs its certificate again")
-        need = replace(restart, words=f"{own}, {restart.words}")
-    return replace(finding, repair="", needs=(need,))
 
 
 def met_themselves(evidence: Evidence) -> Iterator[Finding]:

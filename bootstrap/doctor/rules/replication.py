@@ -1,64 +1,27 @@
-"""Finds what is wrong with replication, with saving to disk, with settings and with versions."""
+"""Finds what is wrong with replication, with saving to disk and with versions."""
 
 from __future__ import annotations
 
 import re
-from collections import Counter
-from collections.abc import Collection, Iterator, Mapping
-from dataclasses import replace
+from collections.abc import Iterator
 from functools import partial
 
 from valkey_bootstrap.doctor.evidence import Evidence, Finding, Level, NodeDetails
 from valkey_bootstrap.doctor.needs import (
-    Complete,
     Configure,
-    ReplaceDead,
-    Restart,
 )
-from valkey_bootstrap.doctor.rules.full_copies import LINES_PER_ATTEMPT, USUAL_TIMEOUT, last_lines
+from valkey_bootstrap.doctor.rules.full_copies import LINES_PER_ATTEMPT, USUAL_TIMEOUT
 from valkey_bootstrap.doctor.rules.refusals import REPAIR_DISK, REPAIR_SNAPSHOTS
 from valkey_bootstrap.doctor.rules.users import keeping_users, with_same_user
-from valkey_bootstrap.planning.configuration import ANNOUNCE_HOSTNAME, ENDPOINT_TYPE
-from valkey_bootstrap.planning.field_values import looks_like_an_address
 from valkey_bootstrap.planning.spec import DEFAULT_USER
-from valkey_bootstrap.planning.text import listing, short_id
-from valkey_bootstrap.reconcile.rules.agreement import Agreement
-from valkey_bootstrap.reconcile.rules.pace import left_by_command
-from valkey_bootstrap.reconcile.rules.views import answering_nodes, nameless
+from valkey_bootstrap.planning.text import listing
+from valkey_bootstrap.reconcile.rules.views import answering_nodes
 
 _FORBIDDEN = re.compile(r"NOPERM (?:User (?P<user>\S+) has no permissions|.*)")
 """What a primary replies to a replica whose user may not replicate."""
 
 NEEDLESS_LOGIN = "without any password configured"
 """What a server that needs no password replies to a login without a user."""
-
-
-def replication(evidence: Evidence, agreement: Agreement, stuck: Collection[str]) -> Iterator[Finding]:
-    """Find replicas whose replication link is down. If they cannot reach their primary, `connections` reports it.
-
-    Other findings say why the copies of the `stuck` replicas do not end.
-    """
-    nodes = answering_nodes(evidence.views)
-    names = {view.id: name for name, view in nodes.items()}
-    for name in dict.fromkeys([*(doubt.node for doubt in agreement.of("replication")), *evidence.barred]):
-        if name in stuck:
-            continue
-        primary = names.get(nodes[name].myself.primary or "", "")
-        refused = refused_login(evidence, name, primary, why_no_link(evidence, name))
-        if refused:
-            yield refused
-        elif not _explained_elsewhere(evidence, name, primary):
-            yield _link_down(evidence, name, primary)
-
-
-def _link_down(evidence: Evidence, replica: str, primary: str) -> Finding:
-    words = f"its replication link to {primary or 'its primary'} is down"
-    finding = Finding(replica, "replication-down", words, evidence=last_lines(evidence, replica, primary))
-    if not primary:
-        return replace(finding, needs=(ReplaceDead(), Complete("give it a primary")))
-    if evidence.cluster:
-        return replace(finding, needs=(Restart("restart it, which restores its settings", replica),))
-    return replace(finding, repair=f"see the logs of {replica} and {primary}")
 
 
 def early_timeouts(evidence: Evidence) -> Iterator[Finding]:
@@ -141,16 +104,6 @@ def _forbidden_user(logged: str) -> str:
     return forbidden["user"] or DEFAULT_USER
 
 
-def _explained_elsewhere(evidence: Evidence, replica: str, primary: str) -> bool:
-    """Return whether the primary does not answer, or cannot be reached from its replica. Other rules report both."""
-    nodes = answering_nodes(evidence.views)
-    if not primary:
-        gone = nodes[replica].peers.get(nodes[replica].myself.primary or "")
-        return len(nodes) < len(evidence.views) or (gone is not None and bool(gone.slots))
-    dials = [dial for dial in evidence.dials if (dial.node, dial.port) == (primary, "data") and dial.among_servers]
-    return any(dial.source in (replica, "") and dial.outcome != "open" for dial in dials)
-
-
 def why_no_link(evidence: Evidence, node: str) -> tuple[str, ...]:
     """The line of a replica's log that best explains why it has no link to its primary."""
     lines = _logged(evidence, node, "MASTER", "PRIMARY", "SYNC", "NOPERM")[-LINES_PER_ATTEMPT:]
@@ -176,85 +129,6 @@ def saving(evidence: Evidence) -> Iterator[Finding]:
             yield Finding(name, "cannot-save", words, repair, "dir", lines[-1:], "warning")
 
 
-def host_names(evidence: Evidence) -> Iterator[Finding]:
-    """Find nodes whose clients are sent to a host name that is not known."""
-    nodes = answering_nodes(evidence.views)
-    for name in nameless(nodes):
-        if nodes[name].myself.hostname:
-            words = "not all nodes have heard its host name: clients get `?`"
-            yield Finding(name, "no-hostname", words, needs=(Complete("let the nodes tell each other"),))
-            continue
-        words = "announces no host name, but its clients are sent to one: they get `?`"
-        by_ip = evidence.change(f"CONFIG SET {ENDPOINT_TYPE} ip")
-        repair = f"give it a name with `{ANNOUNCE_HOSTNAME}`, or send clients to IP addresses: {by_ip}"
-        finding = Finding(name, "no-hostname", words, repair, ANNOUNCE_HOSTNAME)
-        if name in evidence.announced and not looks_like_an_address(evidence.announced[name].host):
-            finding = evidence.restart_if_managed(finding, "restores its name")
-        yield finding
-
-
-def settings(evidence: Evidence) -> Iterator[Finding]:
-    """Find settings that an interrupted formation left, or that differ between nodes."""
-    timeouts: dict[str, str] = {}
-    for name, details in evidence.details.items():
-        left = left_by_command(details.settings, evidence.expected.get(name, {}))
-        if left:
-            words = "still has temporary settings of a command that was interrupted"
-            lines = tuple(f"{key} is {details.settings[key]} instead of {value}" for key, value in left.items())
-            finding = Finding(name, "formation-settings", words, "", listing(sorted(left)), lines, "warning")
-            repair = "restore them" if evidence.cluster else "finish that command, which restores them"
-            yield replace(finding, needs=(Complete(repair),))
-        timeout = details.settings.get("cluster-node-timeout")
-        if timeout:
-            timeouts[name] = left.get("cluster-node-timeout", timeout)
-    common, others = _unlike_most(timeouts)
-    for name in others:
-        words = f"has another node timeout than most: {timeouts[name]} ms instead of {common} ms"
-        need = Configure("make them equal", "cluster-node-timeout", common, (name,))
-        yield Finding(name, "node-timeout", words, setting=need.key, level="warning", needs=(need,))
-
-
-def encryption(evidence: Evidence) -> Iterator[Finding]:
-    """Find nodes that do not encrypt their connections to other nodes, although most nodes do, or the other way round.
-
-    A bus port accepts only one of the two. A replica may still reach its primary, if that one has both data ports.
-    """
-    levels: dict[str, Level] = {"tls-cluster": "error", "tls-replication": "warning"}
-    for setting, level in levels.items():
-        values = {name: evidence.setting(name, setting) for name in evidence.details}
-        known = {name: value for name, value in values.items() if value}
-        common, others = _unlike_most(known)
-        for name in others:
-            words = f"has `{setting} {known[name]}`, but most nodes have `{setting} {common}`"
-            repair = f"make them equal: {evidence.change(f'CONFIG SET {setting} {common}', nodes=[name])}"
-            yield Finding(name, "tls-differs", words, repair, setting, level=level)
-
-
-def _unlike_most(values: Mapping[str, str]) -> tuple[str, list[str]]:
-    """Return the value of a setting that most nodes have, and the names of the nodes that have another one."""
-    counts = Counter(values.values())
-    common = max(counts, key=lambda value: counts[value], default="")
-    return common, [name for name, value in values.items() if value != common]
-
-
-def no_failover(evidence: Evidence) -> Iterator[Finding]:
-    """Find shards whose replicas may not take over, which is usual during maintenance, and easily forgotten."""
-    setting = "cluster-replica-no-failover"
-    barred = {name for name, details in evidence.details.items() if details.settings.get(setting) == "yes"}
-    replicas: dict[str, set[str]] = {}
-    nodes = answering_nodes(evidence.views)
-    for name, view in nodes.items():
-        if view.myself.primary:
-            replicas.setdefault(view.myself.primary, set()).add(name)
-    names = {view.id: name for name, view in nodes.items()}
-    unprotected = [primary for primary, followers in replicas.items() if followers <= barred]
-    alone = sorted(names.get(primary, short_id(primary)) for primary in unprotected)
-    if alone:
-        words = f"no replica may take over from {listing(alone, 3)}"
-        need = Configure("allow it", setting, "no", tuple(sorted(barred)))
-        yield Finding("", "no-failover", words, setting=setting, level="warning", needs=(need,))
-
-
 def versions(evidence: Evidence) -> Iterator[Finding]:
     """Find nodes with different versions, and replicas that are older than their primary."""
     nodes = answering_nodes(evidence.views)
@@ -263,7 +137,7 @@ def versions(evidence: Evidence) -> Iterator[Finding]:
     for name, view in nodes.items():
         major, minor = view.version[:2]
         kinds.setdefault(f"{view.flavor} {major}.{minor}", []).append(name)
-        leader = nodes.get(names.get(view.myself.primary or "", ""))
+        leader = nodes.get(names.get(view.primary or "", ""))
         if leader is not None and (major, minor) < leader.version[:2]:
             words = "runs an older version than its primary, and may not understand the data that it receives"
             repair = "upgrade replicas before their primaries"

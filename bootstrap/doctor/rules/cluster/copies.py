@@ -1,12 +1,15 @@
-"""Compares the keys of replicas with those of their primaries."""
+"""Finds replicas that have no link to their primary, or other keys than it has."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import replace
 from typing import NamedTuple
 
 from valkey_bootstrap.doctor.evidence import Evidence, Finding
-from valkey_bootstrap.doctor.needs import Configure, Need, Refill, Turn
+from valkey_bootstrap.doctor.needs import Complete, Configure, Need, Refill, ReplaceDead, Restart, Turn
+from valkey_bootstrap.doctor.rules.full_copies import last_lines
+from valkey_bootstrap.doctor.rules.replication import refused_login, why_no_link
 from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.reconcile.rules.agreement import Agreement
 from valkey_bootstrap.reconcile.rules.views import NodeView, Views, answering_nodes
@@ -122,3 +125,41 @@ def _last_copy(evidence: Evidence, name: str, primary_name: str) -> Finding:
             repair += f", and give up what was written to {primary_name} since its restart"
         repair += f": {evidence.call('CLUSTER FAILOVER TAKEOVER', nodes=[name])}"
     return Finding(name, "last-copy", words, repair, turn=Turn.RESCUE)
+
+
+def unlinked_replicas(evidence: Evidence, agreement: Agreement, stuck: Collection[str]) -> Iterator[Finding]:
+    """Find replicas whose replication link is down. If they cannot reach their primary, `connections` reports it.
+
+    Other findings say why the copies of the `stuck` replicas do not end.
+    """
+    nodes = answering_nodes(evidence.views)
+    names = {view.id: name for name, view in nodes.items()}
+    for name in dict.fromkeys([*(doubt.node for doubt in agreement.of("replication")), *evidence.barred]):
+        if name in stuck:
+            continue
+        primary = names.get(nodes[name].myself.primary or "", "")
+        refused = refused_login(evidence, name, primary, why_no_link(evidence, name))
+        if refused:
+            yield refused
+        elif not _explained_elsewhere(evidence, name, primary):
+            yield _link_down(evidence, name, primary)
+
+
+def _link_down(evidence: Evidence, replica: str, primary: str) -> Finding:
+    words = f"its replication link to {primary or 'its primary'} is down"
+    finding = Finding(replica, "replication-down", words, evidence=last_lines(evidence, replica, primary))
+    if not primary:
+        return replace(finding, needs=(ReplaceDead(), Complete("give it a primary")))
+    if evidence.cluster:
+        return replace(finding, needs=(Restart("restart it, which restores its settings", replica),))
+    return replace(finding, repair=f"see the logs of {replica} and {primary}")
+
+
+def _explained_elsewhere(evidence: Evidence, replica: str, primary: str) -> bool:
+    """Return whether the primary does not answer, or cannot be reached from its replica. Other rules report both."""
+    nodes = answering_nodes(evidence.views)
+    if not primary:
+        gone = nodes[replica].peers.get(nodes[replica].myself.primary or "")
+        return len(nodes) < len(evidence.views) or (gone is not None and bool(gone.slots))
+    dials = [dial for dial in evidence.dials if (dial.node, dial.port) == (primary, "data") and dial.among_servers]
+    return any(dial.source in (replica, "") and dial.outcome != "open" for dial in dials)

@@ -1,0 +1,239 @@
+"""Turns the needs of all findings into one plan of commands, in every mode. Everything here is pure.
+
+Each step is there once, however many findings need it. A command is printed only if it would begin after the steps
+before it. Otherwise the plan has what must come first. If that is not known, the plan ends there, and says why.
+
+The subclasses in `operations/advice/` add the steps that change roles, since these differ between the modes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+from typing import Generic
+
+from valkey_bootstrap.doctor.evidence import AnyEvidence, Evidence, Finding
+from valkey_bootstrap.doctor.needs import (
+    Change,
+    Complete,
+    Configure,
+    Direct,
+    Refill,
+    Regroup,
+    ReplaceDead,
+    Restart,
+    Resume,
+    Turn,
+    Wait,
+    turn_of,
+)
+from valkey_bootstrap.doctor.steps import Asked, RepairStep, Steps, grouped
+from valkey_bootstrap.planning.settings import set_command
+from valkey_bootstrap.reconcile.rules.views import Silent
+
+THEN = "; then "
+"""What stands between the steps of one repair."""
+
+
+class Preflight:
+    """Says whether unfinished work lets a command begin. This class knows of none; `Rehearsal` asks the state table."""
+
+    def may_run(self, row: str) -> bool:
+        """`row` names the command as the table of commands and states does."""
+        del row
+        return True
+
+    def may_set(self, settings: Mapping[str, str]) -> bool:
+        del settings
+        return True
+
+
+class Obstacle(Exception):
+    """The plan cannot go on. The message says why, or what the user has to do."""
+
+
+def with_advice(finding: Finding, evidence: Evidence) -> Finding:
+    """Return the finding of a rule with all its `needs`, and with a plan for it alone as its `repair`.
+
+    Commands that fail show that repair as their hint. The doctor replaces it with steps of the plan for all findings.
+    """
+    needs = finding.needs
+    if finding.repair:
+        needs = (Direct(finding.repair, finding.turn), *needs)
+    finding = replace(finding, needs=needs, turn=max(map(turn_of, needs), default=finding.turn))
+    steps = Planner([finding], evidence, Preflight()).plan()
+    return replace(finding, repair=THEN.join(step.text for step in steps))
+
+
+class Planner(Generic[AnyEvidence]):
+    """Adds the steps of a plan, and keeps what they lead to."""
+
+    def __init__(self, findings: Sequence[Finding], evidence: AnyEvidence, preflight: Preflight) -> None:
+        self.steps = Steps(findings)
+        self._evidence: AnyEvidence = evidence
+        self._preflight = preflight
+        self._completing = self.steps.asked(Complete)
+        self._stopping: list[Asked[Restart]] = []  # the nodes that stop right before all are started
+        self._settings_for_later: list[Asked[Configure]] = []
+        self._is_proven = False  # whether the last step ends with a readiness check
+
+    def plan(self) -> tuple[RepairStep, ...]:
+        """Return the steps that repair all findings, in their order."""
+        try:
+            # 1. Keys that the other repairs would delete are kept.
+            self._rescue()
+            # 2. Every node answers, and the primaries take writes.
+            self._add_direct(Turn.FIRST)
+            self._repair_nodes()
+            # 3. Nodes that are gone, or that do not belong to the deployment, are replaced or removed.
+            self._add_direct(Turn.STOP)
+            self._replace_nodes()
+            # 4. All nodes run, and get their roles.
+            self._complete()
+            self._add_direct(Turn.START)
+            self._regroup()
+            self._wait()
+            # 5. The healthy deployment is changed.
+            self._set(self._settings_for_later)
+            self._change()
+            self._add_direct(Turn.GROW)
+        except Obstacle as obstacle:
+            self._end_early(str(obstacle))
+        return tuple(self.steps.found)
+
+    # The modes extend these four.
+
+    def _rescue(self) -> None:
+        self._add_direct(Turn.RESCUE)
+
+    def _replace_nodes(self) -> None:
+        self._refer_to_doctor([*self.steps.asked(ReplaceDead), *self.steps.asked(Refill)])
+
+    def _completing_command(self, flags: Sequence[str]) -> str:
+        """Return `start` or `form`. Raises `Obstacle` if it would refuse."""
+        return self._evidence.repair_command(*flags)
+
+    def _regroup(self) -> None:
+        self._refer_to_doctor(self.steps.asked(Regroup))
+
+    # The steps of all modes.
+
+    def _refer_to_doctor(self, asked: Sequence[Asked[object]]) -> None:
+        """Changes of roles depend on all findings, so a plan for a single one leaves them out."""
+        if asked:
+            self.steps.add(f"see which commands repair it: {self._evidence.for_cluster('doctor')}", asked)
+
+    def _end_early(self, reason: str) -> None:
+        findings = range(len(self.steps.findings))
+        served = {position for step in self.steps.found for position in step.findings}
+        left = [position for position in findings if position not in served] or [max(served)]
+        self.steps.add(f"{reason}; then run the doctor again", (Asked(None, position) for position in left))
+
+    def _add_direct(self, turn: Turn, *, only_cause: str = "") -> None:
+        asked = [each for each in self.steps.asked(Direct) if each.need.turn is turn]
+        if only_cause:
+            asked = [each for each in asked if self.steps.findings[each.finding].cause == only_cause]
+        for alike in grouped(asked, lambda need: need.words):
+            self.steps.add(alike[0].need.words, alike)
+
+    def _repair_nodes(self) -> None:
+        """Resume and restart nodes, and correct settings."""
+        resumes = self.steps.asked(Resume)
+        restarts = self.steps.asked(Restart)
+        for_nodes = self._evidence.for_nodes
+
+        # Case 1: the servers restart one after the other, so that each can get its unsaved keys from another one.
+        if self._evidence.cluster_mode and self._preflight.may_run("start --node"):
+            if resumes:
+                self.steps.add_command(for_nodes("start", _nodes_of(resumes)), resumes)
+            # `restart` refuses to work while nodes do not agree.
+            for asked in grouped(restarts, lambda need: need.node):
+                nodes = _nodes_of(asked)
+                self.steps.add_command(f"{for_nodes('stop', nodes)}, then {for_nodes('start', nodes)}", asked)
+            self._configure()
+            return
+
+        # Case 2: one later command starts them all. Without cluster mode, that one also gives each server its role.
+        self._completing += [Asked(Complete(each.need.words), each.finding) for each in resumes]
+        self._completing += [Asked(Complete("start it again"), each.finding) for each in restarts]
+        self._stopping = restarts
+        self._configure()
+
+    def _configure(self) -> None:
+        """Change settings. If `set` has to wait, `CONFIG SET` comes first: `start` needs primaries that take writes."""
+        asked = [each for each in self.steps.asked(Configure) if each not in self._settings_for_later]
+        if self._evidence.cluster and asked and not self._may_set(asked):
+            self.steps.add_command(f"for now {self._evidence.call('CONFIG SET', *_config_words(asked))}", asked)
+            self._settings_for_later += asked
+        else:
+            self._set(asked)
+
+    def _may_set(self, asked: Sequence[Asked[Configure]]) -> bool:
+        """Return whether `set` can begin now. It needs an answer from all servers, and no step ends their loading."""
+        if any(isinstance(view, Silent) and view.loading for view in self._evidence.views.values()):
+            return False
+        if self._completing and not self._evidence.cluster_mode:
+            return False
+        return self._preflight.may_set(_settings(asked))
+
+    def _set(self, asked: Sequence[Asked[Configure]]) -> None:
+        """Add the commands after which servers keep these settings, also when they restart."""
+        evidence = self._evidence
+        if not evidence.cluster:
+            for alike in grouped(asked, lambda need: (need.key, need.value)):
+                nodes = list(dict.fromkeys(node for each in alike for node in each.need.nodes))
+                self.steps.add_command(evidence.change("CONFIG SET", *_config_words(alike), nodes=nodes), alike)
+        elif asked:
+            self.steps.add_command(f"`{set_command(evidence.cluster, _settings(asked))}`", asked)
+
+    def _complete(self) -> None:
+        self._finish_for_changes()
+        if not self._completing:
+            return
+        timeout = max(each.need.timeout for each in self._completing)
+        command = self._completing_command(("--timeout", str(timeout)) if timeout else ())
+        if self._stopping:
+            self.steps.add_command(self._evidence.for_nodes("stop", _nodes_of(self._stopping)), self._stopping)
+        # The command waits until all nodes agree, and all replicas are in sync.
+        self.steps.add_command(command, [*self._completing, *self.steps.asked(Wait)])
+        self._is_proven = True
+
+    def _finish_for_changes(self) -> None:
+        """Have an interrupted change finished, if the commands of the last turn would refuse because of it."""
+        refused = [each.finding for each in self.steps.asked(Change) if not self._preflight.may_run(each.need.row)]
+        refused += [each.finding for each in self._settings_for_later if not self._preflight.may_set(_settings([each]))]
+        if refused and not self._completing:
+            self._completing = [Asked(Complete("finish the interrupted change first"), refused[0])]
+
+    def _wait(self) -> None:
+        asked = [] if self._completing else self.steps.asked(Wait)
+        changes = [*self.steps.asked(Change), *self._settings_for_later]
+        has_errors = any(finding.level == "error" for finding in self.steps.findings)
+        if not asked and changes and has_errors and not self._is_proven:
+            asked = [Asked(Wait("wait until the cluster is healthy"), changes[0].finding)]
+        if not self._evidence.has_commands:
+            for alike in grouped(asked, lambda need: need.words):
+                self.steps.add(f"{alike[0].need.words}, and run the doctor again", alike)
+        elif asked:
+            self.steps.add_command(self._evidence.for_cluster("wait"), asked)
+
+    def _change(self) -> None:
+        asked = self.steps.asked(Change)
+        scaling = [each for each in asked if each.need.verb == "scale"]
+        if scaling:
+            # It gives every primary its replicas.
+            asked = [Asked(scaling[0].need, each.finding) if each.need.verb == "add-node" else each for each in asked]
+        for alike in grouped(asked, lambda need: (need.verb, need.arguments)):
+            self.steps.add_command(self._evidence.for_cluster(alike[0].need.verb, *alike[0].need.arguments), alike)
+
+
+def _settings(asked: Iterable[Asked[Configure]]) -> dict[str, str]:
+    return {each.need.key: each.need.value for each in asked}
+
+
+def _config_words(asked: Iterable[Asked[Configure]]) -> list[str]:
+    return [word for pair in _settings(asked).items() for word in pair]
+
+
+def _nodes_of(asked: Iterable[Asked[Restart | Resume]]) -> list[str]:
+    return list(dict.fromkeys(each.need.node for each in asked))

@@ -1,0 +1,184 @@
+"""Finds cluster nodes that do not answer or have lost their files, and says how they come back with their keys."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from functools import partial
+
+from valkey_bootstrap.doctor.evidence import Evidence, Finding
+from valkey_bootstrap.doctor.needs import Complete, Need, ReplaceDead, Turn
+from valkey_bootstrap.doctor.rules.not_answering import PASS_CREDENTIALS, all_refuse, explain_silence, forbidden
+from valkey_bootstrap.doctor.rules.not_running import NOT_CONNECTED, port_taken
+from valkey_bootstrap.doctor.rules.replication import NEEDLESS_LOGIN
+from valkey_bootstrap.planning.slots import common
+from valkey_bootstrap.planning.text import listing
+from valkey_bootstrap.reconcile.rules.agreement import FORBIDDEN_STATE
+from valkey_bootstrap.reconcile.rules.topology import unclaimed_slots
+from valkey_bootstrap.reconcile.rules.views import HIDDEN, NodeView, Silent, answering_nodes
+
+
+def bring_back(evidence: Evidence, name: str) -> tuple[Need, ...]:
+    """Return what a stopped server needs. If it has lost the only copy of some keys, these have to be given up."""
+    if name not in evidence.lost_files:
+        return (evidence.start_again(name),)
+    if had_only_copy(evidence, name):
+        return (ReplaceDead(), Complete("start it again, without its keys"))
+    return (Complete("start it again, which fills it from the node that has its keys, if there is one"),)
+
+
+def had_only_copy(evidence: Evidence, name: str) -> bool:
+    """Return whether the nodes show a silent server with slots, and with no replica that has its files."""
+    nodes = answering_nodes(evidence.views)
+    lines = {peer for view in nodes.values() for peer in view.peers.values()}
+    unclaimed = unclaimed_slots(nodes)
+    own = {peer.id for peer in lines if common(peer.slots, unclaimed) and evidence.silent_at(peer) == name}
+    replicas = [peer for peer in lines if peer.primary in own]
+    return bool(own) and all(evidence.silent_at(peer) in evidence.lost_files for peer in replicas)
+
+
+def deleted_directories(evidence: Evidence) -> Iterator[Finding]:
+    """Find servers that run without their directory.
+
+    A server saves its `nodes.conf` at every change of the cluster, and ends if it cannot (`clusterSaveConfigOrDie`). So
+    nothing may change while some keys are only on such servers.
+    """
+    folderless = evidence.without_directory
+    if not folderless:
+        return
+    nodes = answering_nodes(evidence.views)
+    replicas = [each for each, view in nodes.items() if view.link == "up" and each not in folderless]
+    copied = {nodes[each].myself.primary for each in replicas}
+    # A replica has no keys that its primary lacks, if that one answers or has its files.
+    stopped = {name for name, server in evidence.servers.items() if server.state in ("stopped", "paused")}
+    lines = [peer for view in nodes.values() for peer in view.peers.values()]
+    kept = {view.id for view in nodes.values()} | {peer.id for peer in lines if evidence.silent_at(peer) in stopped}
+    unsaved = [each for each in folderless if nodes[each].myself.primary not in kept and nodes[each].id not in copied]
+    for name in folderless:
+        yield _folder_deleted(evidence, name, unsaved)
+
+
+def _folder_deleted(evidence: Evidence, name: str, unsaved: Sequence[str]) -> Finding:
+    """Say how to give a server a new folder without losing data. `unsaved` servers have the only copy of some keys."""
+    nodes = answering_nodes(evidence.views)
+    node = nodes[name]
+    words = "runs, but its folder was deleted: it can save nothing, and ends when the cluster changes"
+    finding = partial(Finding, name, "folder-deleted", words, setting="dir", level="warning")
+    if name in unsaved:
+        return finding(_rescue(evidence, name), level="error")
+    if unsaved:
+        why = "any change in the cluster ends these servers"
+        return finding(f"leave it until the keys of {listing(unsaved)} are saved: {why}")
+    if node.link == "down" and any(view.id == node.myself.primary for view in nodes.values()):
+        return finding("let it replicate again before you end it")
+    # A primary waits until its replicas have all writes before it ends.
+    shutdown = evidence.call("SHUTDOWN NOSAVE", nodes=[name])
+    return finding(f"end it, since another node has the same keys: {shutdown}", needs=(evidence.start_again(name),))
+
+
+def _rescue(evidence: Evidence, name: str) -> str:
+    """Say how to save the keys that a server has only in memory."""
+    nodes = answering_nodes(evidence.views)
+    urgently = "before anything changes in the cluster, since that ends the server"
+    # Case 1: all primaries answer, which `save` needs.
+    if not unclaimed_slots(nodes):
+        return f"save the keys {urgently}: {evidence.for_cluster('save', f'{evidence.cluster}-rescued')}"
+    # Case 2: a replica refuses SYNC while it has no primary, so there is no command to print.
+    if nodes[name].myself.role != "primary":
+        return f"save its keys {urgently}"
+    # Case 3: only this server's snapshot can be had.
+    where = evidence.nodes[name].control
+    login = evidence.credentials
+    cli = f"{login.cli_variable}valkey-cli {login.cli_flags()}"
+    return f"save its keys {urgently}: `{cli}-h {where.host} -p {where.port} --rdb {name}.rdb`"
+
+
+def silence(evidence: Evidence) -> Iterator[Finding]:
+    """Find servers that do not answer as nodes of a cluster, although they run as far as is known."""
+    down = evidence.not_running
+    for name, view in evidence.views.items():
+        if isinstance(view, NodeView) and not view.cluster_mode and name not in down:
+            repair = "write `cluster-enabled yes` in its configuration file, and restart it"
+            yield Finding(name, "no-cluster-mode", "is not in cluster mode", repair, "cluster-enabled")
+        elif isinstance(view, NodeView) and view.state == HIDDEN and not evidence.cluster:
+            yield forbidden(evidence, name, FORBIDDEN_STATE)
+        elif isinstance(view, Silent) and name not in down:
+            finding = _explain(evidence, name, view)
+            if finding is None:
+                continue
+            if not evidence.cluster and finding.cause in ("silent", "no-answer") and view.code != "garbage":
+                finding = replace(finding, needs=(ReplaceDead(),))
+            yield finding
+
+
+def _explain(evidence: Evidence, name: str, view: Silent) -> Finding | None:
+    """Explain why a node did not answer. None if a failed dial explains it better."""
+    if view.code in NOT_CONNECTED:
+        return _unreachable(evidence, name, view)
+    if view.code == "login":
+        return _login(evidence, name, view)
+    return explain_silence(evidence, name, view)
+
+
+def _unreachable(evidence: Evidence, name: str, view: Silent) -> Finding | None:
+    if view.port_taken:
+        return port_taken(name, view, (evidence.start_again(name),))
+    if not evidence.cluster and _linked(evidence, name):
+        words = "the other nodes reach it, but this machine cannot connect to the address that it announces"
+        repair = (
+            "announce an address that also works on this machine; or name every node by an address that works here "
+            "(`valkey-bootstrap doctor HOST:PORT HOST:PORT ...`) to see how clients can map the addresses"
+        )
+        seen_as = (view.reason,)
+        return Finding(name, "announced-unreachable", words, repair, "cluster-announce-ip", seen_as, turn=Turn.START)
+    if name in evidence.servers or any(dial.outcome == "open" for dial in evidence.dials if dial.node == name):
+        return None
+    return Finding(name, "silent", view.reason, "check that it runs, and that its address is right")
+
+
+def _linked(evidence: Evidence, name: str) -> bool:
+    """Whether another node has a working link to this node, and does not flag it."""
+    if name not in evidence.nodes:
+        return False
+    where = evidence.nodes[name].meet
+    peers = (peer for view in answering_nodes(evidence.views).values() for peer in view.peers.values())
+    return any(peer.address == where and peer.connected and not peer.faults for peer in peers)
+
+
+def _login(evidence: Evidence, name: str, view: Silent) -> Finding:
+    """Explain a refused login: either the login is wrong, or this node has another password than the others."""
+    refusing = [each for each, other in evidence.views.items() if isinstance(other, Silent) and other.code == "login"]
+    answering = answering_nodes(evidence.views)
+    wrong = all_refuse(evidence.views) if evidence.cluster else len(refusing) >= len(answering)
+    if not wrong:
+        return _other_password(evidence, name, view.reason)
+    # `diagnose` merges these findings into one.
+    words = "only some nodes accept the login" if answering else "no node accepts the login"
+    repair = PASS_CREDENTIALS
+    if NEEDLESS_LOGIN in view.reason:
+        repair = "leave out the password"
+    return Finding("", "login-refused", words, repair, evidence=(f"{name} {view.reason}",))
+
+
+def _other_password(evidence: Evidence, name: str, reason: str) -> Finding:
+    words = "has another password than the other nodes"
+    new_value = evidence.credentials.password_in_shell
+    repair = "give it the password of the other nodes, where FILE has its present one"
+    login = replace(evidence.credentials, password_file="FILE")  # noqa: S106
+    if "required" in reason:
+        words = "requires a password, but other nodes do not"
+        new_value = "''"
+    elif NEEDLESS_LOGIN in reason:
+        words = "requires no password, but other nodes do"
+        repair = "give it the password of the other nodes, while VALKEY_BOOTSTRAP_PASSWORD is not set"
+        if not evidence.credentials.password_file:
+            new_value = "<PASSWORD>"
+        login = replace(evidence.credentials, user=None, password_file="")
+    change = ("CONFIG", "SET", "requirepass")
+    call = f"{shlex.join(['valkey-bootstrap', 'call', *login.flags, '--node', name, *change])} {new_value}"
+    found = Finding(name, "password-differs", words, f"{repair}: `{call}`{evidence.in_file}", "requirepass", (reason,))
+    effect = "restores its password"
+    if evidence.keeps_users:
+        effect += " unless `ACL SAVE` stored another one"
+    return evidence.restart_if_managed(found, effect)

@@ -1,0 +1,94 @@
+"""Finds cluster settings that are wrong, or that differ between nodes."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+
+from valkey_bootstrap.doctor.evidence import Evidence, Finding, Level
+from valkey_bootstrap.doctor.needs import Complete, Configure
+from valkey_bootstrap.planning.configuration import ANNOUNCE_HOSTNAME, ENDPOINT_TYPE
+from valkey_bootstrap.planning.field_values import looks_like_an_address
+from valkey_bootstrap.planning.text import listing, short_id
+from valkey_bootstrap.reconcile.rules.pace import left_by_command
+from valkey_bootstrap.reconcile.rules.views import answering_nodes, nameless
+
+
+def host_names(evidence: Evidence) -> Iterator[Finding]:
+    """Find nodes whose clients are sent to a host name that is not known."""
+    nodes = answering_nodes(evidence.views)
+    for name in nameless(nodes):
+        if nodes[name].myself.hostname:
+            words = "not all nodes have heard its host name: clients get `?`"
+            yield Finding(name, "no-hostname", words, needs=(Complete("let the nodes tell each other"),))
+            continue
+        words = "announces no host name, but its clients are sent to one: they get `?`"
+        by_ip = evidence.change(f"CONFIG SET {ENDPOINT_TYPE} ip")
+        repair = f"give it a name with `{ANNOUNCE_HOSTNAME}`, or send clients to IP addresses: {by_ip}"
+        finding = Finding(name, "no-hostname", words, repair, ANNOUNCE_HOSTNAME)
+        if name in evidence.announced and not looks_like_an_address(evidence.announced[name].host):
+            finding = evidence.restart_if_managed(finding, "restores its name")
+        yield finding
+
+
+def settings(evidence: Evidence) -> Iterator[Finding]:
+    """Find settings that an interrupted formation left, or that differ between nodes."""
+    timeouts: dict[str, str] = {}
+    for name, details in evidence.details.items():
+        left = left_by_command(details.settings, evidence.expected.get(name, {}))
+        if left:
+            words = "still has temporary settings of a command that was interrupted"
+            lines = tuple(f"{key} is {details.settings[key]} instead of {value}" for key, value in left.items())
+            finding = Finding(name, "formation-settings", words, "", listing(sorted(left)), lines, "warning")
+            repair = "restore them" if evidence.cluster else "finish that command, which restores them"
+            yield replace(finding, needs=(Complete(repair),))
+        timeout = details.settings.get("cluster-node-timeout")
+        if timeout:
+            timeouts[name] = left.get("cluster-node-timeout", timeout)
+    common, others = _unlike_most(timeouts)
+    for name in others:
+        words = f"has another node timeout than most: {timeouts[name]} ms instead of {common} ms"
+        need = Configure("make them equal", "cluster-node-timeout", common, (name,))
+        yield Finding(name, "node-timeout", words, setting=need.key, level="warning", needs=(need,))
+
+
+def encryption(evidence: Evidence) -> Iterator[Finding]:
+    """Find nodes that do not encrypt their connections to other nodes, although most nodes do, or the other way round.
+
+    A bus port accepts only one of the two. A replica may still reach its primary, if that one has both data ports.
+    """
+    levels: dict[str, Level] = {"tls-cluster": "error", "tls-replication": "warning"}
+    for setting, level in levels.items():
+        values = {name: evidence.setting(name, setting) for name in evidence.details}
+        known = {name: value for name, value in values.items() if value}
+        common, others = _unlike_most(known)
+        for name in others:
+            words = f"has `{setting} {known[name]}`, but most nodes have `{setting} {common}`"
+            repair = f"make them equal: {evidence.change(f'CONFIG SET {setting} {common}', nodes=[name])}"
+            yield Finding(name, "tls-differs", words, repair, setting, level=level)
+
+
+def _unlike_most(values: Mapping[str, str]) -> tuple[str, list[str]]:
+    """Return the value of a setting that most nodes have, and the names of the nodes that have another one."""
+    counts = Counter(values.values())
+    common = max(counts, key=lambda value: counts[value], default="")
+    return common, [name for name, value in values.items() if value != common]
+
+
+def no_failover(evidence: Evidence) -> Iterator[Finding]:
+    """Find shards whose replicas may not take over, which is usual during maintenance, and easily forgotten."""
+    setting = "cluster-replica-no-failover"
+    barred = {name for name, details in evidence.details.items() if details.settings.get(setting) == "yes"}
+    replicas: dict[str, set[str]] = {}
+    nodes = answering_nodes(evidence.views)
+    for name, view in nodes.items():
+        if view.myself.primary:
+            replicas.setdefault(view.myself.primary, set()).add(name)
+    names = {view.id: name for name, view in nodes.items()}
+    unprotected = [primary for primary, followers in replicas.items() if followers <= barred]
+    alone = sorted(names.get(primary, short_id(primary)) for primary in unprotected)
+    if alone:
+        words = f"no replica may take over from {listing(alone, 3)}"
+        need = Configure("allow it", setting, "no", tuple(sorted(barred)))
+        yield Finding("", "no-failover", words, setting=setting, level="warning", needs=(need,))

@@ -1,0 +1,100 @@
+"""Repeats the faults that nodes report and no rule explains, so that an unhealthy cluster is never called healthy."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping
+from typing import NamedTuple
+
+from valkey_bootstrap.doctor.evidence import Evidence, Finding
+from valkey_bootstrap.doctor.needs import Complete, Direct, Need
+from valkey_bootstrap.doctor.rules.cluster.reachability import lacking_more, one_way
+from valkey_bootstrap.errors import see_log
+from valkey_bootstrap.reconcile.rules.agreement import Agreement, Doubt, DoubtKind
+from valkey_bootstrap.reconcile.rules.views import Silent, answering_nodes
+
+
+class _Wording(NamedTuple):
+    """How a doubt is reported if no rule explains it."""
+
+    cause: str
+    text: str  # if another node reports it
+    need: Need
+
+
+# Rules explain the other kinds of doubts.
+_UNEXPLAINED: Mapping[DoubtKind, _Wording] = {
+    "belief": _Wording(
+        cause="views-differ",
+        text="other nodes show it in a wrong role",
+        need=Complete("make them agree; if that does not help, look for `Ignore stale message` in the logs"),
+    ),
+    "link": _Wording(
+        cause="no-link",
+        text="it and other nodes do not reach each other",
+        need=Direct("check whether it is overloaded, and whether the bus ports of all nodes can be reached"),
+    ),
+    "address": _Wording(
+        cause="announced-other",
+        text="is announced at another address than planned",
+        need=Direct("correct the address that it announces"),
+    ),
+    "state": _Wording(cause="not-ok", text="", need=Complete("take the steps that are missing")),
+}
+
+
+_SLOT_CAUSES = ("slots-uncovered", "slots-twice", "slots-down", "open-slots", "identity-lost")
+
+
+def unexplained(evidence: Evidence, agreement: Agreement, found: Collection[Finding]) -> list[Finding]:
+    """Make findings of silent nodes, missing links and other doubts that no finding explains."""
+    nodes = answering_nodes(evidence.views)
+    errors = [finding for finding in found if finding.level == "error"]
+    # A node that does not know a primary cannot show the roles of its replicas correctly.
+    unknown = {nodes[finding.node].id for finding in errors if finding.cause == "unknown"}
+    blamed = {each.node for each in errors} | {name for name, view in nodes.items() if view.myself.primary in unknown}
+    blamed_addresses = {where.meet for name, where in evidence.nodes.items() if name in blamed}
+    down = {name: view for name, view in evidence.views.items() if isinstance(view, Silent)}
+    apart = list(_disconnected(evidence, agreement, blamed, "link" if down else "flag"))
+    # `processes.silence` explains every refused login.
+    silent = [name for name, view in down.items() if name not in blamed and view.code != "login"]
+    blamed |= {finding.node for finding in apart}
+    wrong_slots = any(finding.cause in _SLOT_CAUSES for finding in errors)
+
+    def is_explained(doubt: Doubt) -> bool:
+        if blamed & {doubt.node, doubt.about}:
+            return True
+        if doubt.kind == "state":
+            return bool(errors or apart)
+        if doubt.kind == "belief":
+            # It may be about a slot that went to a node that does not answer, or about one that is reported.
+            return bool(down or (wrong_slots and nodes[doubt.about].myself.slots))
+        return doubt.peer is not None and doubt.peer.handshake and doubt.peer.address in blamed_addresses
+
+    return [
+        *(Finding(name, "silent", down[name].reason, see_log(name)) for name in silent),
+        *apart,
+        *(_repeat_doubt(evidence, doubt) for doubt in agreement.of(*_UNEXPLAINED) if not is_explained(doubt)),
+    ]
+
+
+def _repeat_doubt(evidence: Evidence, doubt: Doubt) -> Finding:
+    wording = _UNEXPLAINED[doubt.kind]
+    if not doubt.about:
+        return Finding(doubt.node, wording.cause, doubt.text, needs=(wording.need,))
+    seen = (f"{doubt.node} {doubt.text}",)
+    finding = Finding(doubt.about, wording.cause, wording.text, evidence=seen, needs=(wording.need,))
+    if doubt.kind == "address":
+        return evidence.restart_if_managed(finding, "restores the address that it announces")
+    return finding
+
+
+def _disconnected(evidence: Evidence, agreement: Agreement, blamed: set[str], *kinds: DoubtKind) -> Iterator[Finding]:
+    """Find nodes that are not connected to others, for which no other finding names a cause.
+
+    Of two nodes that do not reach each other, the one that lacks more connections is reported.
+    """
+    doubts = [doubt for doubt in agreement.of("link", *kinds) if not {doubt.node, doubt.about} & blamed]
+    wording = _UNEXPLAINED["link"]
+    for doubt, node in lacking_more(doubts):
+        lines = (f"{doubt.node} {doubt.text}", *one_way(evidence, node))
+        yield Finding(node, wording.cause, wording.text, evidence=lines, needs=(wording.need,))

@@ -1,0 +1,110 @@
+"""Finds nodes that are stopped, paused or gone, and reads from their logs why."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+
+from valkey_bootstrap.doctor.evidence import Evidence, Finding, LostFiles
+from valkey_bootstrap.doctor.needs import Direct, Need, Resume
+from valkey_bootstrap.doctor.rules.deaths import UNREADABLE_DATA, cause_in_log, last_words
+from valkey_bootstrap.doctor.rules.refusals import REPAIR_DISK
+from valkey_bootstrap.errors import see_log
+from valkey_bootstrap.planning.text import MEGABYTE
+from valkey_bootstrap.reconcile.rules.topology import unclaimed_slots
+from valkey_bootstrap.reconcile.rules.views import NodeView, Silent, answering_members, answering_nodes
+from valkey_bootstrap.runtimes.servers import Server
+
+LAST_LOG_LINES = 2
+"""How many lines from the end of its log show why a server stopped."""
+
+LOST_FILES: Mapping[LostFiles, str] = {
+    "data": "its data files are gone",
+    "all": "its files are gone",
+    "damaged": "one of its data files is empty or gone",
+}
+
+
+NOT_CONNECTED = ("unreachable", "no-connection")
+"""The codes of nodes at whose address nothing accepts a connection."""
+
+BringBack = Callable[[str], tuple[Need, ...]]
+"""Returns what a stopped node needs. That depends on where its mode keeps other copies of the keys."""
+
+
+def not_running(evidence: Evidence, bring_back: BringBack) -> Iterator[Finding]:
+    """Explain the nodes of `Evidence.not_running`, except for local processes that run without their directory."""
+    for name, server in evidence.servers.items():
+        if server.state == "missing" and name not in answering_members(evidence.views):
+            words = f"the {evidence.kind_of(name)} does not exist any more"
+            yield Finding(name, "server-missing", words, needs=bring_back(name))
+        elif server.state == "missing" and server.container:
+            repair = f"replace NAME with its present name, which `docker ps` shows: `docker rename NAME {name}`"
+            yield Finding(name, "container-renamed", "the server answers, but its container was renamed", repair)
+        elif server.state == "paused":
+            yield _paused(evidence, name, server)
+        elif server.state == "stopped":
+            yield _stopped(evidence, name, server, bring_back(name))
+        elif name in evidence.off_network:
+            finding = Finding(name, "container-disconnected", "its container is not in the cluster's network any more")
+            yield evidence.restart_if_managed(finding, "connects it again")
+
+
+def _paused(evidence: Evidence, name: str, server: Server) -> Finding:
+    need: Need
+    if evidence.cluster:
+        need = Resume("resume it", name)
+    elif server.container:
+        need = Direct(f"resume it: `docker unpause {server.container}`")
+    else:
+        need = Direct(f"resume it: `kill -CONT {server.pid}`")
+    words = f"the {evidence.kind_of(name)} is paused: it accepts connections, but does not answer"
+    return Finding(name, "server-paused", words, evidence=(server.detail,), needs=(need,))
+
+
+def _stopped(evidence: Evidence, name: str, server: Server, needs: tuple[Need, ...]) -> Finding:
+    # The engine says whether a container ran out of memory. Its log does not.
+    cause, why = cause_in_log(f"{server.log}\n{server.detail}")
+    view = evidence.views.get(name)
+    if isinstance(view, Silent) and view.port_taken:
+        return port_taken(name, view, needs)
+    if isinstance(view, NodeView) or (view is not None and view.code not in NOT_CONNECTED):
+        cause = "port-taken"
+        why = "another program answers at its port"
+    kind = evidence.kind_of(name)
+    if cause == "died":
+        words = f"the {kind} is stopped"
+        if name in evidence.lost_files:
+            words += f", and {LOST_FILES[evidence.lost_files[name]]}"
+        elif evidence.cluster_mode and not unclaimed_slots(answering_nodes(evidence.views)):
+            words += ", and the other nodes serve all slots"
+        detail = (server.detail,) if server.detail else ()
+        return Finding(name, "server-stopped", words, evidence=detail, needs=needs)
+    last = tuple(line.strip() for line in last_words(server.log, LAST_LOG_LINES))
+    repair = _death_repair(evidence, cause, name, server)
+    return Finding(name, f"server-{cause}", f"the {kind} stopped: {why}", repair, evidence=last, needs=needs)
+
+
+def port_taken(name: str, view: Silent, needs: tuple[Need, ...]) -> Finding:
+    return Finding(name, "server-port-taken", view.reason, "free the port", needs=needs)
+
+
+def _death_repair(evidence: Evidence, cause: str, name: str, server: Server) -> str:
+    """Return what to do before a stopped server is started again. The cause is one that `cause_in_log` returns."""
+    if cause == "memory" and server.memory:
+        size = f"{2 * server.memory // MEGABYTE}m"
+        return f"allow it twice the memory: `docker update --memory {size} --memory-swap {size} {server.container}`"
+    if evidence.cluster and cause in (UNREADABLE_DATA, "nodes-conf"):
+        # `start` replaces these files.
+        return ""
+    if cause == "port-taken" and not evidence.cluster_mode:
+        return "free its port, whose user `ss -ltnp` shows"
+    return {
+        "port-taken": "free its port and its bus port, whose users `ss -ltnp` shows",
+        "disk-full": "free some space",
+        "read-only": "make its folder writable",
+        "permission": "let its user write to its folder",
+        "nodes-conf-unsaved": REPAIR_DISK,
+        "foreign-files": "give it the server and the modules that wrote them",
+        "nodes-conf": "move its `nodes.conf` away, so that it returns with a new node id",
+        UNREADABLE_DATA: "if another node has taken over, move its data files away; otherwise repair them",
+    }.get(cause, see_log(name))

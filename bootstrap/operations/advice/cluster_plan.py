@@ -1,0 +1,160 @@
+"""Adds the repair steps that only clusters have, and rehearses `start` and `form`. Everything here is pure."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from valkey_bootstrap.doctor.evidence import Evidence, Finding
+from valkey_bootstrap.doctor.needs import Complete, Configure, Refill, Regroup, ReplaceDead, Turn
+from valkey_bootstrap.doctor.planner import Obstacle, Planner
+from valkey_bootstrap.doctor.rules.cluster.shape import hosts_of
+from valkey_bootstrap.doctor.steps import Asked, grouped
+from valkey_bootstrap.operations.advice.dead_nodes import Replacement
+from valkey_bootstrap.operations.advice.forecast import after_forgetting
+from valkey_bootstrap.operations.advice.goal import DeadNode, completed_layout, find_dead
+from valkey_bootstrap.operations.advice.rehearsal import Rehearsal
+from valkey_bootstrap.planning.layout import Layout
+from valkey_bootstrap.planning.regrouping import regroup
+from valkey_bootstrap.planning.text import listing
+from valkey_bootstrap.reconcile.deployment import Managed
+from valkey_bootstrap.reconcile.rules.agreement import claimed_twice
+from valkey_bootstrap.reconcile.rules.topology import kept_layout
+from valkey_bootstrap.reconcile.rules.views import answering_nodes
+
+_NO_FAILOVER = "cluster-replica-no-failover"
+
+
+class ClusterPlanner(Planner[Evidence]):
+    """Keeps what the nodes will report after the steps so far, and rehearses each command on that."""
+
+    def __init__(self, findings: Sequence[Finding], evidence: Evidence, rehearsal: Rehearsal) -> None:
+        super().__init__(findings, evidence, rehearsal)
+        self._rehearsal = rehearsal
+        self._views = evidence.views
+        self._dead: list[DeadNode] = []
+        if self.steps.asked(ReplaceDead):
+            # The election that this allows would begin at the same time as the `failover` of a later step.
+            self._settings_for_later = [each for each in self.steps.asked(Configure) if each.need.key == _NO_FAILOVER]
+
+    def _rescue(self) -> None:
+        """Any change in the cluster ends the servers whose folder was deleted, so all commands refuse to begin."""
+        unsaved = [each.node for each in self.steps.findings if (each.cause, each.level) == ("folder-deleted", "error")]
+        if unsaved:
+            self._add_direct(Turn.FIRST, only_cause="folder-deleted")
+            servers = listing(unsaved)
+            raise Obstacle(
+                f"change nothing until the keys of {servers} are saved; afterwards end {servers} with SHUTDOWN NOSAVE,"
+                " and load the keys when the cluster is repaired"
+            )
+        super()._rescue()
+
+    def _replace_nodes(self) -> None:
+        self._replace_dead()
+        self._refill()
+
+    def _replace_dead(self) -> None:
+        asked = self.steps.asked(ReplaceDead)
+        self._dead = find_dead(self._evidence) if asked else []
+        if not self._dead:
+            return
+        self._start_stopped(asked)
+        replacement = Replacement(self._evidence, self._rehearsal, self._views)
+        replacement.plan(self._dead)
+        for text in replacement.texts:
+            self.steps.add(text, asked)
+        if replacement.obstacle:
+            raise Obstacle(replacement.obstacle)
+        self._views = replacement.views
+        self._is_proven = replacement.is_complete
+        if replacement.is_complete:
+            # What the findings about these nodes need besides is done with that.
+            done = {each.finding for each in asked}
+            self._completing = [each for each in self._completing if each.finding not in done]
+        else:
+            words = "" if self._completing else "complete the cluster, and prove it"
+            self._completing += [Asked(Complete(words), each.finding) for each in asked]
+
+    def _start_stopped(self, asked: Sequence[Asked[ReplaceDead]]) -> None:
+        """A stopped server would come back with its memory of the dead ones, and may be the one that takes over."""
+        cluster = self._rehearsal.cluster
+        if not isinstance(cluster, Managed) or not any(node.slots for node in self._dead):
+            return
+        dead = {node.name for node in self._dead}
+        stopped = [name for name in cluster.addresses if name not in cluster.record.running | dead]
+        if not stopped:
+            return
+        if not self._rehearsal.may_run("start --node"):
+            raise Obstacle(f"finish the interrupted change: `{cluster.finishing}`")
+        self.steps.add(f"start the other servers: {self._evidence.for_nodes('start', stopped)}", asked)
+
+    def _refill(self) -> None:
+        """Only a replica that was reset asks for a full copy. Any other goes on from its offset."""
+        for asked in grouped(self.steps.asked(Refill), lambda need: need.node):
+            need = asked[0].need
+            if need.successor:
+                if not self._rehearsal.may_hand_over(self._views):
+                    raise Obstacle(f"{need.successor} has to take over, which needs a healthy cluster")
+                failover = self._evidence.command("failover", need.successor)
+                self.steps.add(f"let {need.successor} take over, since it has the only keys: {failover}", asked)
+            self.steps.add_command(self._evidence.call("CLUSTER RESET SOFT", nodes=[need.node]), asked)
+            self._completing += [Asked(Complete("fill the empty replica"), each.finding) for each in asked]
+
+    def _completing_command(self, flags: Sequence[str]) -> str:
+        evidence = self._evidence
+        self._check_completion()
+        if evidence.cluster or evidence.finishing:
+            return super()._completing_command(flags)
+        shards = [",".join(map(evidence.address_to_meet, shard.nodes)) for shard in self._goal().shards]
+        return evidence.form_command(*(f"--shard={servers}" for servers in shards), *flags)
+
+    def _check_completion(self) -> None:
+        views = self._views
+        nodes = answering_nodes(views)
+        if not self._evidence.cluster and claimed_twice(nodes, answering_nodes(self._evidence.before)):
+            raise Obstacle("wait some seconds, until no two primaries claim the same slots")
+        if not nodes:
+            return
+        if any(finding.cause == "foreign-node" for finding in self.steps.findings):
+            known = {node_id for view in nodes.values() for node_id in view.peers}
+            views = after_forgetting(views, known - {view.id for view in nodes.values()})
+        error = self._rehearsal.refusal_to_complete(self._goal(), views)
+        if error is not None:
+            # Because of one server that is no member, `form` objects to the keys of all.
+            blamed = [name for name in error.nodes if nodes[name].alone] or error.nodes
+            reasons = listing([f"{name} {error.nodes[name]}" for name in blamed], 3, separator="; ")
+            raise Obstacle(f"the cluster cannot be completed while {reasons}: change that, or leave the server out")
+
+    def _goal(self) -> Layout:
+        """Return the shards that the cluster has once it is complete."""
+        cluster = self._rehearsal.cluster
+        nodes = answering_nodes(self._views)
+        if isinstance(cluster, Managed) and nodes.keys() == cluster.addresses.keys():
+            return kept_layout(cluster.record.nodes, nodes, self._evidence.holders)
+        return completed_layout(self._evidence, self._views, self._dead)
+
+    def _regroup(self) -> None:
+        asked = self.steps.asked(Regroup)
+        if not asked:
+            return
+        nodes = answering_nodes(self._views)
+        hosts = hosts_of(self._evidence)
+        goal = self._goal()
+        before = _primaries(goal)
+        after = _primaries(regroup(goal, hosts, nodes.keys()))
+        moved = {name: primary for name, primary in after.items() if primary != before[name]}
+        for name, primary in moved.items():
+            replicate = self._evidence.call("CLUSTER REPLICATE", nodes[primary].id, nodes=[name])
+            self.steps.add(f"make {name} a replica of {primary}: {replicate}", asked)
+        if moved:
+            wait = self._evidence.for_cluster("wait")
+            self.steps.add(f"wait until the replicas have their new copies: {wait}", asked)
+            self._is_proven = True
+        clashing = [name for name, primary in after.items() if hosts[name] == hosts[primary]]
+        left = [each for each in asked if self.steps.findings[each.finding].node in clashing]
+        if left:
+            self.steps.add(f"add a replica on another machine: none can take the place of {listing(clashing)}", left)
+
+
+def _primaries(layout: Layout) -> dict[str, str]:
+    """Return the primary of each replica."""
+    return {name: shard.primary for shard in layout.shards for name in shard.replicas}
