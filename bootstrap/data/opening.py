@@ -23,6 +23,9 @@ from valkey_bootstrap.data.script import Script
 from valkey_bootstrap.data.snapshot import Snapshot
 from valkey_bootstrap.errors import UsageError
 
+COMMAND_SUFFIXES = (".txt", ".valkey", ".redis")
+"""The files of a directory that are loaded as commands."""
+
 _GZIP_MAGIC = b"\x1f\x8b"
 _BEGINNING_BYTES = 1 << 16
 _LARGEST_COPIED_FILE = 4 * PIECE
@@ -51,6 +54,25 @@ def open_file(path: Path) -> Snapshot | Script:
     """Return what a file is. Raises `OSError` if it cannot be read, and `UsageError` if it cannot be loaded."""
     with path.open("rb") as file:
         return open_stream(str(path), file)
+
+
+def may_have_commands(source: str) -> bool:
+    """Return whether a source has a file of commands, by a quick look. Servers and unreadable sources have none."""
+    path = Path(source)
+    try:
+        if path.is_dir():
+            return any(file.name.lower().removesuffix(".gz").endswith(COMMAND_SUFFIXES) for file in path.iterdir())
+        # Reading a pipe would block, and consume its data.
+        if not path.is_file():
+            return False
+        with path.open("rb") as file:
+            beginning = _beginning(file)
+        if beginning.startswith(_GZIP_MAGIC):
+            with gzip.open(path) as packed:
+                beginning = packed.read(_BEGINNING_BYTES)
+    except (OSError, EOFError, zlib.error):
+        return False
+    return not format_of(beginning)
 
 
 def open_standard_input() -> Snapshot | Script:

@@ -298,7 +298,7 @@ class OperationContext(Generic[D]):
         await cluster.runtime.store_state(cluster.name, stored)
         if self.state.old_files:
             await cluster.runtime.store_secrets(cluster.name, dict.fromkeys(self.state.old_files, b""))
-        self._shared.state = describe_state(cluster, stored)
+        self._shared.state = describe_state(cluster, stored, has_commands=self.state.has_commands)
 
     async def _record_checked_state(self, cluster: Deployment) -> None:
         """Record what the check has found. Otherwise a fault that is over would be back when its node stops again."""

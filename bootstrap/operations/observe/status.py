@@ -12,8 +12,9 @@ import anyio
 from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.errors import Conflict, NotConverged, RuntimeUnavailable
 from valkey_bootstrap.operations.security.open_nodes import find_open_nodes, open_warning
-from valkey_bootstrap.operations.state.cluster_state import ClusterState, loading_advice, read_state
+from valkey_bootstrap.operations.state.cluster_state import ClusterState, read_state
 from valkey_bootstrap.operations.state.fault_kinds import describe_fault
+from valkey_bootstrap.operations.state.table import Condition
 from valkey_bootstrap.planning.addressing import NodeAddresses
 from valkey_bootstrap.planning.modes import Discovery
 from valkey_bootstrap.planning.plan import FORMAT_VERSION, Node, Role
@@ -316,7 +317,7 @@ def make_status(
         nodes=describe_nodes(deployment, views, _health_by_node(agreement)),
         agreement=agreement,
         credentials=replace(deployment.access.credentials, password=None),
-        unfinished=_unfinished(deployment.name, state),
+        unfinished=_unfinished(state),
         gaps=topology.gaps(views, agreement),
         unserved=topology.unserved(views, refusals or {}, before),
         successors=dict(_successors(deployment, answering_nodes(views))),
@@ -337,13 +338,14 @@ def describe_nodes(
     )
 
 
-def _unfinished(name: str, state: ClusterState) -> str:
+def _unfinished(state: ClusterState) -> str:
     """Return the sentence for `Status.unfinished`."""
     unless = "if no other command is running"
     if state.finishing:
         return f"a change of this cluster is not finished; {unless}, finish it: `{state.finishing}`"
-    if state.stored.loading is not None:
-        return f"its data is not loaded completely; {unless}, {loading_advice(name, state.stored.loading)}"
+    for each in state.lasting:
+        if each.condition is Condition.LOADING:
+            return f"its data is not loaded completely; {unless}, {each.advice}"
     return ""
 
 

@@ -7,6 +7,7 @@ import shlex
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 
+from valkey_bootstrap.concurrency import in_thread
 from valkey_bootstrap.operations.security.protection import newest_of_two_passwords
 from valkey_bootstrap.operations.state.fault_kinds import KINDS, MEMORY_SETTINGS, describe_fault
 from valkey_bootstrap.operations.state.table import Condition, Lasting
@@ -33,12 +34,14 @@ class ClusterState:
         lasting: the same, and an interrupted change of nodes or servers, in the terms of the table.
         finishing: the command that finishes interrupted work, "" if there is none.
         old_files: the files among the secrets that still hold a part of the state.
+        has_commands: whether the seed data that is not loaded completely includes files of commands.
     """
 
     stored: StoredState = field(default_factory=StoredState)
     lasting: tuple[Lasting, ...] = ()
     finishing: str = ""
     old_files: tuple[str, ...] = ()
+    has_commands: bool = False
 
     def has(self, condition: Condition) -> bool:
         return any(each.condition is condition for each in self.lasting)
@@ -75,7 +78,14 @@ async def read_state(cluster: Deployment) -> ClusterState:
     if secrets.files:
         stored = replace(stored, two_passwords=newest_password is not None)
     old_files = tuple(name for name in (_OLD_FAULTS_FILE, _OLD_LOADING_FILE) if secrets.files.get(name))
-    return replace(describe_state(cluster, stored, newest_password), old_files=old_files)
+    has_commands = await in_thread(_have_commands, stored.loading) if stored.loading else False
+    return replace(describe_state(cluster, stored, newest_password, has_commands=has_commands), old_files=old_files)
+
+
+def _have_commands(sources: Sequence[str]) -> bool:
+    from valkey_bootstrap.data.opening import may_have_commands
+
+    return any(map(may_have_commands, sources))
 
 
 def _with_old_files(stored: StoredState, secrets: Secrets) -> StoredState:
@@ -126,18 +136,20 @@ def is_recorded(unfinished: UnfinishedSet, cluster: Managed) -> bool:
     return with_changes(recorded, unfinished.given, unfinished.unset) == recorded
 
 
-def describe_state(cluster: Managed, stored: StoredState, newest_password: str | None = None) -> ClusterState:
+def describe_state(
+    cluster: Managed, stored: StoredState, newest_password: str | None = None, *, has_commands: bool = False
+) -> ClusterState:
     """Return the state that follows from a checked record. This function is pure."""
     name = cluster.name
     work = list(_interrupted_work(cluster, stored))
     lasting = [each for each, _ in work]
     if stored.loading is not None:
-        lasting.append(_loading(name, stored.loading))
+        lasting.append(_loading(name, stored.loading, has_commands=has_commands))
     if stored.two_passwords:
         lasting.append(_two_passwords(name, newest_password))
     lasting += _faults(cluster, stored.faults)
     finishing = next((command for _, command in work), "")
-    return ClusterState(stored, tuple(lasting), finishing)
+    return ClusterState(stored, tuple(lasting), finishing, has_commands=has_commands)
 
 
 def _interrupted_work(cluster: Managed, stored: StoredState) -> Iterator[tuple[Lasting, str]]:
@@ -165,21 +177,22 @@ def _underway(name: str, underway: UnfinishedChange, finishing: str) -> Lasting:
     return Lasting(Condition.RESHAPING, text, advice, subject=underway.command)
 
 
-def _loading(name: str, sources: Sequence[str]) -> Lasting:
+def _loading(name: str, sources: Sequence[str], *, has_commands: bool) -> Lasting:
     text = f'the data of "{name}" is not loaded completely'
-    return Lasting(Condition.LOADING, text, loading_advice(name, sources), subject=loading_subject(sources))
+    if not sources:
+        # e9f1d8c did not record them.
+        advice = "repeat `create` with its --from"
+    elif has_commands:
+        # `create` refuses to repeat commands that may have run.
+        advice = f"delete its keys, and load the data again: `{loading_command('reset', name, sources)}`"
+    else:
+        advice = f"finish it: `{loading_command('create', name, sources)}`"
+    return Lasting(Condition.LOADING, text, advice, subject=loading_subject(sources))
 
 
 def loading_subject(sources: Sequence[str]) -> str | None:
     """Return the `Intent.subject` of loading these sources. Only the same ones complete an interrupted creation."""
     return shlex.join(sources) or None
-
-
-def loading_advice(name: str, sources: Collection[str]) -> str:
-    """Say how to load the rest of a new cluster's data. Of a cluster of e9f1d8c, the sources are not known."""
-    if not sources:
-        return "repeat `create` with its --from"
-    return f"finish it: `{loading_command('create', name, sources)}`"
 
 
 def loading_command(verb: str, name: str, sources: Collection[str]) -> str:

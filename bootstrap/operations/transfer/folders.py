@@ -8,10 +8,11 @@ from pathlib import Path
 from typing import NamedTuple
 
 from valkey_bootstrap.data.files import APPEND_ONLY_ADVICE, unusable
+from valkey_bootstrap.data.opening import COMMAND_SUFFIXES
 from valkey_bootstrap.operations.transfer.save import DESCRIPTION, UNFINISHED
 from valkey_bootstrap.planning.text import listing
 
-SUFFIXES = (".rdb", ".txt", ".valkey", ".redis")
+SUFFIXES = (".rdb", *COMMAND_SUFFIXES)
 """The files that count in a folder, in any case of letters, and also with `_PACKED` after that."""
 _PACKED = ".gz"
 _NAMED_FILES = 20
