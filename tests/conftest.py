@@ -32,7 +32,6 @@ gc.set_threshold(10_000)
 
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "only(word, ...): has only the variants whose ids contain one of these words")
-    config.addinivalue_line("markers", "xfail_for(word, ..., reason): the variants with such ids show a known bug")
 
 
 def pytest_collection(session: pytest.Session) -> None:
@@ -49,20 +48,12 @@ def pytest_pycollect_makeitem(name: str) -> Generator[None, Any, Any]:
         made = variants = [each for each in variants if any(word in each.callspec.id for word in only.args)]
         if not variants:
             raise pytest.Collector.CollectError(f"{name}: `only` leaves no variant")
-    for variant in variants:
-        _mark_known_bugs(variant)
     others = [each for each in variants if not all(_chosen(each, mark) for mark in each.iter_markers("sampled"))]
     if others and others == variants:
         raise pytest.Collector.CollectError(f"{name}: `sampled` leaves no variant for runs that are not thorough")
     for variant in others:
         variant.add_marker(pytest.mark.thorough)
     return made
-
-
-def _mark_known_bugs(variant: pytest.Item) -> None:
-    for mark in list(variant.iter_markers("xfail_for")):
-        if any(word in variant.callspec.id for word in mark.args):
-            variant.add_marker(pytest.mark.xfail(reason=mark.kwargs["reason"], raises=AssertionError, strict=True))
 
 
 def _chosen(variant: pytest.Item, sampled: pytest.Mark) -> bool:

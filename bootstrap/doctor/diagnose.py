@@ -17,8 +17,9 @@ from valkey_bootstrap.doctor.rules import full_copies, refusals, replication
 from valkey_bootstrap.doctor.rules.cluster import copies, membership, reachability, settings, shape, slot_owners
 from valkey_bootstrap.doctor.rules.cluster import processes as cluster_processes
 from valkey_bootstrap.doctor.rules.cluster.unexplained import unexplained
-from valkey_bootstrap.doctor.rules.not_running import not_running
-from valkey_bootstrap.doctor.rules.replicated import addresses, logins, roles, sentinels
+from valkey_bootstrap.doctor.rules.not_running import not_running, unusable_binary
+from valkey_bootstrap.doctor.rules.replicated import addresses, logins, permissions, roles, sentinels
+from valkey_bootstrap.doctor.rules.replicated import copies as replicated_copies
 from valkey_bootstrap.doctor.rules.replicated import processes as replicated_processes
 from valkey_bootstrap.doctor.rules.users import differing_users
 from valkey_bootstrap.reconcile.rules.placeholder import never_met
@@ -36,6 +37,7 @@ def diagnose(evidence: Evidence) -> tuple[Finding, ...]:
 
 def _shared_findings(evidence: Evidence, found: Sequence[Finding]) -> Iterator[Finding]:
     """Apply the rules that need nothing from a mode. `found` are the findings so far."""
+    yield from unusable_binary(evidence)
     yield from replication.early_timeouts(evidence)
     yield from replication.saving(evidence)
     yield from replication.versions(evidence)
@@ -115,10 +117,12 @@ def _replicated_findings(evidence: ReplicatedEvidence) -> list[Finding]:
     found += [*roles.wrong_roles(evidence), *full_copies.failing_copies(evidence)]
     found += roles.unlinked_replicas(evidence, _blamed(found))
     found += roles.later_logins(evidence, _blamed(found))
-    found += roles.refused_writes(evidence)
+    found += [*roles.refused_writes(evidence), *replicated_copies.last_copies(evidence)]
 
     # 3. What keeps the Sentinels from a failover. What they report about a node with a fault follows from that fault.
     found += [*addresses.other_announcements(evidence), *logins.refused_sentinels(evidence)]
+    found += [*sentinels.same_ids(evidence), *permissions.forbidden_sentinels(evidence)]
+    found += permissions.renamed_commands(evidence)
     found += sentinels.faulty_sentinels(evidence, _blamed(found))
     found += sentinels.strangers(evidence)
     # A Sentinel finds the replicas and its peers through the primary. Until then, their numbers say nothing.

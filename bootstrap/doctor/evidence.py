@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar, Literal, NamedTuple, TypeVar
 
 from valkey_bootstrap.doctor.needs import Complete, Direct, Need, Restart, Turn
+from valkey_bootstrap.errors import BootstrapError
 from valkey_bootstrap.guard import guarded
 from valkey_bootstrap.old_arguments import takes_old
 from valkey_bootstrap.planning.addressing import Address, NodeAddresses
@@ -120,6 +121,8 @@ class Evidence:
     logs: Mapping[str, str] = field(default_factory=dict, repr=False)  # of external servers that are no `servers`
     lost_files: Mapping[str, LostFiles] = field(default_factory=dict)  # as far as that is seen before a start
     file_repairs: Mapping[str, str] = field(default_factory=dict)  # server -> its `file_repair_command`
+    stored_shards: Sequence[Sequence[str]] = ()  # by the files of a stopped cluster, if some of its data is damaged
+    start_error: BootstrapError | None = None  # with which `start` would refuse the server binary
     recorded: Mapping[str, str] = field(default_factory=dict, repr=False)  # the settings in the cluster's record
 
     @property
@@ -156,6 +159,11 @@ class Evidence:
         names = {view.id: name for name, view in nodes.items()}
         followed = {doubt.node: nodes[doubt.node].primary for doubt in self.agree().of("replication")}
         return {name: names[primary] for name, primary in followed.items() if primary in names}
+
+    @property
+    def refused_replicas(self) -> list[str]:
+        """The replicas that may not authenticate or replicate. Their repeated attempts look like a full sync."""
+        return list({**self.barred, **self.wrong_logins})
 
     @property
     def logins_to_check(self) -> dict[str, str]:
@@ -301,6 +309,10 @@ class Evidence:
         if verb == "add-node" or not self.cluster:
             return self.command(verb, *words)
         return f"`{shlex.join(['valkey-bootstrap', verb, self.cluster, *words])}`"
+
+    @property
+    def doctor_command(self) -> str:
+        return self.for_cluster("doctor")
 
     def for_nodes(self, verb: str, nodes: Sequence[str]) -> str:
         return self.for_cluster(verb, *_node_flags(nodes))

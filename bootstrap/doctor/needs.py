@@ -69,6 +69,22 @@ class Refill:
 
 
 @dataclass(frozen=True, slots=True)
+class Promote:
+    """Without cluster mode, `node` has to become the primary instead of `former`, which may or may not answer."""
+
+    words: str
+    node: str
+    former: str
+
+
+@dataclass(frozen=True, slots=True)
+class AwaitFailover:
+    """External Sentinels are about to promote a replica. All other repairs depend on which one that is."""
+
+    words: str
+
+
+@dataclass(frozen=True, slots=True)
 class Complete:
     """All servers have to run and know each other, and each needs its slots or its primary: `start` or `form`."""
 
@@ -104,7 +120,20 @@ class Wait:
     words: str
 
 
-Need = Direct | Restart | Resume | Configure | ReplaceDead | Refill | Complete | Regroup | Change | Wait
+Need = (
+    Direct
+    | Restart
+    | Resume
+    | Configure
+    | ReplaceDead
+    | Refill
+    | Promote
+    | AwaitFailover
+    | Complete
+    | Regroup
+    | Change
+    | Wait
+)
 
 _TURNS = {
     Restart: Turn.STOP,
@@ -112,6 +141,8 @@ _TURNS = {
     Configure: Turn.FIRST,
     ReplaceDead: Turn.STOP,
     Refill: Turn.START,
+    Promote: Turn.RESCUE,
+    AwaitFailover: Turn.RESCUE,
     Complete: Turn.START,
     Regroup: Turn.GROW,
     Change: Turn.GROW,

@@ -18,6 +18,7 @@ from valkey_bootstrap.doctor.needs import (
     Complete,
     Configure,
     Direct,
+    Promote,
     Refill,
     Regroup,
     ReplaceDead,
@@ -107,7 +108,7 @@ class Planner(Generic[AnyEvidence]):
         self._add_direct(Turn.RESCUE)
 
     def _replace_nodes(self) -> None:
-        self._refer_to_doctor([*self.steps.asked(ReplaceDead), *self.steps.asked(Refill)])
+        self._refer_to_doctor([*self.steps.asked(ReplaceDead), *self.steps.asked(Refill), *self.steps.asked(Promote)])
 
     def _completing_command(self, flags: Sequence[str]) -> str:
         """Return `start` or `form`. Raises `Obstacle` if it would refuse."""
@@ -121,13 +122,16 @@ class Planner(Generic[AnyEvidence]):
     def _refer_to_doctor(self, asked: Sequence[Asked[object]]) -> None:
         """Changes of roles depend on all findings, so a plan for a single one leaves them out."""
         if asked:
-            self.steps.add(f"see which commands repair it: {self._evidence.for_cluster('doctor')}", asked)
+            self.steps.add(f"see which commands repair it: {self._evidence.doctor_command}", asked)
 
     def _end_early(self, reason: str) -> None:
         findings = range(len(self.steps.findings))
         served = {position for step in self.steps.found for position in step.findings}
         left = [position for position in findings if position not in served] or [max(served)]
-        self.steps.add(f"{reason}; then run the doctor again", (Asked(None, position) for position in left))
+        again = "run the doctor again"
+        if not self._evidence.has_commands:
+            again += f": {self._evidence.doctor_command}"
+        self.steps.add(f"{reason}{THEN}{again}", (Asked(None, position) for position in left))
 
     def _add_direct(self, turn: Turn, *, only_cause: str = "") -> None:
         asked = [each for each in self.steps.asked(Direct) if each.need.turn is turn]

@@ -5,13 +5,14 @@ from __future__ import annotations
 import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import ClassVar
+from typing import ClassVar, NamedTuple
 
 from valkey_bootstrap.doctor.evidence import Evidence
 from valkey_bootstrap.doctor.needs import Complete, Direct, Need, Restart, Wait
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.reconcile.nodes import Credentials
 from valkey_bootstrap.reconcile.rules.agreement import Agreement
+from valkey_bootstrap.reconcile.rules.choose_primary import ShardState, choose_primary
 from valkey_bootstrap.reconcile.rules.replicated_agreement import agree_replicated, judge_replicated, present_primary
 from valkey_bootstrap.reconcile.rules.replicated_views import (
     SentinelView,
@@ -25,6 +26,15 @@ _PONG_SECONDS = 0.5
 """How long a Sentinel may wait for a pong from a node that works. It flags a dead one only much later."""
 
 
+class SentinelAccess(NamedTuple):
+    """What a server reports about the connections of Sentinels, and about the commands that these need."""
+
+    connections: Sequence[str] = ()  # for each connected Sentinel, the beginning of its id
+    lacking: Mapping[str, Sequence[str]] = {}  # each user of the Sentinels -> the ACL rules that it lacks
+    renamed: Sequence[str] = ()  # commands
+    disabled: Sequence[str] = ()  # commands that were renamed to ""
+
+
 @dataclass(frozen=True, slots=True)
 class ReplicatedEvidence(Evidence):
     """Everything that is known about a deployment without cluster mode. `details` and `users` are of servers only."""
@@ -35,7 +45,10 @@ class ReplicatedEvidence(Evidence):
     primary_name: str = ""  # by which they know the primary
     logins: Mapping[str, Credentials] = field(default_factory=dict, repr=False)  # with which each node was asked
     locked: Mapping[str, bool] = field(default_factory=dict)  # whether it asks for a password, where that is known
-    noted: str = ""  # the primary according to the files of a deployment of this tool, if they were read
+    shard: ShardState | None = None  # what `start` would decide on, if the primary of a managed deployment is in doubt
+    sentinel_access: Mapping[str, SentinelAccess] = field(default_factory=dict)  # by server
+    sentinel_ids: Mapping[str, str] = field(default_factory=dict)  # the `myid` of each Sentinel that tells it
+    waited_for_sentinels: bool = False  # whether they have had the time to learn of all nodes
 
     def judge(self) -> Agreement:
         return judge_replicated(self.views, self.refusals)
@@ -64,8 +77,16 @@ class ReplicatedEvidence(Evidence):
         return sentinels_of(self.views)
 
     @property
+    def chosen(self) -> str:
+        """The server that `start` would make the primary, "" if that was not looked up."""
+        return choose_primary(self.shard) if self.shard else ""
+
+    @property
     def primary(self) -> str | None:
         """The server that leads. It may be one that only the Sentinels reach."""
+        chosen = self.answering_servers.get(self.chosen)
+        if chosen is not None and chosen.follows is None:
+            return chosen.id
         newest = max(self.answering_sentinels.values(), key=lambda view: view.epoch, default=None)
         named = newest.named if newest else None
         if named and named not in self.answering_servers and self.works_for_sentinels(named):
@@ -109,6 +130,20 @@ class ReplicatedEvidence(Evidence):
     def for_cluster(self, verb: str, *words: str) -> str:
         assert self.cluster, "only the doctor works on external Sentinels"
         return Evidence.for_cluster(self, verb, *words)
+
+    @property
+    def doctor_command(self) -> str:
+        """For external Sentinels it names all nodes, since Sentinels only learn of replicas that have a link."""
+        if self.cluster:
+            return self.for_cluster("doctor")
+        nodes = dict.fromkeys([*self.sentinels, *self.nodes])
+        words = ["valkey-bootstrap", "doctor", *nodes, "--primary-name", self.primary_name, *self.credentials.flags]
+        return f"`{shlex.join(words)}`"
+
+    def replicaof(self, primary: str, nodes: Sequence[str]) -> str:
+        """Return the commands that make some servers replicas of a primary."""
+        where = self.handed_out(primary)
+        return self.call("REPLICAOF", where.host, str(where.port), nodes=nodes)
 
     def start_or(self, words: str, by_hand: str) -> Need:
         """Return the need for `start`, which does what the `words` say. For external nodes, it is work `by_hand`."""

@@ -50,7 +50,7 @@ def _copying(evidence: Evidence) -> dict[str, str]:
     if loading:
         lines = [peer for view in nodes.values() for peer in view.peers.values() if peer.id not in names]
         followed |= {evidence.silent_at(peer): peer.primary for peer in lines if evidence.silent_at(peer) in loading}
-    refused = {*evidence.barred, *evidence.wrong_logins}
+    refused = evidence.refused_replicas
     return {name: names[primary] for name, primary in followed.items() if primary in names and name not in refused}
 
 

@@ -18,7 +18,9 @@ from valkey_bootstrap.reconcile.rules.views import (
     Silent,
     SilentCode,
     View,
+    attached_ports,
     flavor_of,
+    keys_by_database,
     make_view,
     parse_info,
     version_of,
@@ -284,6 +286,13 @@ POLL_COMMANDS: tuple[Command, ...] = (
 )
 
 
+def _readable_key_counts(info: Mapping[str, str]) -> dict[str, int]:
+    try:
+        return dict(keys_by_database(info))
+    except ValueError:
+        return {}
+
+
 def read_poll(replies: Sequence[Reply]) -> View:
     """Turn the replies to `POLL_COMMANDS` into a view. If one cannot be parsed, `Silent` has the offending part."""
     *sections, cluster, nodes, slots, functions = replies
@@ -292,7 +301,15 @@ def read_poll(replies: Sequence[Reply]) -> View:
             return refused_poll(reply)
     info: Mapping[str, str] = {key: value for text in sections for key, value in parse_info(str(text)).items()}
     if info.get("cluster_enabled") != "1":
-        return NodeView(id="", flavor=flavor_of(info), version=version_of(info), cluster_mode=False)
+        return NodeView(
+            id="",
+            flavor=flavor_of(info),
+            version=version_of(info),
+            cluster_mode=False,
+            link=info.get("master_link_status", ""),
+            attached=tuple(attached_ports(info)),
+            keys=_readable_key_counts(info),
+        )
     hidden = isinstance(cluster, ServerError) and cluster.text.startswith("NOPERM")
     required = (nodes, slots) if hidden else (cluster, nodes, slots)
     for reply in required:

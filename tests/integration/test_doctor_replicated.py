@@ -1,18 +1,18 @@
 """The doctor on real replicas and Sentinels. Its repairs are run as they are printed."""
 
 import json
-import subprocess
+import shutil
 
 import pytest
 import redis
 
 from tests.support.asking import ask
 from tests.support.commands.real import Command
+from tests.support.commands.rigs import every_mode
 from tests.support.external_servers import Servers
 from tests.support.golden_findings import check, finding_in, plain, run_repair
-from tests.support.needs import find_server
-from tests.support.network.free_ports import free_block
-from tests.support.waiting import until
+from tests.support.pasting import causes_in, paste_all
+from tests.support.waiting import errors_until, until
 from valkey_bootstrap import blocking
 from valkey_bootstrap.reconcile.rules.replicated_views import _SAME_REPLY_MILLISECONDS
 
@@ -48,12 +48,85 @@ def test_one_plan_repairs_a_wrong_password_and_a_dead_sentinel(processes):
     assert cluster.doctor().findings == ()
 
 
+@pytest.mark.thorough
+def test_wait_warns_early_of_a_sentinel_that_cannot_authenticate(processes):
+    processes.ok("create", "--mode", "sentinel", "--replicas", 1, "--generate-password")
+    processes.ok("call", "--node", "valkey-sentinel0", "SENTINEL", "SET", "mymaster", "auth-pass", "wrong")
+    until(lambda: processes("status").returncode)
+    with processes.start("wait") as waiting:
+        errors_until(waiting, "will probably not help: valkey-sentinel0: cannot log in")
+        waiting.kill()
+
+
 def test_start_repairs_a_second_primary(processes):
     cluster = blocking.create(**processes.spec(mode="standalone", replicas=1))
     cluster.call("REPLICAOF", "NO", "ONE", which=1)
     printed = repair(processes, "two-primaries")
     check("two-primaries", "a replica was promoted by hand", plain(finding_in(printed, "two-primaries"), {}, []))
     assert cluster.doctor().findings == ()
+
+
+plain_modes = pytest.mark.parametrize("mode", ["standalone", "sentinel"])
+
+
+def create_filled(rig, *flags):
+    """Return the ports of a primary and its replica, which both have the keys."""
+    rig.ok("--replicas", 1, *flags)
+    rig.fill()
+    rig.await_replicas()
+    return rig.ports()
+
+
+@pytest.mark.sampled("sentinel-refused", "standalone-promoted")
+@pytest.mark.parametrize("fault", ["refused", "promoted"])
+@plain_modes
+def test_the_server_with_the_keys_takes_over_from_an_empty_primary(processes, fault):
+    primary, replica = create_filled(processes)
+    if fault == "promoted":
+        ask(replica, "REPLICAOF", "NO", "ONE")
+    else:
+        ask(replica, "CONFIG", "SET", "masterauth", "needless")
+        ask(replica, "CLIENT", "KILL", "TYPE", "master")
+    ask(primary, "FLUSHALL")
+    assert "last-copy" in causes_in(paste_all(processes.command))
+    assert (processes.primaries(), processes.kept()) == ([processes.node(1)], True)
+
+
+def test_a_replica_takes_over_from_a_stopped_primary_with_an_empty_aof(processes):
+    rig = processes.in_mode("standalone")
+    create_filled(rig)
+    rig.ok("stop", "--node", 0)
+    [file] = (rig.folder / rig.node(0)).rglob("*.incr.aof")
+    file.write_bytes(b"")
+    assert "last-copy" in causes_in(paste_all(rig.command))
+    assert rig.kept()
+
+
+@pytest.mark.sampled("yes")
+@pytest.mark.parametrize("appendonly", ["yes", "no"])
+def test_start_is_not_advised_while_a_replica_runs_without_its_directory(processes, appendonly, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    rig = processes.in_mode("standalone")
+    create_filled(rig, f"--set=appendonly={appendonly}")
+    rig.kill(rig.node(0))
+    shutil.rmtree(rig.folder / rig.node(1))
+    paste_all(rig.command)
+    if appendonly == "no":
+        paste_all(rig.command)
+    assert rig.kept()
+
+
+@pytest.mark.sampled("standalone")
+@every_mode
+def test_the_advice_after_a_failed_reset_loads_the_seed_data(processes, tmp_path):
+    seed = tmp_path / "seed"
+    seed.write_text("SET stock 10\nLPUSH stock 1\n")
+    processes.ok("--nodes", 1)
+    processes.fails(5, "reset", processes.name, "--from", seed)
+    seed.write_text("SET stock 11\n")
+    assert "unfinished" in causes_in(paste_all(processes.command))
+    assert processes.json("status")["unfinished"] is None
+    assert int(ask(processes.ports()[0], "GET", "stock")) == 11
 
 
 def shows_refused_pings(port):
@@ -68,25 +141,15 @@ def by_hand(tmp_path):
     """A primary and a replica with a password, and a Sentinel without one that has a wrong `auth-pass`."""
     servers = Servers(tmp_path / "servers")
     login = ("requirepass", "secret", "masterauth", "secret", "repl-diskless-sync-delay", "0")
-    port = free_block(1)
     try:
         # `localhost` may resolve to ::1, and a replica tries no second address.
         primary = servers.start(*login, "bind", "127.0.0.1 -::1", cluster=False)
         replication = ("replicaof", f"localhost {primary.port}", "replica-announce-ip", "127.0.0.1")
         servers.start(*login, *replication, cluster=False)
         until(lambda: "online" in str(ask(primary.port, "INFO", "replication", password="secret")))
-        file = tmp_path / "sentinel.conf"
-        lines = [f"port {port}", "bind 127.0.0.1", f"dir {tmp_path}", "logfile sentinel.log"]
-        lines += [f"sentinel monitor queue 127.0.0.1 {primary.port} 1", "sentinel auth-pass queue wrong"]
-        file.write_text("\n".join(lines))
-        with subprocess.Popen([find_server("valkey-9.1"), file, "--sentinel"]) as sentinel:
-            try:
-                log = tmp_path / "sentinel.log"
-                until(lambda: log.exists() and "+monitor" in log.read_text())
-                until(lambda: shows_refused_pings(port))
-                yield port, primary.port
-            finally:
-                sentinel.kill()
+        sentinel = servers.start_sentinel(f"monitor queue 127.0.0.1 {primary.port} 1", "auth-pass queue wrong")
+        until(lambda: shows_refused_pings(sentinel.port))
+        yield sentinel.port, primary.port
     finally:
         servers.close()
 

@@ -157,8 +157,7 @@ def start_with_corrupt_aof(rig):
     return advised
 
 
-@pytest.mark.sampled("standalone")
-@pytest.mark.xfail_for("cluster", reason="if no node of a cluster runs, the doctor advises the `start` that has failed")
+@pytest.mark.sampled("standalone", "cluster")
 @every_mode
 def test_the_doctor_advises_the_same_repair_as_start(processes):
     assert start_with_corrupt_aof(processes) in processes("doctor", "--output", "json").stdout

@@ -87,6 +87,7 @@ def test_an_older_program_is_refused_and_another_one_can_be_named(processes, pro
     told = rig.error(4, "older-server", "start")
     assert ("damaged" in told, rig.running()) == (False, {})
     assert (" upgrade " in told) == (rig.mode == "cluster")
+    assert "put valkey 9.1" in rig("doctor").stdout
     start_with_newer_binary(rig, program)
     assert rig.kept()
 

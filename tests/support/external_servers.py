@@ -97,6 +97,18 @@ class Servers:
                 return server
         raise AssertionError(f"the server does not start:\n{server.log.read_text()}")
 
+    def start_sentinel(self, *lines: str, binary: str = "") -> Server:
+        """Start a Sentinel. Each line of its file is given without the leading word `sentinel`."""
+        port = free_block(1)
+        folder = self.folder / f"sentinel{port}"
+        folder.mkdir(parents=True)
+        file = folder / "sentinel.conf"
+        file.write_text("\n".join([f"port {port}", "bind 127.0.0.1", *(f"sentinel {line}" for line in lines)]))
+        sentinel = Server(port, folder, [binary or find_server("valkey-9.1"), str(file), "--sentinel"])
+        self.started.append(sentinel)
+        assert sentinel.await_start(), sentinel.log.read_text()
+        return sentinel
+
     def close(self) -> None:
         """End all of them."""
         for server in self.started:

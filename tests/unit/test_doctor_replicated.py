@@ -7,14 +7,16 @@ import pytest
 
 from valkey_bootstrap import Address
 from valkey_bootstrap.doctor.diagnose import diagnose
-from valkey_bootstrap.doctor.evidence import Dial, NodeDetails
-from valkey_bootstrap.doctor.replicated_evidence import ReplicatedEvidence
+from valkey_bootstrap.doctor.evidence import CopyLook, CopyWatch, Dial, NodeDetails
+from valkey_bootstrap.doctor.replicated_evidence import ReplicatedEvidence, SentinelAccess
 from valkey_bootstrap.doctor.rules.deaths import cause_in_log
+from valkey_bootstrap.doctor.rules.lasting import lasting
 from valkey_bootstrap.operations.advice.doctor import plan_repairs
 from valkey_bootstrap.operations.advice.rehearsal import Rehearsal
 from valkey_bootstrap.planning.addressing import local_addresses
 from valkey_bootstrap.reconcile.deployment import Access, Deployment
 from valkey_bootstrap.reconcile.nodes import Credentials
+from valkey_bootstrap.reconcile.rules.choose_primary import DataFiles, ShardState
 from valkey_bootstrap.reconcile.rules.replicated_agreement import judge_replicated
 from valkey_bootstrap.reconcile.rules.replicated_views import SentinelView, ServerView, Watched, make_sentinel_view
 from valkey_bootstrap.reconcile.rules.users import OPEN
@@ -57,6 +59,11 @@ def evidence(views=(), *, cluster="q", **facts):
         "locked": {"a": True, "b": True, "s": False, "t": False},
     }
     return ReplicatedEvidence(cluster=cluster, sentinels=("s", "t"), primary_name="m", **{**usual, **facts})
+
+
+def on_files(primary):
+    """The state of a shard whose last primary has an AOF with keys, and no visible damage."""
+    return ShardState(primary, {}, files={primary: DataFiles(("aof",), has_data=True)})
 
 
 def causes(found):
@@ -197,7 +204,7 @@ def test_keys_are_saved_first_if_no_server_with_a_folder_has_them(gone, saves):
 def test_a_replica_takes_over_from_a_primary_with_damaged_files():
     views = {"a": UNREACHABLE, "b": server("b", "a", link="down")}
     dead = Server("stopped", log="# Bad file format reading the append only file")
-    steps = plan(evidence(views, servers={"a": dead}, lost_files={"a": "damaged"}, noted="a"))
+    steps = plan(evidence(views, servers={"a": dead}, lost_files={"a": "damaged"}, shard=on_files("a")))
     assert [step.partition("`")[2] for step in steps] == [
         "valkey-bootstrap failover -c q b`",
         "valkey-bootstrap start q`",
@@ -244,8 +251,8 @@ def test_the_latest_election_counts_even_if_only_sentinels_reach_its_winner():
     [
         pytest.param({}, {"servers": {"a": Server("stopped")}}, ["failover -c q b", "start q"], id="not logged yet"),
         pytest.param({"c": replace(ORPHAN, id="c", offset=9)}, {}, ["failover -c q c", "start q"], id="best replica"),
-        pytest.param({"b": server("b"), **NO_SENTINELS}, {}, ["start q"], id="already replaced"),
-        pytest.param({}, {"noted": "b"}, ["start q"], id="it was a replica"),
+        pytest.param({"b": server("b"), **NO_SENTINELS}, {"shard": None}, ["start q"], id="already replaced"),
+        pytest.param({}, {"shard": on_files("b")}, ["start q"], id="it was a replica"),
         pytest.param(
             {"b": STOPPED, **NO_SENTINELS}, {}, ["start q --node b", "failover -c q b", "start q"], id="all stopped"
         ),
@@ -258,14 +265,14 @@ def test_the_latest_election_counts_even_if_only_sentinels_reach_its_winner():
     ],
 )
 def test_the_plan_for_damaged_files_keeps_the_best_copy(views, facts, expected):
-    usual = {"servers": {"a": DAMAGED}, "lost_files": {"a": "damaged"}, "noted": "a"}
+    usual = {"servers": {"a": DAMAGED}, "lost_files": {"a": "damaged"}, "shard": on_files("a")}
     logins = dict.fromkeys([*PORTS, *views], Credentials())
     assert commands(evidence({"a": UNREACHABLE, "b": ORPHAN, **views}, logins=logins, **usual | facts)) == expected
 
 
 @pytest.mark.parametrize(("repairs", "resets"), [({"a": "`valkey-check-aof --fix`"}, False), ({}, True)])
 def test_reset_is_advised_only_if_the_last_copy_cannot_be_repaired(repairs, resets):
-    facts = {"servers": {"a": DAMAGED}, "lost_files": {"a": "damaged", "b": "all"}, "noted": "a"}
+    facts = {"servers": {"a": DAMAGED}, "lost_files": {"a": "damaged", "b": "all"}, "shard": on_files("a")}
     found = evidence({"a": UNREACHABLE, "b": STOPPED}, file_repairs=repairs, **facts)
     assert ("reset q" in commands(found)) == resets
 
@@ -275,7 +282,9 @@ def test_reset_is_advised_only_if_the_last_copy_cannot_be_repaired(repairs, rese
 )
 def test_the_plan_says_whether_a_start_loses_data(lost, words):
     stopped = dict.fromkeys("ab", Server("stopped"))
-    found = evidence({"a": STOPPED, "b": STOPPED}, servers=stopped, lost_files=dict.fromkeys(lost, "data"), noted="a")
+    found = evidence(
+        {"a": STOPPED, "b": STOPPED}, servers=stopped, lost_files=dict.fromkeys(lost, "data"), shard=on_files("a")
+    )
     assert commands(found) == ["start q"]
     assert words in plan(found)[0]
 
@@ -288,7 +297,7 @@ def test_a_replica_without_a_link_is_no_copy_of_a_primary_without_a_directory():
 
 @pytest.mark.parametrize(
     ("views", "expected"),
-    [({}, ["call -c q --node b SHUTDOWN NOSAVE", "start q"]), (PRIMARY_DOWN, ["start q"])],
+    [({}, ["call -c q --node b SHUTDOWN NOSAVE", "start q"]), (PRIMARY_DOWN, ["call -c q --node b REPLICAOF NO ONE"])],
 )
 def test_a_replica_without_a_directory_is_shut_down_only_if_the_primary_answers(views, expected):
     assert commands(evidence(views, servers={"b": Server("missing")})) == expected
@@ -316,6 +325,103 @@ def test_no_role_is_changed_if_an_address_belongs_to_another_server():
     details = dict.fromkeys("ab", NodeDetails(info={"uptime_in_seconds": "100"}))
     found = evidence({"b": server("b", run="unrelated")}, cluster="", details=details)
     assert causes(found) == [("b", "leads-elsewhere")]
+
+
+FULL = {"keys": {"db0": 50}}
+TAKEOVER = [
+    "-p 27000 SENTINEL REMOVE m",
+    "-p 27001 SENTINEL REMOVE m",
+    "-p 7001 REPLICAOF NO ONE",
+    "-p 7000 REPLICAOF 127.0.0.1 7001",
+    "-p 27000 SENTINEL MONITOR m 127.0.0.1 7001 2",
+    "-p 27001 SENTINEL MONITOR m 127.0.0.1 7001 2",
+    "doctor s t a b --primary-name m",
+]
+
+
+@pytest.mark.parametrize(
+    "views",
+    [
+        pytest.param({"b": server("b", **FULL)}, id="second primary"),
+        pytest.param({"b": replace(ORPHAN, **FULL)}, id="no link"),
+        pytest.param({"b": server("b", "elsewhere", link="down", **FULL)}, id="wrong primary"),
+        pytest.param({"a": server("a", "b", link="down"), "b": replace(ORPHAN, **FULL)}, id="no primary"),
+        pytest.param({"a": server("a", keys={"db0": 1}), "b": replace(ORPHAN, offset=9, **FULL)}, id="restarted"),
+    ],
+)
+def test_the_only_server_with_the_keys_is_promoted_and_not_emptied(views):
+    assert commands(evidence(views, cluster="", locked={})) == TAKEOVER
+    managed = commands(evidence(views))
+    assert [managed[0], *managed[-2:]] == ["stop q --node a --node s --node t", "failover -c q b", "start q"]
+
+
+def test_keys_that_clients_may_have_deleted_only_cause_a_caution():
+    found = evidence({"a": server("a", keys={"db0": 1}), "b": server("b", offset=9, **FULL)}, cluster="")
+    assert plan(found)[0].startswith("if they still count, stop here")
+    assert commands(found) == ["-p 7001 REPLICAOF 127.0.0.1 7000"]
+
+
+@pytest.mark.parametrize(
+    ("down_age", "changes", "waits"),
+    [(0, {}, True), (3, {}, True), (20, {}, False), (3, {"replicas": {}}, False), (3, {"quorum": 3}, False)],
+)
+def test_a_dead_primary_is_left_to_the_sentinels_only_while_they_can_replace_it(down_age, changes, waits):
+    sentinels = both(leader=watched("a", faults=DOWN, down_age=down_age), **changes)
+    first, *later = plan(evidence({"a": UNREACHABLE, "b": replace(ORPHAN, **FULL), **sentinels}, cluster=""))
+    assert (first.startswith("do not start a yet"), not later, "NO ONE" not in first) == (waits, waits, waits)
+
+
+def test_no_replica_is_promoted_while_it_has_a_link_to_the_unreachable_primary():
+    views = {"a": UNREACHABLE, "b": server("b", "a", **FULL), **both(leader=watched("a", faults=DOWN, down_age=20))}
+    assert ("b", "last-copy") not in causes(evidence(views, cluster=""))
+
+
+def test_of_two_primaries_the_doctor_keeps_the_one_that_start_keeps():
+    assert ("a", "two-primaries") in causes(evidence({"b": server("b"), **NO_SENTINELS}, shard=on_files("b")))
+
+
+def test_the_hint_of_a_failed_command_does_not_delete_the_last_copy():
+    found = evidence({"b": replace(ORPHAN, **FULL)}, wrong_logins={"b": "refused"})
+    first, second = lasting(found, diagnose(found))
+    assert (first.repair, second.cause) == (
+        "see which commands repair it: `valkey-bootstrap doctor q`",
+        "replica-login",
+    )
+
+
+@pytest.mark.parametrize(
+    ("state", "facts", "cause"),
+    [
+        ("wait_bgsave", {}, "no-copy"),
+        ("online", {}, "replication-down"),
+        ("wait_bgsave", {"wrong_logins": {"b": "refused"}}, "replica-login"),
+    ],
+)
+def test_waiting_is_advised_only_while_the_primary_serves_a_full_sync(state, facts, cause):
+    look = CopyLook(NodeDetails(), NodeDetails(info={"slave0": f"port=9,state={state}"}))
+    found = evidence({"b": replace(ORPHAN, copying=True)}, copies={"b": CopyWatch("a", look, look)}, **facts)
+    assert causes(found) == [("b", cause)]
+
+
+@pytest.mark.parametrize(("waited", "words"), [(False, "wait until"), (True, "waiting does not help")])
+def test_waiting_is_not_advised_for_a_sentinel_that_has_had_its_time(waited, words):
+    [advice] = plan(evidence({"s": sentinel("s", others={})}, cluster="", waited_for_sentinels=waited))
+    assert advice.startswith(words)
+
+
+@pytest.mark.parametrize(
+    ("rules", "level"),
+    [(["+client|kill"], "error"), (["+multi", "+client|kill"], "warning"), (["+multi", "+slaveof"], "error")],
+)
+def test_a_missing_permission_is_an_error_if_it_aborts_the_failover(rules, level):
+    [finding] = diagnose(evidence(cluster="", sentinel_access={"b": SentinelAccess(lacking={"watch": rules})}))
+    assert (finding.cause, finding.level) == ("sentinel-forbidden", level)
+
+
+@pytest.mark.parametrize(("monitored", "expected"), [(1, [("s", "same-node-id")]), (2, [])])
+def test_a_sentinel_may_connect_once_for_each_name_that_it_watches(monitored, expected):
+    facts = {"sentinel_ids": {"s": "5" * 40}, "sentinel_access": {"a": SentinelAccess(["5" * 8] * 2)}}
+    assert causes(evidence(both(monitored=monitored), cluster="", **facts)) == expected
 
 
 # Processes, settings and addresses.
@@ -372,7 +478,7 @@ def test_min_replicas_to_write_is_lowered_only_if_it_cannot_be_met(required, vie
     ],
 )
 def test_commands_for_external_sentinels(views, expected):
-    assert commands(evidence(views, cluster="")) == expected
+    assert commands(evidence(views, cluster="", locked={})) == expected
 
 
 @pytest.mark.parametrize(

@@ -48,6 +48,9 @@ _SUCCESS = re.compile("sync: Finished with success|Successful partial resynchron
 _DROPPED = re.compile(r"flags=S\b.* omem=(?P<bytes>\d+) .*output buffer limits")
 """What a primary logs when it cuts a replica off because of `client-output-buffer-limit`."""
 
+_IN_FULL_SYNC = re.compile(",state=(?!online)")
+"""Matches the line in INFO of a primary about a replica that waits for a full sync, or receives it."""
+
 _TIMED_OUT = re.compile("Disconnecting timedout replica|Timeout receiving bulk data|timeout: no data nor PING")
 _CANNOT_STORE = re.compile("Opening the temp file|Write error or short write|Failed trying to rename the temp DB")
 _CANNOT_SAVE = re.compile("Failed opening the temp RDB file|Write error (while )?saving DB|Error moving temp DB file")
@@ -99,6 +102,13 @@ def is_certain(evidence: Evidence, replica: str) -> bool:
             return _is_postponed(watch)
         case "unknown":
             return False
+
+
+def is_served(watch: CopyWatch) -> bool:
+    """Return whether the primary is preparing or sending a full sync, or the replica is loading one."""
+    states = " ".join(watch.last.primary.info.values())
+    loading = watch.last.replica.number("loading") or watch.last.replica.number("async_loading")
+    return bool(loading or _IN_FULL_SYNC.search(states))
 
 
 def failing_copies(evidence: Evidence) -> Iterator[Finding]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Sequence
 
 from valkey_bootstrap.doctor.evidence import Evidence, Finding
 from valkey_bootstrap.planning.configuration import ANNOUNCE_HOSTNAME
@@ -19,7 +19,7 @@ LASTING = frozenset({
 """The causes that stay until a setting, a user or a firewall is changed."""
 
 
-def lasting(evidence: Evidence, findings: Iterable[Finding], awaited: Collection[str] | None = None) -> list[Finding]:
+def lasting(evidence: Evidence, findings: Sequence[Finding], awaited: Collection[str] | None = None) -> list[Finding]:
     """Return the findings that keep nodes apart for good, or clients out. It is empty as long as waiting may help.
 
     An address that only clients need, or that only this machine cannot reach, keeps no nodes apart. With `awaited`,
@@ -34,7 +34,11 @@ def lasting(evidence: Evidence, findings: Iterable[Finding], awaited: Collection
             return finding.cause == "no-hostname"
         return finding.cause in LASTING and finding.level == "error" and finding.node in apart
 
-    return list(filter(lasts, findings))
+    permanent = list(filter(lasts, findings))
+    if not permanent:
+        return []
+    # The repair of the first finding becomes the hint, and a repaired link may delete the last copy of the keys.
+    return [*(finding for finding in findings if finding.cause == "last-copy"), *permanent]
 
 
 def _nodes_apart(evidence: Evidence, awaited: Collection[str]) -> set[str]:

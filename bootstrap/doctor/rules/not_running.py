@@ -108,3 +108,10 @@ def _death_repair(evidence: Evidence, cause: str, name: str, server: Server) -> 
         "nodes-conf": "move its `nodes.conf` away, so that it returns with a new node id",
         UNREADABLE_DATA: "if another node has taken over, move its data files away; otherwise repair them",
     }.get(cause, see_log(name))
+
+
+def unusable_binary(evidence: Evidence) -> Iterator[Finding]:
+    """Find out whether the server binary was replaced by one that cannot read the data files."""
+    error = evidence.start_error
+    if error is not None:
+        yield Finding("", "server-foreign-files", error.message, error.hint)

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from valkey_bootstrap.doctor.evidence import Evidence
+from valkey_bootstrap.doctor.rules.cluster.processes import repair_of_files
 from valkey_bootstrap.doctor.rules.cluster.slot_owners import former_ids
 from valkey_bootstrap.operations.advice.forecast import after_forgetting, after_meeting, after_reset, after_takeover
 from valkey_bootstrap.operations.advice.goal import DeadNode
@@ -104,7 +105,8 @@ class Replacement:
     def _give_up_damaged(self, damaged: Sequence[DeadNode]) -> None:
         """Plan for servers of this tool whose damaged files have the only copy of their keys. `start` refuses these."""
         names = tuple(node.name for node in damaged)
-        self.texts += [f"no other node has the keys of {name}: {self._repair_of_files(name)}" for name in names]
+        again = "and run the doctor again once it has started"
+        self.texts += [f"{repair_of_files(self.evidence, name)}, {again}" for name in names]
         request = RemoveNodes(names, fewer_replicas=True, lose_data=True)
         if not self.rehearsal.may_remove(request, self.views):
             self.obstacle = f"`start` refuses the damaged files of {listing(names)}"
@@ -113,13 +115,6 @@ class Replacement:
         self._add_removal(words, request, damaged)
         count = ("--count", str(len(names))) if len(names) > 1 else ()
         self.texts.append(f"add an empty primary for each: {self.evidence.command('add-node', '--primary', *count)}")
-
-    def _repair_of_files(self, name: str) -> str:
-        again = "and run the doctor again once it has started"
-        fix = self.evidence.file_repairs.get(name)
-        if fix:
-            return f"put a backup in its folder, or cut off what is damaged with {fix}, {again}"
-        return f"put a backup in its folder, {again}"
 
     def _forget(self, dead: Sequence[DeadNode]) -> None:
         for node in dead:

@@ -9,13 +9,14 @@ from typing import Any
 from valkey_bootstrap.doctor.diagnose import diagnose
 from valkey_bootstrap.doctor.evidence import Evidence, Finding
 from valkey_bootstrap.doctor.needs import Complete, Direct, Turn
-from valkey_bootstrap.doctor.planner import THEN, Planner
+from valkey_bootstrap.doctor.planner import THEN
 from valkey_bootstrap.doctor.replicated_evidence import ReplicatedEvidence
 from valkey_bootstrap.doctor.steps import RepairStep
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.advice.cluster_plan import ClusterPlanner
 from valkey_bootstrap.operations.advice.facts import collect_evidence
 from valkey_bootstrap.operations.advice.rehearsal import Rehearsal
+from valkey_bootstrap.operations.advice.replicated_plan import ReplicatedPlanner
 from valkey_bootstrap.operations.observe.status import Status, make_status, observed_state, with_stopped
 from valkey_bootstrap.operations.security.open_nodes import closing_advice, find_open_nodes, open_text, open_warning
 from valkey_bootstrap.operations.state.cluster_state import ClusterState
@@ -117,7 +118,7 @@ async def examine(deployment: Deployment, reporter: Reporter, *, quick: bool = F
 def plan_repairs(findings: Sequence[Finding], evidence: Evidence, rehearsal: Rehearsal) -> tuple[RepairStep, ...]:
     """Return the steps that repair all findings, in their order. This function is pure."""
     if isinstance(evidence, ReplicatedEvidence):
-        return Planner(findings, evidence, rehearsal).plan()
+        return ReplicatedPlanner(findings, evidence, rehearsal).plan()
     return ClusterPlanner(findings, evidence, rehearsal).plan()
 
 

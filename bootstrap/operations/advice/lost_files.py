@@ -9,10 +9,13 @@ from valkey_bootstrap.doctor.evidence import Evidence, LostFiles
 from valkey_bootstrap.doctor.file_repair import file_repair_command
 from valkey_bootstrap.doctor.rules.deaths import UNREADABLE_DATA, cause_in_log
 from valkey_bootstrap.operations.servers.data_files import inspect_data, read_files, without_aof
+from valkey_bootstrap.operations.servers.keeping_keys import read_claims
 from valkey_bootstrap.operations.servers.nodes_conf import new_nodes_files
 from valkey_bootstrap.planning.configuration import NODES_FILE, saves_every_write
 from valkey_bootstrap.reconcile.deployment import Managed
 from valkey_bootstrap.reconcile.rules.replicated_views import servers_of
+from valkey_bootstrap.reconcile.rules.returning import cluster_shards
+from valkey_bootstrap.reconcile.rules.views import answering_nodes
 
 
 async def with_lost_files(cluster: Managed, evidence: Evidence) -> Evidence:
@@ -29,6 +32,9 @@ async def with_lost_files(cluster: Managed, evidence: Evidence) -> Evidence:
     lost |= dict.fromkeys(await without_aof(runtime, record, settled), "data")
     damaged = [name for name, kind in lost.items() if kind == "damaged"]
     repairs = {name: file_repair_command(record, name, evidence.log(name)) for name in damaged}
+    if damaged and evidence.cluster_mode and not answering_nodes(evidence.views):
+        shards = cluster_shards(await read_claims(runtime, record.name, record.with_files), ())
+        evidence = replace(evidence, stored_shards=list(shards.values()))
     return replace(evidence, lost_files=lost, file_repairs=repairs)
 
 

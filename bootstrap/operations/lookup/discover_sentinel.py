@@ -218,7 +218,15 @@ def _node_names(
     ids |= {where: own_id for where, own_id in own_ids.items() if own_id}
     answering_first = sorted(answers, key=lambda where: answers[where] is None)
     by_id: dict[str, str] = {}
-    return {where: by_id.setdefault(ids.get(where, str(where)), str(where)) for where in answering_first}
+    by_run: dict[str, str] = {}
+    names = {}
+    for where in answering_first:
+        names[where] = by_id.setdefault(ids.get(where, str(where)), str(where))
+        answer = answers[where]
+        if answer is not None and "run_id" in answer.info:
+            # Sentinels with a copied configuration file have the same `myid`.
+            names[where] = by_run.setdefault(answer.info["run_id"], str(where))
+    return names
 
 
 def _followed_addresses(answers: Mapping[Address, _Answer | None], names: Mapping[Address, str]) -> dict[Address, str]:

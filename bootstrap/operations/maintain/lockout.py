@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from valkey_bootstrap.errors import UsageError
-from valkey_bootstrap.operations.replicated.permissions import SENTINEL_COMMANDS
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.deployment import Managed
 from valkey_bootstrap.reconcile.proof import PROOF_KEY
 from valkey_bootstrap.reconcile.rules.commands import Command
 from valkey_bootstrap.reconcile.rules.users import ALL_PERMISSIONS, Rules
+from valkey_bootstrap.reconcile.sentinel_commands import MANAGED_SENTINEL_COMMANDS
 from valkey_bootstrap.reconcile.users import Trial
 
 _OF_REPLICAS = ("PING", "REPLCONF", "PSYNC ? -1")
@@ -24,7 +24,7 @@ def needed_commands(cluster: Managed) -> list[Command]:
     """Return examples of the commands that the cluster's own user runs. They are only checked, with `ACL DRYRUN`."""
     commands: list[Command] = [tuple(text.split()) for text in (*_OF_REPLICAS, *_TO_LOOK, *_TO_CHANGE)]
     if cluster.sentinels:
-        commands += SENTINEL_COMMANDS
+        commands += MANAGED_SENTINEL_COMMANDS
     return commands
 
 

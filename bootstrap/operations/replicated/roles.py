@@ -18,6 +18,7 @@ from valkey_bootstrap.reconcile.nodes import ServerError
 from valkey_bootstrap.reconcile.rules.commands import Command
 from valkey_bootstrap.reconcile.rules.replicated_views import ServerView, sentinels_of, servers_of
 from valkey_bootstrap.reconcile.rules.views import Views
+from valkey_bootstrap.reconcile.sentinel_commands import DROP_CLIENTS
 from valkey_bootstrap.reconcile.tuning import fast_window, sync_window
 
 _NO_SERVER = Address(LOOPBACK, 0)
@@ -27,9 +28,6 @@ _SYNC_START_SECONDS = 1.0
 
 FOLLOW_NO_SERVER: Command = ("REPLICAOF", _NO_SERVER.host, str(_NO_SERVER.port))
 """Makes a server a replica that keeps its keys, and takes no writes."""
-
-DROP_CLIENTS: tuple[Command, ...] = (("CLIENT", "KILL", "TYPE", "normal"), ("CLIENT", "KILL", "TYPE", "pubsub"))
-"""Makes the clients of a deposed primary connect again. They ask the Sentinels first."""
 
 STEADY: Command = (
     "SENTINEL", "DEBUG",

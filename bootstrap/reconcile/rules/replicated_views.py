@@ -73,6 +73,7 @@ class Watched:
     refused: bool = False  # whether its last reply to PING was an error, such as NOAUTH
     ping_age: float = 0.0  # seconds for which it has waited for that pong
     report_age: float = 0.0  # seconds since its last reply to INFO
+    down_age: float = 0.0  # seconds for which it has been flagged ``s_down``
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -82,6 +83,8 @@ class SentinelView(NodeView):
     tilt: bool  # whether it distrusts its clock after a stall, and does nothing for a while
     leader: Watched | None = None  # None if it does not know that name
     quorum: int = 0
+    options: Mapping[str, str] = field(default_factory=dict)  # those options of `SENTINEL SET` that it reports
+    monitored: int = 1  # how many primaries it watches, under any name
     replicas: Mapping[str, Watched] = field(default_factory=dict)
     others: Mapping[str, Watched] = field(default_factory=dict)  # the other Sentinels
 
@@ -162,6 +165,7 @@ def make_sentinel_view(
         cluster_mode=False,
         run=info.get("run_id", ""),
         tilt=info.get("sentinel_tilt") == "1",
+        monitored=_number(info, "sentinel_masters"),
     )
     leader, replicas, others = watched
     if not (isinstance(leader, list) and isinstance(replicas, list) and isinstance(others, list)):
@@ -171,11 +175,14 @@ def make_sentinel_view(
         view,
         epoch=_number(fields, "config-epoch"),
         quorum=_number(fields, "quorum"),
+        options={key: str(fields[key]) for key in _OPTIONS if key in fields},
         leader=_watched(fields, identify),
         replicas=_by_name(replicas, identify),
         others=_by_name(others, identify),
     )
 
+
+_OPTIONS = ("down-after-milliseconds", "failover-timeout", "parallel-syncs")
 
 _NO_FAULTS = ("master", "primary", "slave", "replica", "sentinel", "master_down", "primary_down")
 """Roles, and the last vote of a peer on the primary. That one may stay long after the failover."""
@@ -204,6 +211,7 @@ def _watched(fields: Mapping[str, object], identify: Identify) -> Watched:
         refused=_number(fields, "last-ok-ping-reply") - _number(fields, "last-ping-reply") > _SAME_REPLY_MILLISECONDS,
         ping_age=_number(fields, "last-ping-sent") / 1000,
         report_age=_number(fields, "info-refresh") / 1000,
+        down_age=_number(fields, "s-down-time") / 1000,
     )
 
 

@@ -7,8 +7,9 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from valkey_bootstrap.doctor.evidence import Evidence, Finding
-from valkey_bootstrap.doctor.needs import Complete, Configure, Need, Refill, ReplaceDead, Restart, Turn
+from valkey_bootstrap.doctor.needs import Complete, Configure, Direct, Need, Refill, ReplaceDead, Restart, Turn
 from valkey_bootstrap.doctor.rules.full_copies import last_lines
+from valkey_bootstrap.doctor.rules.last_copy import last_copy
 from valkey_bootstrap.doctor.rules.replication import refused_login, why_no_link
 from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.reconcile.rules.agreement import Agreement
@@ -16,9 +17,6 @@ from valkey_bootstrap.reconcile.rules.views import NodeView, Views, answering_no
 
 _LEAST_BYTES_FOR_A_KEY = 7
 """The fewest bytes that a replica gets for a key that is added or deleted: one argument of `DEL`."""
-
-_FAR_MORE = 2
-"""A replica with more than this many times the keys of its primary is not just behind it."""
 
 _OWN_WRITES = {"replica-read-only": "no", "replica-ignore-maxmemory": "no"}
 """The values with which a replica changes its keys by itself. Both settings have the default ``yes``."""
@@ -98,33 +96,23 @@ def _refill(nodes: Mapping[str, NodeView], replica: str, primary: str) -> Refill
 
 
 def last_copies(evidence: Evidence, agreement: Agreement) -> Iterator[Finding]:
-    """Find replicas without a link that have far more keys than their primary. A repaired link would delete these."""
+    """Apply `last_copy` to each shard."""
+
+    def take_over(words: str, name: str) -> Need:
+        return Direct(f"{words}: {evidence.call('CLUSTER FAILOVER TAKEOVER', nodes=[name])}", Turn.RESCUE)
+
     nodes = answering_nodes(evidence.views)
-    unlinked = [doubt.node for doubt in agreement.of("replication")]
+    unlinked = _without_link(evidence, agreement)
     for name, primary in nodes.items():
-        replicas = [each for each in unlinked if nodes[each].myself.primary == primary.id]
-        if not replicas or not primary.myself.slots:
-            continue
-        best = max(replicas, key=lambda each: nodes[each].key_count)
-        if nodes[best].key_count > _FAR_MORE * primary.key_count:
-            yield _last_copy(evidence, best, name)
+        if primary.slots:
+            replicas = [each for each in unlinked if nodes[each].primary == primary.id]
+            yield from last_copy(evidence, name, replicas, take_over)
 
 
-def _last_copy(evidence: Evidence, name: str, primary_name: str) -> Finding:
-    nodes = answering_nodes(evidence.views)
-    replica, primary = nodes[name], nodes[primary_name]
-    keys = plural(replica.key_count, "key")
-    words = f"has {keys}, but its primary {primary_name} only {primary.key_count}: its next copy deletes them"
-    # A primary that is behind its replica has restarted without its latest data.
-    has_lost_keys = not primary.keys or (replica.synced and primary.offset < replica.offset)
-    if not has_lost_keys:
-        repair = "if they still count, stop here and save them; the next steps give them up"
-    else:
-        repair = "let it take over before its link works again"
-        if primary.keys:
-            repair += f", and give up what was written to {primary_name} since its restart"
-        repair += f": {evidence.call('CLUSTER FAILOVER TAKEOVER', nodes=[name])}"
-    return Finding(name, "last-copy", words, repair, turn=Turn.RESCUE)
+def _without_link(evidence: Evidence, agreement: Agreement) -> list[str]:
+    """Return the replicas that are not in sync, and not on their way there."""
+    reported = [doubt.node for doubt in agreement.of("replication")]
+    return list(dict.fromkeys([*reported, *evidence.refused_replicas]))
 
 
 def unlinked_replicas(evidence: Evidence, agreement: Agreement, stuck: Collection[str]) -> Iterator[Finding]:
@@ -134,7 +122,7 @@ def unlinked_replicas(evidence: Evidence, agreement: Agreement, stuck: Collectio
     """
     nodes = answering_nodes(evidence.views)
     names = {view.id: name for name, view in nodes.items()}
-    for name in dict.fromkeys([*(doubt.node for doubt in agreement.of("replication")), *evidence.barred]):
+    for name in _without_link(evidence, agreement):
         if name in stuck:
             continue
         primary = names.get(nodes[name].myself.primary or "", "")

@@ -8,12 +8,12 @@ from dataclasses import replace
 from functools import partial
 
 from valkey_bootstrap.doctor.evidence import Evidence, Finding
-from valkey_bootstrap.doctor.needs import Complete, Need, ReplaceDead, Turn
+from valkey_bootstrap.doctor.needs import Complete, Direct, Need, ReplaceDead, Turn
 from valkey_bootstrap.doctor.rules.not_answering import PASS_CREDENTIALS, all_refuse, explain_silence, forbidden
 from valkey_bootstrap.doctor.rules.not_running import NOT_CONNECTED, port_taken
 from valkey_bootstrap.doctor.rules.replication import NEEDLESS_LOGIN
 from valkey_bootstrap.planning.slots import common
-from valkey_bootstrap.planning.text import listing
+from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.rules.agreement import FORBIDDEN_STATE
 from valkey_bootstrap.reconcile.rules.topology import unclaimed_slots
 from valkey_bootstrap.reconcile.rules.views import HIDDEN, NodeView, Silent, answering_nodes
@@ -23,9 +23,19 @@ def bring_back(evidence: Evidence, name: str) -> tuple[Need, ...]:
     """Return what a stopped server needs. If it has lost the only copy of some keys, these have to be given up."""
     if name not in evidence.lost_files:
         return (evidence.start_again(name),)
+    lost_shards = [shard for shard in evidence.stored_shards if evidence.lost_files.keys() >= set(shard)]
+    if evidence.lost_files[name] == "damaged" and any(name in shard for shard in lost_shards):
+        return (Direct(repair_of_files(evidence, name)), Complete("start it again"))
     if had_only_copy(evidence, name):
         return (ReplaceDead(), Complete("start it again, without its keys"))
     return (Complete("start it again, which fills it from the node that has its keys, if there is one"),)
+
+
+def repair_of_files(evidence: Evidence, name: str) -> str:
+    """Say how to get back the keys that only the damaged files of this server have."""
+    advice = f"no other node has the keys of {name}: put a backup in its folder"
+    fix = evidence.file_repairs.get(name)
+    return f"{advice}, or cut off what is damaged with {fix}" if fix else advice
 
 
 def had_only_copy(evidence: Evidence, name: str) -> bool:
@@ -99,8 +109,7 @@ def silence(evidence: Evidence) -> Iterator[Finding]:
     down = evidence.not_running
     for name, view in evidence.views.items():
         if isinstance(view, NodeView) and not view.cluster_mode and name not in down:
-            repair = "write `cluster-enabled yes` in its configuration file, and restart it"
-            yield Finding(name, "no-cluster-mode", "is not in cluster mode", repair, "cluster-enabled")
+            yield _plain_server(evidence, name, view)
         elif isinstance(view, NodeView) and view.state == HIDDEN and not evidence.cluster:
             yield forbidden(evidence, name, FORBIDDEN_STATE)
         elif isinstance(view, Silent) and name not in down:
@@ -110,6 +119,27 @@ def silence(evidence: Evidence) -> Iterator[Finding]:
             if not evidence.cluster and finding.cause in ("silent", "no-answer") and view.code != "garbage":
                 finding = replace(finding, needs=(ReplaceDead(),))
             yield finding
+
+
+def _plain_server(evidence: Evidence, name: str, view: NodeView) -> Finding:
+    """Cluster mode breaks a server that is in use: it does not start with `replicaof`, and serves no key at first."""
+    finding = partial(Finding, name, "no-cluster-mode", "is not in cluster mode", setting="cluster-enabled")
+    uses = []
+    if view.link:
+        uses.append(f"it is a replica, and the link to its primary is {view.link}")
+    if view.attached:
+        uses.append(f"it has {plural(len(view.attached), 'replica')}")
+    if view.keys:
+        uses.append(f"it has {plural(view.key_count, 'key')}")
+    if not uses:
+        enable = "write `cluster-enabled yes` in its configuration file, and restart it"
+        return finding(f"if it should be a node of a cluster, {enable}")
+    repair = "leave its mode as it is, and pass only nodes of the cluster"
+    if not answering_nodes(evidence.views):
+        repair = "leave its mode as it is; to examine plain servers, pass the address of their Sentinel"
+    if view.link == "down":
+        repair += "; for its link, check `replicaof` and `masterauth`, and see its log"
+    return finding(repair, evidence=tuple(uses))
 
 
 def _explain(evidence: Evidence, name: str, view: Silent) -> Finding | None:

@@ -54,8 +54,7 @@ def redundancy(evidence: Evidence, agreement: Agreement, stuck: Collection[str])
     Other findings say why the copies of the `stuck` replicas do not end.
     """
     for gap in lost_redundancy(evidence.views, agreement):
-        # A replica that may not replicate connects again and again, which looks like copying.
-        if gap.node in evidence.barred or gap.node in stuck:
+        if gap.node in evidence.refused_replicas or gap.node in stuck:
             continue
         # A primary without slots may get those that have no owner.
         if gap.primary and agreement.of("coverage"):

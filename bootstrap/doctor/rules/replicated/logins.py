@@ -61,6 +61,9 @@ def _differs(evidence: ReplicatedEvidence, name: str, words: str, reason: str) -
         finding = Finding(name, "password-differs", "refuses the stored login", "", "requirepass", (reason,))
         return evidence.restart_if_managed(finding, "restores its password")
     repair = "write the `requirepass` of the others in its configuration file, and restart it"
+    if name not in evidence.sentinels:
+        # A restart would lose the keys that are only in memory.
+        repair = f"give it the password of the others with `CONFIG SET requirepass`{evidence.in_file}"
     return Finding(name, "password-differs", words, repair, "requirepass", (reason,))
 
 

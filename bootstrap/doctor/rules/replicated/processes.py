@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterator
 from dataclasses import replace
 
 from valkey_bootstrap.doctor.evidence import Finding
-from valkey_bootstrap.doctor.needs import Complete, Direct, Need, Turn
+from valkey_bootstrap.doctor.needs import Complete, Direct, Need, Promote, Turn
 from valkey_bootstrap.doctor.replicated_evidence import ReplicatedEvidence
 from valkey_bootstrap.doctor.rules.not_answering import explain_silence
 from valkey_bootstrap.doctor.rules.not_running import NOT_CONNECTED, port_taken
@@ -21,16 +21,11 @@ def silence(evidence: ReplicatedEvidence, explained: Collection[str]) -> Iterato
             yield _silent(evidence, name, view)
 
 
-def _has_to_lead(evidence: ReplicatedEvidence, name: str) -> bool:
-    """Return whether `start` would make a stopped server the primary, unless its files are gone."""
-    return name == evidence.noted and evidence.primary is None
-
-
 def bring_back(evidence: ReplicatedEvidence, name: str) -> tuple[Need, ...]:
     lost = evidence.lost_files.get(name)
     if lost is None:
         return (evidence.start_again(name),)
-    if lost == "damaged" and _has_to_lead(evidence, name):
+    if lost == "damaged" and name == evidence.chosen:
         return _without_damaged_primary(evidence, name)
     if not _servers_with_keys(evidence):
         return (Complete("no other server has the keys; give them up, and start it empty"),)
@@ -46,22 +41,14 @@ def _without_damaged_primary(evidence: ReplicatedEvidence, name: str) -> tuple[N
     running = list(evidence.answering_servers)
     stopped = [each for each in _servers_with_keys(evidence) if each not in running]
     fix = evidence.file_repairs.get(name)
-    if running:
-        successor = best_copy(running, evidence.answering_servers)
-        commands = evidence.command("failover", successor)
-    elif stopped:
-        successor = stopped[0]
-        commands = f"{evidence.for_nodes('start', [successor])}, then {evidence.command('failover', successor)}"
-        if evidence.answering_sentinels:
-            # `start` refuses to let them choose.
-            commands = f"{evidence.for_nodes('stop', list(evidence.answering_sentinels))}, then {commands}"
-    elif fix:
+    if running or stopped:
+        successor = best_copy(running, evidence.answering_servers) if running else stopped[0]
+        take_over = Promote(f"let {successor} take over, and give up the writes that it lacks", successor, name)
+        return take_over, Complete("start it again as a replica")
+    if fix:
         repair = f"give up the writes behind the damage: {fix}; if that fails, `reset` gives up all keys"
         return Direct(repair), Complete("start it again")
-    else:
-        return (Direct(f"give up all keys: {evidence.for_cluster('reset')}", Turn.START),)
-    take_over = Direct(f"let {successor} take over, and give up the writes that it lacks: {commands}", Turn.STOP)
-    return take_over, Complete("start it again as a replica")
+    return (Direct(f"give up all keys: {evidence.for_cluster('reset')}", Turn.START),)
 
 
 def _silent(evidence: ReplicatedEvidence, name: str, view: Silent) -> Finding:
@@ -118,7 +105,7 @@ def _new_folder(evidence: ReplicatedEvidence, name: str, folderless: Collection[
     servers = evidence.answering_servers
     primary = evidence.primary
     copies = [each for each, view in servers.items() if each == primary or view.link == "up"]
-    has_other_copy = not set(copies).issubset(folderless)
+    has_other_copy = not set(copies).issubset(folderless) or _has_complete_aof(evidence)
     ending = list(folderless)
     if primary is None and not has_other_copy:
         # Without a primary, the keys cannot be saved first. So the servers have to keep running.
@@ -129,10 +116,20 @@ def _new_folder(evidence: ReplicatedEvidence, name: str, folderless: Collection[
     if name in evidence.sentinels or has_other_copy:
         return end, again
     if primary is None:
-        return (Direct("it may have the last copy of the keys; repair the rest, and run the doctor again"),)
+        best = best_copy(servers, servers)
+        promote = evidence.call("REPLICAOF NO ONE", nodes=[best])
+        return (Direct(f"promote {best}, since only the keys of a primary can be saved: {promote}", Turn.RESCUE),)
     rescued = f"{evidence.cluster}-rescued"
     # Otherwise it would write the snapshot into its folder first.
     without_file = evidence.call("CONFIG SET repl-diskless-sync yes", nodes=[primary])
     save = f"stop your writers, and save the keys: {without_file}, then {evidence.for_cluster('save', rescued)}"
     load = f"load the keys again: {evidence.for_cluster('load', rescued)}"
     return Direct(save, Turn.RESCUE), end, again, Direct(load, Turn.GROW)
+
+
+def _has_complete_aof(evidence: ReplicatedEvidence) -> bool:
+    """Return whether the last primary is stopped, and has all writes in its AOF."""
+    shard = evidence.shard
+    if shard is None or not shard.aof_enabled or shard.last_primary in {*shard.answering, *evidence.lost_files}:
+        return False
+    return shard.files_of(shard.last_primary).has_data

@@ -8,12 +8,13 @@ from dataclasses import replace
 from valkey_bootstrap.doctor.evidence import Finding, Level, NodeDetails
 from valkey_bootstrap.doctor.needs import Configure, Wait
 from valkey_bootstrap.doctor.replicated_evidence import ReplicatedEvidence
-from valkey_bootstrap.doctor.rules.full_copies import last_lines
+from valkey_bootstrap.doctor.rules.full_copies import is_served, last_lines, progress
 from valkey_bootstrap.doctor.rules.refusals import explain
 from valkey_bootstrap.doctor.rules.replication import refused_login, why_no_link
 from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.rules.replicated_agreement import copying_replicas
 from valkey_bootstrap.reconcile.rules.topology import best_copy
+from valkey_bootstrap.reconcile.rules.views import Silent
 
 
 def unready_level(evidence: ReplicatedEvidence) -> Level:
@@ -34,8 +35,7 @@ def wrong_roles(evidence: ReplicatedEvidence) -> Iterator[Finding]:
     for name, view in servers.items():
         if primary in (name, view.follows):
             continue
-        where = evidence.handed_out(primary)
-        follow = evidence.change("REPLICAOF", where.host, str(where.port), nodes=[name])
+        follow = evidence.replicaof(primary, [name]) + evidence.in_file
         if view.follows is None:
             words = f"is a second primary beside {primary}: what clients write to it will be lost"
             advice = f"give up its own writes, and make it a replica of {primary}"
@@ -54,14 +54,27 @@ def _named_by(evidence: ReplicatedEvidence, primary: str) -> Iterator[str]:
         yield f"{primary} is the primary for {listing(naming, 3)}"
 
 
-def _no_primary(evidence: ReplicatedEvidence) -> Iterator[Finding]:
-    """If the replicas wait for a server that does not answer, the finding about that one explains it."""
+def lost_primary(evidence: ReplicatedEvidence) -> str:
+    """Return the server that does not answer, and that Sentinels or replicas take for the primary. "" for none."""
+    awaited = [view.named for view in evidence.answering_sentinels.values()]
+    awaited += [view.follows for view in evidence.answering_servers.values()]
+    return next((name for name in awaited if name and isinstance(evidence.views.get(name), Silent)), "")
+
+
+def future_primary(evidence: ReplicatedEvidence) -> str:
+    """Return the server that is the primary after the usual repairs. At least one server has to answer."""
     servers = evidence.answering_servers
-    awaited = {view.follows for view in servers.values()}
-    if not servers or awaited & (evidence.views.keys() - servers.keys()):
-        return
+    known = evidence.primary or evidence.chosen or lost_primary(evidence)
     named = [view.named for view in evidence.answering_sentinels.values() if view.named in servers]
-    chosen = next(filter(None, named), None) or best_copy(list(servers), servers)
+    return known or next(filter(None, named), None) or best_copy(list(servers), servers)
+
+
+def _no_primary(evidence: ReplicatedEvidence) -> Iterator[Finding]:
+    """If the nodes wait for a server that does not answer, the finding about that one explains it."""
+    servers = evidence.answering_servers
+    if not servers or lost_primary(evidence):
+        return
+    chosen = future_primary(evidence)
     promote = f"promote {chosen}: {evidence.change('REPLICAOF NO ONE', nodes=[chosen])}"
     need = evidence.start_or("let the right one lead", promote)
     seen = tuple(f"{name} follows {view.follows}" for name, view in servers.items())
@@ -73,11 +86,10 @@ def unlinked_replicas(evidence: ReplicatedEvidence, blamed: Collection[str]) -> 
     primary = evidence.primary
     if primary is None or primary in blamed:
         return
-    copying = copying_replicas(evidence.views)
     for name, view in evidence.answering_servers.items():
         if name == primary or name in blamed or view.link == "up":
             continue
-        if name in copying or view.copying:
+        if is_syncing(evidence, name):
             yield _still_copying(evidence, name, primary)
             continue
         refused = refused_login(evidence, name, primary, why_no_link(evidence, name))
@@ -88,6 +100,16 @@ def unlinked_replicas(evidence: ReplicatedEvidence, blamed: Collection[str]) -> 
         repair = f"see the logs of {name} and {primary}"
         finding = Finding(name, "replication-down", words, repair, evidence=last_lines(evidence, name, primary))
         yield evidence.restart_if_managed(finding, "restores its settings")
+
+
+def is_syncing(evidence: ReplicatedEvidence, name: str) -> bool:
+    """Return whether waiting helps a replica without a link. A refused one may also report a full sync."""
+    if name in evidence.refused_replicas:
+        return False
+    watch = evidence.copies.get(name)
+    if watch is None:
+        return evidence.answering_servers[name].copying or name in copying_replicas(evidence.views)
+    return progress(evidence, name) == "advances" or is_served(watch)
 
 
 def _still_copying(evidence: ReplicatedEvidence, name: str, primary: str) -> Finding:

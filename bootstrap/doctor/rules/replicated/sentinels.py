@@ -2,27 +2,36 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Iterator
+from functools import partial
 
 from valkey_bootstrap.doctor.evidence import Finding
 from valkey_bootstrap.doctor.needs import Complete, Configure, Direct, Need, Wait
-from valkey_bootstrap.doctor.replicated_evidence import ReplicatedEvidence, watched_by
+from valkey_bootstrap.doctor.replicated_evidence import ReplicatedEvidence, SentinelAccess, watched_by
+from valkey_bootstrap.doctor.rules.replicated.monitoring import monitor_commands, remove_commands
 from valkey_bootstrap.doctor.rules.replicated.roles import unready_level
 from valkey_bootstrap.planning.modes import majority
-from valkey_bootstrap.planning.text import listing, plural
+from valkey_bootstrap.planning.text import listing, plural, short_id
 from valkey_bootstrap.reconcile.rules.agreement import Doubt
 from valkey_bootstrap.reconcile.rules.replicated_agreement import agree_replicated
 from valkey_bootstrap.reconcile.rules.replicated_views import SentinelView
 
-UNINFORMED = ("sentinel-login", "sentinel-no-link", "sentinel-not-ready")
+UNINFORMED = ("sentinel-login", "sentinel-no-link", "sentinel-not-ready", "sentinel-forbidden", "same-node-id")
 """The causes with which a Sentinel may not know all nodes."""
 
 _USUAL_PRIORITY = "100"
+
+_FAILOVER_SECONDS = 10
+"""How long Sentinels may take to promote a replica once they have flagged its primary. They usually need about 1 s."""
 
 
 def faulty_sentinels(evidence: ReplicatedEvidence, blamed: Collection[str]) -> Iterator[Finding]:
     """Find the first fault of each Sentinel. What it reports about the `blamed` nodes does not count."""
     doubts = agree_replicated(evidence.views).of("sentinel")
+    # Peers list one of two Sentinels with the same id, and switch between them.
+    counts = Counter(evidence.sentinel_ids.values())
+    blamed = {*blamed, *(name for name, own_id in evidence.sentinel_ids.items() if counts[own_id] > 1)}
     for name, sentinel in evidence.answering_sentinels.items():
         if name not in blamed:
             own = [doubt for doubt in doubts if doubt.node == name and doubt.about and doubt.about not in blamed]
@@ -59,11 +68,22 @@ def _first_fault(
 
     # Case 4: its picture of the nodes is old. It learns of them from the primary.
     elif doubts and primary not in blamed:
-        need = evidence.rewrite_or(name, Wait("wait until it has asked all nodes, up to 10 s"))
-        seen = tuple(f"it {doubt.text}" for doubt in doubts)
-        yield Finding(
-            name, "sentinel-not-ready", "answers, but is not ready for a failover", "", "", seen, needs=(need,)
+        yield _not_ready(evidence, sentinel, doubts)
+
+
+def _not_ready(evidence: ReplicatedEvidence, sentinel: SentinelView, doubts: Collection[Doubt]) -> Finding:
+    name = sentinel.id
+    advice: str | Wait = Wait("wait until it has asked all nodes, up to 10 s")
+    if evidence.waited_for_sentinels:
+        advice = (
+            "waiting does not help: see its log, and check that all Sentinels monitor the primary at one address, and"
+            " that each node announces an address of its own (`replica-announce-ip`, `sentinel announce-ip`)"
         )
+        if sentinel.leader and "failover_in_progress" in sentinel.leader.faults:
+            advice = "see in its log which step of the failover hangs; it gives up after its `failover-timeout`"
+    words = "answers, but is not ready for a failover"
+    seen = tuple(f"it {doubt.text}" for doubt in doubts)
+    return Finding(name, "sentinel-not-ready", words, evidence=seen, needs=(evidence.rewrite_or(name, advice),))
 
 
 def _watches_other(evidence: ReplicatedEvidence, sentinel: SentinelView, words: str) -> Finding:
@@ -71,15 +91,49 @@ def _watches_other(evidence: ReplicatedEvidence, sentinel: SentinelView, words: 
     primary = evidence.primary
     by_hand = "write a line `sentinel monitor` for the primary in its configuration file, and restart it"
     if primary is not None and not evidence.cluster:
-        where = evidence.handed_out(primary)
-        quorum = max(view.quorum for view in evidence.answering_sentinels.values())
-        arguments = (evidence.primary_name, where.host, str(where.port), str(quorum))
-        commands = evidence.call("SENTINEL MONITOR", *arguments, nodes=[name])
-        if sentinel.leader is not None:
-            commands = f"{evidence.call('SENTINEL REMOVE', evidence.primary_name, nodes=[name])}, then {commands}"
-        by_hand = f"let it watch {primary}: {commands}; then set its `auth-pass` and its timeouts again"
+        # All of them forget the wrong server first. Otherwise they would learn it from each other again.
+        misled = [each for each, view in evidence.answering_sentinels.items() if view.named != primary]
+        commands = (remove_commands(evidence, misled), monitor_commands(evidence, misled, primary))
+        by_hand = f"let {listing(misled, 3)} watch {primary}: {', then '.join(filter(None, commands))}"
     need = evidence.rewrite_or(name, by_hand)
     return Finding(name, "sentinel-misled", words, setting="monitor", needs=(need,))
+
+
+def same_ids(evidence: ReplicatedEvidence) -> Iterator[Finding]:
+    """Find Sentinels with one `myid`. Each takes the hello messages of the other for its own, and peers see one."""
+    finding = partial(Finding, cause="same-node-id", setting="myid")
+    repair = "delete the line `sentinel myid` from its configuration file, and start it again"
+    first: dict[str, str] = {}
+    for name, own_id in evidence.sentinel_ids.items():
+        other = first.setdefault(own_id, name)
+        if other != name:
+            words = f"has the same id as {other}: the configuration file of one of them is a copy"
+            yield finding(name, text=words, needs=(evidence.rewrite_or(name, f"stop it, {repair}"),))
+    # The doctor finds such a Sentinel only if it is given its address. But the primary has a connection from each.
+    connections = evidence.sentinel_access.get(evidence.primary or "", SentinelAccess()).connections
+    for own_id, name in first.items():
+        known = [view for view in evidence.answering_sentinels.values() if evidence.sentinel_ids.get(view.id) == own_id]
+        # A Sentinel connects once for each name and each address under which it knows a server.
+        expected = sum(view.monitored + (evidence.primary in view.replicas) for view in known)
+        connected = sum(own_id.startswith(prefix) for prefix in connections)
+        if connected > expected > 0 and not evidence.cluster:
+            words = "another Sentinel has the same id: the configuration file of one of them is a copy"
+            seen = (f"{evidence.primary} has connections from {connected} Sentinels with the id {short_id(own_id)}",)
+            yield finding(name, text=words, repair=f"stop each other Sentinel with this id, {repair}", evidence=seen)
+
+
+def seconds_until_failover(evidence: ReplicatedEvidence, lost: str) -> int:
+    """Return how long the Sentinels may still need to replace a lost primary. 0 if they are late, or cannot do it."""
+    promotable = {name for name, view in evidence.answering_servers.items() if view.priority and view.keys}
+    for sentinel in evidence.answering_sentinels.values():
+        leader = sentinel.leader
+        if leader is None or leader.name != lost or sentinel.tilt or leader.down_age > _FAILOVER_SECONDS:
+            continue
+        candidates = {name for name, each in sentinel.replicas.items() if not each.faults}
+        if promotable & candidates and _voters(evidence, sentinel) >= _votes_needed(sentinel):
+            detection = 0 if leader.down_age else int(sentinel.options.get("down-after-milliseconds", 0)) // 1000
+            return detection + _FAILOVER_SECONDS
+    return 0
 
 
 def too_few(evidence: ReplicatedEvidence) -> Iterator[Finding]:

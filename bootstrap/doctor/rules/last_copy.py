@@ -1,0 +1,44 @@
+"""Finds a server whose keys would be deleted by its next full sync, and so by the repair of its link or its role."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator
+
+from valkey_bootstrap.doctor.evidence import Evidence, Finding
+from valkey_bootstrap.doctor.needs import Direct, Need, Turn
+from valkey_bootstrap.planning.text import plural
+from valkey_bootstrap.reconcile.rules.views import answering_nodes
+
+_FAR_MORE = 2
+"""A replica with more than this many times the keys of its primary is not just behind it."""
+
+
+TakeOver = Callable[[str, str], Need]
+"""Takes some words and a server, and returns the need to make that server the primary."""
+
+
+def last_copy(
+    evidence: Evidence, primary_name: str, unlinked: Collection[str], take_over: TakeOver
+) -> Iterator[Finding]:
+    """Compare a primary with the servers of its shard that have no link to it. All of them answer."""
+    nodes = answering_nodes(evidence.views)
+    primary = nodes[primary_name]
+    fuller = [name for name in unlinked if nodes[name].key_count > _FAR_MORE * primary.key_count]
+    if not fuller:
+        return
+    name = max(fuller, key=lambda each: nodes[each].key_count)
+    copy = nodes[name]
+    keys = plural(copy.key_count, "key")
+    words = f"has {keys}, but its primary {primary_name} only {primary.key_count}: its next copy deletes them"
+
+    # Case 1: the primary is empty.
+    if not primary.keys:
+        need = take_over("unless they were deleted on purpose, let it take over before its link works again", name)
+    # Case 2: the primary is behind its replica, so it has restarted without its latest data.
+    elif copy.role == "replica" and copy.synced and primary.offset < copy.offset:
+        loss = f"give up what was written to {primary_name} since its restart"
+        need = take_over(f"let it take over before its link works again, and {loss}", name)
+    # Case 3: clients may have deleted the keys.
+    else:
+        need = Direct("if they still count, stop here and save them; the next steps give them up", Turn.RESCUE)
+    yield Finding(name, "last-copy", words, needs=(need,))

@@ -1,0 +1,182 @@
+"""The doctor on broken set-ups with external Sentinels. Its advice is pasted into a shell, and has to keep the keys."""
+
+import os
+import re
+from pathlib import Path
+
+import pytest
+import redis
+
+from tests.support.asking import ask
+from tests.support.commands.real import Command
+from tests.support.commands.shell import run_line
+from tests.support.external_servers import Servers
+from tests.support.needs import VERSIONS, cli_path, find_server
+from tests.support.pasting import advice_in, causes_in, report
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.servers
+
+PASSWORD = "needle"
+MASTERAUTH = ("masterauth", PASSWORD)
+KEYS = 50
+DOWN_AFTER = 3000
+
+
+def send(server, *words):
+    return ask(server.port, *words, password=PASSWORD)
+
+
+def is_linked(server):
+    return send(server, "INFO", "replication").get("master_link_status") == "up"
+
+
+def primary_of(sentinel):
+    with redis.Redis("127.0.0.1", sentinel.port) as client:
+        return client.sentinel_master("queue")
+
+
+class SetUp:
+    """A primary and a replica that have a password, and their keys only in memory."""
+
+    def __init__(self, folder):
+        self.servers = Servers(folder / "servers")
+        self.command = Command(folder / "state", {"VALKEY_BOOTSTRAP_PASSWORD": PASSWORD})
+        self.binary = ""
+
+    def start(self, *settings):
+        common = ("requirepass", PASSWORD, "repl-diskless-sync-delay", "0", *settings)
+        self.primary = self.servers.start(*common, *MASTERAUTH, cluster=False, binary=self.binary)
+        send(self.primary, "MSET", *(str(number) for number in range(2 * KEYS)))
+        follow = ("replicaof", f"127.0.0.1 {self.primary.port}")
+        self.replica = self.servers.start(*common, *MASTERAUTH, *follow, cluster=False, binary=self.binary)
+        until(lambda: is_linked(self.replica))
+
+    def watch(self, *lines):
+        usual = (f"auth-pass queue {PASSWORD}", f"down-after-milliseconds queue {DOWN_AFTER}")
+        monitor = f"monitor queue 127.0.0.1 {self.primary.port} 1"
+        sentinel = self.servers.start_sentinel(monitor, *usual, *lines, binary=self.binary)
+        ask(sentinel.port, "SENTINEL", "DEBUG", "info-period", "1000")
+        until(lambda: primary_of(sentinel)["num-slaves"])
+        return sentinel
+
+    def report(self, *nodes):
+        found = report(self.command, *(node.address for node in nodes or self.servers.started))
+        assert PASSWORD not in str(found)
+        return found
+
+    def paste(self, advice):
+        env = self.command.env()
+        env["PATH"] = f"{Path(cli_path()).parent}{os.pathsep}{env['PATH']}"
+        lines = [line for line in re.findall("`(.*?)`", advice) if "valkey-cli" in line]
+        assert lines, advice
+        for line in lines:
+            assert run_line(line, env=env, cwd=self.servers.folder).stdout.startswith("OK"), line
+
+    def await_health(self):
+        until(self.report, accept=lambda found: not found["findings"])
+        assert [send(each, "DBSIZE") for each in (self.primary, self.replica)] == [KEYS, KEYS]
+
+
+@pytest.fixture
+def own(tmp_path):
+    made = SetUp(tmp_path)
+    yield made
+    made.servers.close()
+
+
+def test_a_forgotten_replica_takes_over_before_its_dead_primary_is_started(own):
+    own.start()
+    sentinel = own.watch()
+    own.primary.end()
+    ask(sentinel.port, "SENTINEL", "RESET", "queue")
+    before, after = advice_in(own.report()).split("start it again")
+    own.paste(before)
+    own.primary.restart()
+    assert own.primary.await_start()
+    own.paste(after)
+    own.await_health()
+    assert primary_of(sentinel)["down-after-milliseconds"] == DOWN_AFTER
+
+
+@pytest.mark.sampled("refused")
+@pytest.mark.parametrize("fault", ["refused", "elsewhere"])
+def test_a_replica_takes_over_before_its_link_to_an_empty_primary_is_repaired(own, fault):
+    own.start()
+    own.watch()
+    if fault == "refused":
+        send(own.replica, "CONFIG", "SET", "masterauth", "wrong")
+        send(own.replica, "CLIENT", "KILL", "TYPE", "master")
+    else:
+        send(own.replica, "REPLICAOF", "127.0.0.1", "0")
+    send(own.primary, "FLUSHALL")
+    own.paste(advice_in(own.report()))
+    if fault == "refused":
+        own.paste(advice_in(own.report()))
+    own.await_health()
+
+
+def test_a_replica_that_cannot_authenticate_is_not_waited_for(own):
+    own.start()
+    own.watch()
+    send(own.replica, "CONFIG", "SET", "masterauth", "")
+    send(own.replica, "CLIENT", "KILL", "TYPE", "master")
+    found = own.report()
+    assert causes_in(found) == {"replica-login"}
+    own.paste(advice_in(found))
+    own.await_health()
+
+
+@pytest.mark.sampled("valkey-9.1-config")
+@pytest.mark.parametrize("lacking", ["config", "client", "slaveof", "channels"])
+@pytest.mark.parametrize("version", VERSIONS)
+def test_a_failover_works_with_the_advised_permissions(own, version, lacking):
+    own.binary = find_server(version)
+    own.start()
+    rule = "resetchannels" if lacking == "channels" else f"-{lacking}"
+    for server in (own.primary, own.replica):
+        send(server, "ACL", "SETUSER", "watch", "on", f">{PASSWORD}", "&*", "+@all", "-replicaof", rule)
+    sentinel = own.watch("auth-user queue watch")
+    found = own.report(sentinel)
+    assert (causes_in(found), found["health"]) == ({"sentinel-forbidden"}, "not ok")
+    own.paste(advice_in(found))
+    own.await_health()
+    ask(sentinel.port, "SENTINEL", "FAILOVER", "queue")
+    until(lambda: send(own.replica, "INFO", "replication")["role"] == "master")
+
+
+@pytest.mark.parametrize(("name", "health"), [("", "not ok"), ("hidden", "ok")])
+def test_a_disabled_command_is_an_error_and_a_renamed_one_a_warning(own, name, health):
+    own.start("rename-command CONFIG", name)
+    sentinel = own.watch()
+    found = own.report(sentinel)
+    assert (causes_in(found), found["health"]) == ({"command-renamed"}, health)
+    if name == "hidden":
+        own.paste(advice_in(found).replace("<NAME>", name))
+        ask(sentinel.port, "SENTINEL", "FAILOVER", "queue")
+        until(lambda: send(own.replica, "INFO", "replication")["role"] == "master")
+
+
+def test_a_copied_sentinel_id_is_found_with_and_without_the_second_address(own):
+    own.start()
+    first, second = (own.watch(f"myid {'a' * 40}") for _ in range(2))
+    assert causes_in(own.report(first, second)) == causes_in(own.report(first)) == {"same-node-id"}
+    second.end()
+    assert causes_in(own.report(first)) == set()
+
+
+@pytest.mark.thorough
+def test_sentinels_that_never_meet_are_not_waited_for(own):
+    own.start()
+    for sentinel in (own.watch(), own.watch()):
+        ask(sentinel.port, "SENTINEL", "DEBUG", "publish-period", "600000")
+    ask(sentinel.port, "SENTINEL", "RESET", "queue")
+    until(lambda: "waiting does not help" in advice_in(own.report()))
+
+
+def test_plain_servers_in_use_are_not_told_to_enable_cluster_mode(own):
+    own.start()
+    found = own.report()
+    assert causes_in(found) == {"no-cluster-mode"}
+    assert advice_in(found).startswith("leave its mode as it is")
+    assert "cluster-enabled" not in advice_in(found)
