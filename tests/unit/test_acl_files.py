@@ -109,3 +109,16 @@ def test_a_stored_file_has_digests_instead_of_passwords():
 def test_later_rules_override_earlier_ones(words, enabled, permissions):
     rules = Rules(tuple(words.split()))
     assert (rules.enabled, rules.permissions) == (enabled, permissions)
+
+
+@pytest.mark.parametrize(
+    ("one", "other", "same"),
+    [
+        ("+@all -replicaof -config +config|get +config|set", "+@all -config +config|set +config|get -replicaof", True),
+        ("-@all +config -config|set", "-@all -config|set +config", False),
+        ("-@all -get +@read", "-@all +@read -get", False),
+        ("-@all (~a +set) +get", "-@all (~a +get) +set", False),
+    ],
+)
+def test_the_order_of_listed_rules_counts_only_if_it_has_an_effect(one, other, same):
+    assert (Rules.listed(one.split()) == Rules.listed(other.split())) == same

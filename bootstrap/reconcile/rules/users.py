@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import hashlib
+import re
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
+from itertools import groupby
 
 from valkey_bootstrap.planning.spec import DEFAULT_USER
 from valkey_bootstrap.reconcile.rules.commands import Command
@@ -14,6 +16,8 @@ _IMPLIED = ("sanitize-payload", "alldbs")
 """Rules that every new user has. Some servers list them, and older ones refuse ``alldbs``."""
 _PASSWORD_MARKS = (">", "<", "#", "!")
 _SWITCHES = {"on": True, "off": False, "reset": False}
+_COMMAND_RULE = re.compile(r"[+-][\w.|-]+")
+_SUBCOMMAND_RULE = re.compile(r"[+-][\w.-]+\|[\w.-]+")
 ALL_PERMISSIONS = ("~*", "&*", "+@all")
 
 
@@ -30,7 +34,7 @@ class Rules:
         flags = [word for word in stated if word in (*_SWITCHES, "nopass")]
         digests = sorted(word for word in stated if word.startswith("#"))
         permissions = [word for word in stated if word not in (*flags, *digests)]
-        return cls((*flags, *digests, *_without_idle_grants(permissions)))
+        return cls((*flags, *digests, *_without_idle_grants(_in_fixed_order(permissions))))
 
     @classmethod
     def of_administrator(cls, passwords: Iterable[str]) -> Rules:
@@ -68,6 +72,21 @@ class Rules:
     def has_password(self, password: str) -> bool:
         """Return whether `listed` rules have this password."""
         return f"#{digest(password)}" in self.words
+
+
+def _in_fixed_order(permissions: Iterable[str]) -> list[str]:
+    """Sort adjacent rules whose order has no effect. Redis 7.0 lists them in another order in each process."""
+    by_command = _sort_runs(permissions, _COMMAND_RULE, lambda rule: rule[1:].partition("|")[0])
+    return _sort_runs(by_command, _SUBCOMMAND_RULE, lambda rule: rule[1:])
+
+
+def _sort_runs(rules: Iterable[str], kind: re.Pattern[str], key: Callable[[str], str]) -> list[str]:
+    """Sort each run of rules of one kind. Rules with the same key keep their order."""
+    ordered: list[str] = []
+    for is_of_kind, group in groupby(rules, lambda rule: kind.fullmatch(rule) is not None):
+        run = list(group)
+        ordered += sorted(run, key=key) if is_of_kind else run
+    return ordered
 
 
 def _without_idle_grants(permissions: Iterable[str]) -> list[str]:
