@@ -12,9 +12,15 @@ import anyio
 from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.doctor.replicated_evidence import ReplicatedEvidence, SentinelAccess
 from valkey_bootstrap.events import Reporter
+from valkey_bootstrap.planning.spec import DEFAULT_USER
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.rules.commands import Command
-from valkey_bootstrap.reconcile.sentinel_commands import HELLO_CHANNEL, SENTINEL_COMMANDS, forbidden_commands
+from valkey_bootstrap.reconcile.sentinel_commands import (
+    HELLO_CHANNEL,
+    MANAGED_SENTINEL_COMMANDS,
+    SENTINEL_COMMANDS,
+    forbidden_commands,
+)
 
 _CONNECTION_NAME = re.compile(r"sentinel-(?P<id>\w{8})-cmd")
 
@@ -41,7 +47,9 @@ async def with_sentinel_access(clients: Clients, evidence: ReplicatedEvidence) -
     ids = {name: reply for name, [reply] in sorted(replies.items()) if isinstance(reply, str)}
     connected, _ = await run_per_node(evidence.answering_servers, partial(_read_active_clients, clients))
     users = _sentinel_users(evidence, connected)
-    access, _ = await run_per_node(connected, lambda name: _read_access(clients, name, connected[name], users))
+    access, _ = await run_per_node(
+        connected, lambda name: _read_access(clients, evidence, name, connected[name], users)
+    )
     untried = evidence.untried
     if access and not any(each.lacking for each in access.values()):
         untried += ("the permissions of the Sentinels: `CLIENT LIST` and `ACL DRYRUN` did not show them",)
@@ -72,17 +80,21 @@ def _sentinel_users(evidence: ReplicatedEvidence, connected: Mapping[str, Sequen
 
 
 async def _read_access(
-    clients: Clients, server: str, connected: Sequence[_Client], users: Collection[str]
+    clients: Clients, evidence: ReplicatedEvidence, server: str, connected: Sequence[_Client], users: Collection[str]
 ) -> SentinelAccess:
     names = (_CONNECTION_NAME.fullmatch(each.get("name", "")) for each in connected)
+    commands = MANAGED_SENTINEL_COMMANDS if evidence.cluster else SENTINEL_COMMANDS
     lacking = {}
     for user in sorted(users):
-        forbidden = await forbidden_commands(clients, server, user, SENTINEL_COMMANDS)
+        forbidden = await forbidden_commands(clients, server, user, commands)
         if forbidden is not None:
             rules = (_acl_rule(command, reason) for command, reason in forbidden.items())
             lacking[user] = list(dict.fromkeys(rules))
     renamed, disabled = await _read_unknown_commands(clients, server)
-    return SentinelAccess([name["id"] for name in names if name], lacking, renamed, disabled)
+    own_user = evidence.logins[server].user or DEFAULT_USER
+    [reply] = await clients.run(server, ("ACL", "DRYRUN", own_user, "REPLICAOF", "NO", "ONE"))
+    refuses_replicaof = reply != "OK" if isinstance(reply, str) else "not found" in str(reply)
+    return SentinelAccess([name["id"] for name in names if name], lacking, renamed, disabled, refuses_replicaof)
 
 
 def _acl_rule(command: Command, reason: str) -> str:

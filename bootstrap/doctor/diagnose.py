@@ -120,7 +120,8 @@ def _replicated_findings(evidence: ReplicatedEvidence) -> list[Finding]:
     found += [*roles.refused_writes(evidence), *replicated_copies.last_copies(evidence)]
 
     # 3. What keeps the Sentinels from a failover. What they report about a node with a fault follows from that fault.
-    found += [*addresses.other_announcements(evidence), *logins.refused_sentinels(evidence)]
+    found += [*addresses.other_announcements(evidence), *addresses.unreachable_announcements(evidence)]
+    found += logins.refused_sentinels(evidence)
     found += [*sentinels.same_ids(evidence), *permissions.forbidden_sentinels(evidence)]
     found += permissions.renamed_commands(evidence)
     found += sentinels.faulty_sentinels(evidence, _blamed(found))

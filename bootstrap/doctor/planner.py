@@ -130,7 +130,7 @@ class Planner(Generic[AnyEvidence]):
         left = [position for position in findings if position not in served] or [max(served)]
         again = "run the doctor again"
         if not self._evidence.has_commands:
-            again += f": {self._evidence.doctor_command}"
+            again += f", with all addresses: {self._evidence.doctor_command}"
         self.steps.add(f"{reason}{THEN}{again}", (Asked(None, position) for position in left))
 
     def _add_direct(self, turn: Turn, *, only_cause: str = "") -> None:

@@ -33,6 +33,7 @@ class SentinelAccess(NamedTuple):
     lacking: Mapping[str, Sequence[str]] = {}  # each user of the Sentinels -> the ACL rules that it lacks
     renamed: Sequence[str] = ()  # commands
     disabled: Sequence[str] = ()  # commands that were renamed to ""
+    refuses_replicaof: bool = False  # whether that command is renamed, or forbidden for the user of the doctor
 
 
 @dataclass(frozen=True, slots=True)

@@ -90,13 +90,45 @@ def test_a_forgotten_replica_takes_over_before_its_dead_primary_is_started(own):
     sentinel = own.watch()
     own.primary.end()
     ask(sentinel.port, "SENTINEL", "RESET", "queue")
-    before, after = advice_in(own.report()).split("start it again")
+    before, _ = advice_in(own.report()).split("start it again")
+    assert f"`replicaof 127.0.0.1 {own.replica.port}` before the next start" in before
     own.paste(before)
+    # Even without that line, the keys survive.
     own.primary.restart()
     assert own.primary.await_start()
-    own.paste(after)
+    own.paste(advice_in(own.report()))
     own.await_health()
     assert primary_of(sentinel)["down-after-milliseconds"] == DOWN_AFTER
+
+
+@pytest.mark.thorough
+def test_a_failover_is_forced_if_too_few_sentinels_run(own):
+    own.start()
+    first, second = own.watch(), own.watch()
+    until(lambda: primary_of(first)["num-other-sentinels"])
+    ask(first.port, "SENTINEL", "SET", "queue", "quorum", "2")
+    second.end()
+    own.primary.end()
+    until(lambda: primary_of(first)["is_sdown"])
+    own.paste(advice_in(own.report(first)))
+    until(lambda: primary_of(first)["port"] == own.replica.port)
+    second.restart()
+    assert second.await_start()
+    until(lambda: primary_of(second)["port"] == own.replica.port)
+    own.primary.restart()
+    own.await_health()
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("obstacle", ["further Sentinels", "refuses REPLICAOF"])
+def test_no_promotion_is_advised_that_would_fail(own, obstacle):
+    own.start("replica-priority", "0", "rename-command REPLICAOF", "hidden")
+    first = own.watch(f"myid {'a' * 40}")
+    if obstacle == "further Sentinels":
+        own.watch(f"myid {'a' * 40}")
+    own.primary.end()
+    [step] = own.report(first)["steps"]
+    assert obstacle in step["text"]
 
 
 @pytest.mark.sampled("refused")

@@ -52,7 +52,7 @@ def test_one_plan_repairs_a_wrong_password_and_a_dead_sentinel(processes):
 def test_wait_warns_early_of_a_sentinel_that_cannot_authenticate(processes):
     processes.ok("create", "--mode", "sentinel", "--replicas", 1, "--generate-password")
     processes.ok("call", "--node", "valkey-sentinel0", "SENTINEL", "SET", "mymaster", "auth-pass", "wrong")
-    until(lambda: processes("status").returncode)
+    until(lambda: processes.json("status")["health"] != "ok")
     with processes.start("wait") as waiting:
         errors_until(waiting, "will probably not help: valkey-sentinel0: cannot log in")
         waiting.kill()
@@ -87,6 +87,8 @@ def test_the_server_with_the_keys_takes_over_from_an_empty_primary(processes, fa
     else:
         ask(replica, "CONFIG", "SET", "masterauth", "needless")
         ask(replica, "CLIENT", "KILL", "TYPE", "master")
+    if processes.mode == "sentinel":
+        ask(replica, "ACL", "SETUSER", "default", "-slaveof", "-replicaof")
     ask(primary, "FLUSHALL")
     assert "last-copy" in causes_in(paste_all(processes.command))
     assert (processes.primaries(), processes.kept()) == ([processes.node(1)], True)
@@ -109,7 +111,8 @@ def test_start_is_not_advised_while_a_replica_runs_without_its_directory(process
     rig = processes.in_mode("standalone")
     create_filled(rig, f"--set=appendonly={appendonly}")
     rig.kill(rig.node(0))
-    shutil.rmtree(rig.folder / rig.node(1))
+    # It logs every attempt to reconnect, which would race with the deletion of its single files.
+    shutil.rmtree((rig.folder / rig.node(1)).rename(tmp_path / "deleted"))
     paste_all(rig.command)
     if appendonly == "no":
         paste_all(rig.command)

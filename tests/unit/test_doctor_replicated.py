@@ -368,7 +368,40 @@ def test_keys_that_clients_may_have_deleted_only_cause_a_caution():
 def test_a_dead_primary_is_left_to_the_sentinels_only_while_they_can_replace_it(down_age, changes, waits):
     sentinels = both(leader=watched("a", faults=DOWN, down_age=down_age), **changes)
     first, *later = plan(evidence({"a": UNREACHABLE, "b": replace(ORPHAN, **FULL), **sentinels}, cluster=""))
-    assert (first.startswith("do not start a yet"), not later, "NO ONE" not in first) == (waits, waits, waits)
+    assert (first.startswith("do not start a yet"), not later, "NO ONE" not in "".join([first, *later])) == (
+        waits,
+        waits,
+        waits,
+    )
+
+
+NO_FAILOVER = {"a": UNREACHABLE, "b": replace(ORPHAN, **FULL), **both(leader=watched("a", faults=DOWN, down_age=20))}
+
+
+@pytest.mark.parametrize("access", [SentinelAccess(["5" * 8] * 3), SentinelAccess(refuses_replicaof=True)])
+def test_the_plan_ends_before_a_promotion_that_would_be_undone_or_refused(access):
+    [step] = plan(evidence(NO_FAILOVER, cluster="", sentinel_access={"b": access}))
+    assert step.startswith("leave a as it is")
+
+
+def test_without_enough_votes_the_failover_is_forced():
+    alone = replace(NO_FAILOVER["s"], others={"t": watched("t", faults=DOWN)})
+    views = {**NO_FAILOVER, "s": alone, "t": UNREACHABLE}
+    assert commands(evidence(views, cluster=""))[0] == "-p 27000 SENTINEL FAILOVER m"
+    views["s"] = replace(alone, replicas={})
+    assert "delete the lines `sentinel known-replica`" in "".join(plan(evidence(views, cluster="")))
+
+
+def test_a_replica_that_a_sentinel_has_just_promoted_is_not_demoted():
+    views = {"b": server("b"), "s": sentinel("s", replicas={"b": watched("b", faults=("promoted",))})}
+    [step] = plan(evidence(views, cluster=""))
+    assert step.startswith("wait until the Sentinels have finished")
+
+
+def test_a_replica_that_announces_a_wrong_port_is_not_waited_for():
+    listed = {"x": watched("b", address=Address("127.0.0.1", 9), faults=DOWN)}
+    found = evidence(both(replicas=listed), cluster="", details=settings(b={"replica-announce-port": "9"}))
+    assert causes(found) == [("b", "announced-other")]
 
 
 def test_no_replica_is_promoted_while_it_has_a_link_to_the_unreachable_primary():

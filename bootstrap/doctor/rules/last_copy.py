@@ -29,15 +29,15 @@ def last_copy(
     name = max(fuller, key=lambda each: nodes[each].key_count)
     copy = nodes[name]
     keys = plural(copy.key_count, "key")
-    words = f"has {keys}, but its primary {primary_name} only {primary.key_count}: its next copy deletes them"
+    words = f"has {keys}, but the primary {primary_name} only {primary.key_count}: a full sync deletes them"
 
     # Case 1: the primary is empty.
     if not primary.keys:
-        need = take_over("unless they were deleted on purpose, let it take over before its link works again", name)
+        need = take_over("unless they were deleted on purpose, let it take over first", name)
     # Case 2: the primary is behind its replica, so it has restarted without its latest data.
     elif copy.role == "replica" and copy.synced and primary.offset < copy.offset:
         loss = f"give up what was written to {primary_name} since its restart"
-        need = take_over(f"let it take over before its link works again, and {loss}", name)
+        need = take_over(f"let it take over first, and {loss}", name)
     # Case 3: clients may have deleted the keys.
     else:
         need = Direct("if they still count, stop here and save them; the next steps give them up", Turn.RESCUE)

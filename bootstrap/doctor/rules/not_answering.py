@@ -18,7 +18,7 @@ from valkey_bootstrap.reconcile.rules.views import Silent, Views, answering_node
 
 NEEDED_COMMANDS = "+info +ping +config|get +cluster +function|list +setrange"
 
-PASS_CREDENTIALS = "give the password with --password-file or VALKEY_BOOTSTRAP_PASSWORD, and its user with --user"  # noqa: S105
+CREDENTIALS_ADVICE = "give the password with --password-file or VALKEY_BOOTSTRAP_PASSWORD, and its user with --user"
 
 
 def explain_silence(evidence: Evidence, name: str, view: Silent) -> Finding:  # noqa: PLR0911 - one per code

@@ -10,8 +10,9 @@ from collections.abc import Sequence
 
 from valkey_bootstrap.doctor.needs import AwaitFailover, Complete, Promote
 from valkey_bootstrap.doctor.planner import Obstacle, Planner
-from valkey_bootstrap.doctor.replicated_evidence import ReplicatedEvidence
+from valkey_bootstrap.doctor.replicated_evidence import ReplicatedEvidence, SentinelAccess
 from valkey_bootstrap.doctor.rules.replicated.monitoring import monitor_commands, remove_commands
+from valkey_bootstrap.doctor.rules.replicated.sentinels import has_unknown_sentinels
 from valkey_bootstrap.doctor.steps import Asked
 from valkey_bootstrap.operations.replicated.roles import FOLLOW_NO_SERVER
 from valkey_bootstrap.planning.text import listing
@@ -23,21 +24,23 @@ class ReplicatedPlanner(Planner[ReplicatedEvidence]):
 
     def _rescue(self) -> None:
         super()._rescue()
-        for each in self.steps.asked(AwaitFailover):
-            raise Obstacle(each.need.words)
+        awaited = self.steps.asked(AwaitFailover)
+        if awaited:
+            raise Obstacle(awaited[0].need.words)
         asked = self.steps.asked(Promote)
         if not asked:
             return
         evidence = self._evidence
         is_deposing = asked[0].need.former in evidence.answering_servers
         if not evidence.cluster:
+            self._check_promotion(asked[0].need)
             self._promote_external(asked)
         elif is_deposing:
             self._promote_managed(asked)
             self.steps.add(f"start the other nodes again: {self._completing_command(())}", asked)
         if is_deposing:
             # The other repairs were chosen for the former roles, and some would restore these.
-            raise Obstacle("wait some seconds for the new roles")
+            raise Obstacle("leave the rest until all nodes have their new roles, which takes some seconds")
 
     def _replace_nodes(self) -> None:
         """A stopped managed primary does no harm before `start`. So `failover` can follow the repairs that it needs."""
@@ -56,11 +59,16 @@ class ReplicatedPlanner(Planner[ReplicatedEvidence]):
             others = [name for name, view in evidence.views.items() if name != need.node and self._runs(name, view)]
             if others:
                 commands.append(evidence.for_nodes("stop", others))
+        # Not earlier, since Sentinels with these permissions could demote it.
+        lacking = evidence.sentinel_access.get(need.node, SentinelAccess()).lacking.get(evidence.user)
+        if lacking and need.former in evidence.answering_servers:
+            commands.append(evidence.call("ACL SETUSER", evidence.user, *lacking, nodes=[need.node]))
         if successor is None:
             commands.append(evidence.for_nodes("start", [need.node]))
         elif successor.follows is None:
-            # No server is at the port 0, so it keeps its keys.
-            commands.append(evidence.call(*FOLLOW_NO_SERVER, nodes=[need.node]))
+            commands.append(
+                f"make it a replica of no server with {evidence.call(*FOLLOW_NO_SERVER, nodes=[need.node])}"
+            )
         commands.append(evidence.command("failover", need.node))
         self.steps.add_command(", then ".join(commands), asked)
 
@@ -70,6 +78,21 @@ class ReplicatedPlanner(Planner[ReplicatedEvidence]):
             return server.state in ("running", "paused")
         return not (isinstance(view, Silent) and view.stopped)
 
+    def _check_promotion(self, need: Promote) -> None:
+        """Raise `Obstacle` if an external server would refuse its promotion, or Sentinels would undo it."""
+        evidence = self._evidence
+        leave = f"leave {need.former} as it is for now"
+        if has_unknown_sentinels(evidence):
+            raise Obstacle(
+                f"{leave}: further Sentinels watch these servers, and would undo a promotion; stop them, or add their"
+                " addresses to the next command"
+            )
+        if evidence.sentinel_access.get(need.node, SentinelAccess()).refuses_replicaof:
+            raise Obstacle(
+                f"{leave}: {need.node} has to take over, but refuses REPLICAOF; pass a user who may run it with --user,"
+                " or promote it under the new name of that command"
+            )
+
     def _promote_external(self, asked: Sequence[Asked[Promote]]) -> None:
         """The Sentinels forget their primary first, or they would undo the promotion.
 
@@ -78,6 +101,11 @@ class ReplicatedPlanner(Planner[ReplicatedEvidence]):
         evidence = self._evidence
         successor = asked[0].need.node
         sentinels = list(evidence.answering_sentinels)
+        if any(view.quorum > len(evidence.sentinels) for view in evidence.answering_sentinels.values()):
+            known = listing(evidence.sentinels)
+            self.steps.add(
+                f"if there are other Sentinels than {known}, stop here, and pass their addresses, too", asked
+            )
         commands = (remove_commands(evidence, sentinels), evidence.change("REPLICAOF NO ONE", nodes=[successor]))
         self.steps.add_command(", then ".join(filter(None, commands)), asked)
         others = [name for name in evidence.answering_servers if name != successor]
@@ -87,11 +115,32 @@ class ReplicatedPlanner(Planner[ReplicatedEvidence]):
         if sentinels:
             monitor = monitor_commands(evidence, sentinels, successor)
             self.steps.add(f"if {successor} has taken over, let the Sentinels watch it: {monitor}", asked)
-        absent = [name for name in evidence.sentinels if name not in sentinels]
-        if absent:
-            where = evidence.handed_out(successor)
-            line = f"write {where.host} {where.port} into the line `sentinel monitor` of {listing(absent, 3)}"
-            self.steps.add(f"if {successor} has taken over, {line} before the next start", asked)
+        self._configure_absent(asked)
+
+    def _configure_absent(self, asked: Sequence[Asked[Promote]]) -> None:
+        """Nodes that return with their old files would restore the old roles."""
+        evidence = self._evidence
+        successor = asked[0].need.node
+        where = evidence.handed_out(successor)
+        absent = [name for name, view in evidence.views.items() if isinstance(view, Silent)]
+        servers = listing([name for name in absent if name not in evidence.sentinels])
+        sentinels = listing([name for name in absent if name in evidence.sentinels])
+        if servers:
+            change = f"configure {servers} with `replicaof {where.host} {where.port}`"
+            self.steps.add(f"if {successor} has taken over, {change} before the next start", asked)
+        if sentinels:
+            # A Sentinel that lists its primary as a replica, too, makes that server replicate itself.
+            change = (
+                f"write {where.host} {where.port} into the line `sentinel monitor` of {sentinels}, and delete the lines"
+                " `sentinel known-replica` there"
+            )
+            self.steps.add(f"if {successor} has taken over, {change}, before the next start", asked)
+
+    def _regroup(self) -> None:
+        asked = self.steps.asked(Promote)
+        if asked and not self._evidence.cluster:
+            words = "check the result with all addresses, since the Sentinels have forgotten replicas without a link"
+            self.steps.add(f"{words}: {self._evidence.doctor_command}", asked)
 
     def _completing_command(self, flags: Sequence[str]) -> str:
         ended = {self.steps.findings[each.finding].node for each in self.steps.asked(Complete)}

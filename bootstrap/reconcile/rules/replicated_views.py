@@ -86,6 +86,7 @@ class SentinelView(NodeView):
     options: Mapping[str, str] = field(default_factory=dict)  # those options of `SENTINEL SET` that it reports
     monitored: int = 1  # how many primaries it watches, under any name
     replicas: Mapping[str, Watched] = field(default_factory=dict)
+    listed_servers: tuple[str, ...] = ()  # the primary and the replicas, once for each address that it knows
     others: Mapping[str, Watched] = field(default_factory=dict)  # the other Sentinels
 
     @property
@@ -178,6 +179,7 @@ def make_sentinel_view(
         options={key: str(fields[key]) for key in _OPTIONS if key in fields},
         leader=_watched(fields, identify),
         replicas=_by_name(replicas, identify),
+        listed_servers=tuple(_watched(as_map(entry), identify).name for entry in (leader, *replicas)),
         others=_by_name(others, identify),
     )
 

@@ -9,7 +9,7 @@ from functools import partial
 
 from valkey_bootstrap.doctor.evidence import Evidence, Finding
 from valkey_bootstrap.doctor.needs import Complete, Direct, Need, ReplaceDead, Turn
-from valkey_bootstrap.doctor.rules.not_answering import PASS_CREDENTIALS, all_refuse, explain_silence, forbidden
+from valkey_bootstrap.doctor.rules.not_answering import CREDENTIALS_ADVICE, all_refuse, explain_silence, forbidden
 from valkey_bootstrap.doctor.rules.not_running import NOT_CONNECTED, port_taken
 from valkey_bootstrap.doctor.rules.replication import NEEDLESS_LOGIN
 from valkey_bootstrap.planning.slots import common
@@ -185,7 +185,7 @@ def _login(evidence: Evidence, name: str, view: Silent) -> Finding:
         return _other_password(evidence, name, view.reason)
     # `diagnose` merges these findings into one.
     words = "only some nodes accept the login" if answering else "no node accepts the login"
-    repair = PASS_CREDENTIALS
+    repair = CREDENTIALS_ADVICE
     if NEEDLESS_LOGIN in view.reason:
         repair = "leave out the password"
     return Finding("", "login-refused", words, repair, evidence=(f"{name} {view.reason}",))

@@ -119,3 +119,21 @@ def other_announcements(evidence: ReplicatedEvidence) -> Iterator[Finding]:
             words = f"announces {announced} instead of {planned}"
             finding = Finding(name, "announced-other", words, setting="replica-announce-ip", level="warning")
             yield evidence.restart_if_managed(finding, "restores the address that it announces")
+
+
+def unreachable_announcements(evidence: ReplicatedEvidence) -> Iterator[Finding]:
+    """Find external replicas that work, and that Sentinels look for in vain at the address that they announce."""
+    if evidence.cluster:
+        return
+    listed = [each for view in evidence.answering_sentinels.values() for each in view.replicas.values()]
+    down = [each.address for each in listed if "disconnected" in each.faults]
+    for name, view in evidence.answering_servers.items():
+        host = evidence.setting(name, "replica-announce-ip")
+        port = int(evidence.setting(name, "replica-announce-port") or 0)
+        if view.link != "up" or evidence.reports_on(name) or not (host or port):
+            continue
+        for address in down:
+            if address == Address(host or address.host, port or view.port):
+                words = f"announces {address}, at which the Sentinels do not reach it"
+                repair = "correct its `replica-announce-ip` and `replica-announce-port`, and restart it"
+                yield Finding(name, "announced-other", words, repair)

@@ -6,13 +6,13 @@ from collections.abc import Iterator
 from functools import partial
 
 from valkey_bootstrap.doctor.evidence import Finding
-from valkey_bootstrap.doctor.needs import AwaitFailover, Direct, Need, Promote, Turn
+from valkey_bootstrap.doctor.needs import AwaitFailover, Promote
 from valkey_bootstrap.doctor.replicated_evidence import ReplicatedEvidence
 from valkey_bootstrap.doctor.rules.full_copies import progress
 from valkey_bootstrap.doctor.rules.last_copy import last_copy
 from valkey_bootstrap.doctor.rules.not_running import NOT_CONNECTED
 from valkey_bootstrap.doctor.rules.replicated.roles import future_primary, is_syncing
-from valkey_bootstrap.doctor.rules.replicated.sentinels import seconds_until_failover
+from valkey_bootstrap.doctor.rules.replicated.sentinels import pending_failover
 from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.reconcile.rules.topology import best_copy
 from valkey_bootstrap.reconcile.rules.views import Silent
@@ -79,13 +79,9 @@ def _without_primary(evidence: ReplicatedEvidence, primary: str) -> Finding:
     name = _best_successor(evidence)
     keys = plural(evidence.answering_servers[name].key_count, "key")
     words = f"has {keys}, and loses them if its primary {primary} starts again without its data"
-    seconds = seconds_until_failover(evidence, primary)
-    needs: tuple[Need, ...]
-    if seconds:
-        needs = (AwaitFailover(f"do not start {primary} yet, and wait up to {seconds} s for the Sentinels' failover"),)
-    else:
-        loss = "give up the writes that it has not received"
-        take_over = f"unless {primary} can return with all its data, let {name} take over, and {loss}"
-        follow = f"if {name} has taken over, make {primary} its replica: {evidence.replicaof(name, [primary])}"
-        needs = (Promote(take_over, name, primary), Direct(follow + evidence.in_file, Turn.START))
-    return Finding(name, "last-copy", words, needs=needs)
+    pending = pending_failover(evidence, primary)
+    if pending:
+        return Finding(name, "last-copy", words, needs=(AwaitFailover(f"do not start {primary} yet, and {pending}"),))
+    loss = "give up the writes that it has not received"
+    take_over = f"unless {primary} can return with all its data, let {name} take over, and {loss}"
+    return Finding(name, "last-copy", words, needs=(Promote(take_over, name, primary),))

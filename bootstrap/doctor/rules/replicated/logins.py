@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from valkey_bootstrap.doctor.evidence import Finding
 from valkey_bootstrap.doctor.needs import Direct, Wait
 from valkey_bootstrap.doctor.replicated_evidence import ReplicatedEvidence, watched_by
-from valkey_bootstrap.doctor.rules.not_answering import PASS_CREDENTIALS, all_refuse
+from valkey_bootstrap.doctor.rules.not_answering import CREDENTIALS_ADVICE, all_refuse
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.rules.views import NodeView, Silent
 
@@ -46,7 +46,7 @@ def _refused_by(evidence: ReplicatedEvidence, names: Sequence[str], kind: str) -
 
     # Case 3: the password is missing or wrong.
     words = f"the {kind} refuse this password" if has_password else f"the {kind} need a password"
-    yield Finding("", "login-refused", words, PASS_CREDENTIALS, evidence=seen)
+    yield Finding("", "login-refused", words, CREDENTIALS_ADVICE, evidence=seen)
 
 
 def _all_refuse(evidence: ReplicatedEvidence) -> bool:

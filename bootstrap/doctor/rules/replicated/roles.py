@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterator
 from dataclasses import replace
 
 from valkey_bootstrap.doctor.evidence import Finding, Level, NodeDetails
-from valkey_bootstrap.doctor.needs import Configure, Wait
+from valkey_bootstrap.doctor.needs import AwaitFailover, Configure, Wait
 from valkey_bootstrap.doctor.replicated_evidence import ReplicatedEvidence
 from valkey_bootstrap.doctor.rules.full_copies import is_served, last_lines, progress
 from valkey_bootstrap.doctor.rules.refusals import explain
@@ -36,7 +36,11 @@ def wrong_roles(evidence: ReplicatedEvidence) -> Iterator[Finding]:
         if primary in (name, view.follows):
             continue
         follow = evidence.replicaof(primary, [name]) + evidence.in_file
-        if view.follows is None:
+        if not evidence.cluster and _is_failing_over(evidence):
+            cause = "wrong-primary" if view.follows else "two-primaries"
+            wait = AwaitFailover("wait until the Sentinels have finished it")
+            yield Finding(name, cause, f"does not follow {primary}: a failover is in progress", needs=(wait,))
+        elif view.follows is None:
             words = f"is a second primary beside {primary}: what clients write to it will be lost"
             advice = f"give up its own writes, and make it a replica of {primary}"
             seen = (f"it has {plural(view.key_count, 'key')}", *_named_by(evidence, primary))
@@ -46,6 +50,12 @@ def wrong_roles(evidence: ReplicatedEvidence) -> Iterator[Finding]:
             need = evidence.start_or("give it its primary", f"give it its primary: {follow}")
             words = f"follows {view.follows} instead of {primary}"
             yield Finding(name, "wrong-primary", words, setting="replicaof", needs=(need,))
+
+
+def _is_failing_over(evidence: ReplicatedEvidence) -> bool:
+    """Return whether a Sentinel has promoted a replica, and is giving the other servers their roles."""
+    primaries = [name for name, view in evidence.answering_servers.items() if view.follows is None]
+    return any("promoted" in report.faults for name in primaries for report in evidence.reports_on(name).values())
 
 
 def _named_by(evidence: ReplicatedEvidence, primary: str) -> Iterator[str]:

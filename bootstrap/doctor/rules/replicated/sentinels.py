@@ -109,31 +109,54 @@ def same_ids(evidence: ReplicatedEvidence) -> Iterator[Finding]:
         if other != name:
             words = f"has the same id as {other}: the configuration file of one of them is a copy"
             yield finding(name, text=words, needs=(evidence.rewrite_or(name, f"stop it, {repair}"),))
-    # The doctor finds such a Sentinel only if it is given its address. But the primary has a connection from each.
-    connections = evidence.sentinel_access.get(evidence.primary or "", SentinelAccess()).connections
+    # The doctor finds such a Sentinel only if it is given its address. But the servers have a connection from each.
+    server = evidence.primary or min(evidence.sentinel_access, default="")
+    connections = evidence.sentinel_access.get(server, SentinelAccess()).connections
     for own_id, name in first.items():
         known = [view for view in evidence.answering_sentinels.values() if evidence.sentinel_ids.get(view.id) == own_id]
-        # A Sentinel connects once for each name and each address under which it knows a server.
-        expected = sum(view.monitored + (evidence.primary in view.replicas) for view in known)
+        expected = sum(_connections_expected(view, server) for view in known)
         connected = sum(own_id.startswith(prefix) for prefix in connections)
         if connected > expected > 0 and not evidence.cluster:
             words = "another Sentinel has the same id: the configuration file of one of them is a copy"
-            seen = (f"{evidence.primary} has connections from {connected} Sentinels with the id {short_id(own_id)}",)
+            seen = (f"{server} has connections from {connected} Sentinels with the id {short_id(own_id)}",)
             yield finding(name, text=words, repair=f"stop each other Sentinel with this id, {repair}", evidence=seen)
 
 
-def seconds_until_failover(evidence: ReplicatedEvidence, lost: str) -> int:
-    """Return how long the Sentinels may still need to replace a lost primary. 0 if they are late, or cannot do it."""
+def _connections_expected(sentinel: SentinelView, server: str) -> int:
+    """A Sentinel connects once for each name of a server, and once more for each further address of it."""
+    return sentinel.monitored + max(0, sentinel.listed_servers.count(server) - 1)
+
+
+def has_unknown_sentinels(evidence: ReplicatedEvidence) -> bool:
+    """Return whether a server has connections from more Sentinels than answer the doctor."""
+    sentinels = evidence.answering_sentinels.values()
+    return any(
+        len(access.connections) > sum(_connections_expected(view, server) for view in sentinels)
+        for server, access in evidence.sentinel_access.items()
+    )
+
+
+def pending_failover(evidence: ReplicatedEvidence, lost: str) -> str:
+    """Return how the Sentinels get to replace a lost primary, as advice. "" if they cannot, or should have by now."""
     promotable = {name for name, view in evidence.answering_servers.items() if view.priority and view.keys}
-    for sentinel in evidence.answering_sentinels.values():
+    absent = [name for name in evidence.sentinels if name not in evidence.answering_sentinels]
+    for name, sentinel in evidence.answering_sentinels.items():
         leader = sentinel.leader
-        if leader is None or leader.name != lost or sentinel.tilt or leader.down_age > _FAILOVER_SECONDS:
+        candidates = promotable & {each.name for each in sentinel.replicas.values() if not each.faults}
+        if leader is None or leader.name != lost or sentinel.tilt or not candidates:
             continue
-        candidates = {name for name, each in sentinel.replicas.items() if not each.faults}
-        if promotable & candidates and _voters(evidence, sentinel) >= _votes_needed(sentinel):
+        has_votes = _voters(evidence, sentinel) >= _votes_needed(sentinel)
+        if has_votes and leader.down_age <= _FAILOVER_SECONDS:
             detection = 0 if leader.down_age else int(sentinel.options.get("down-after-milliseconds", 0)) // 1000
-            return detection + _FAILOVER_SECONDS
-    return 0
+            return f"wait up to {detection + _FAILOVER_SECONDS} s for the Sentinels' failover"
+        # A Sentinel refuses a forced failover during its own election, and may choose an empty replica.
+        is_electing = "failover_in_progress" in leader.faults
+        has_empty = any(not view.keys for view in evidence.answering_servers.values())
+        if absent and not (has_votes or is_electing or has_empty):
+            # It needs no votes, and raises the epoch. So the other Sentinels follow it when they return.
+            force = evidence.call("SENTINEL FAILOVER", evidence.primary_name, nodes=[name])
+            return f"force a failover: {force}; then start {listing(absent, 3)} again"
+    return ""
 
 
 def too_few(evidence: ReplicatedEvidence) -> Iterator[Finding]:
