@@ -157,7 +157,7 @@ class Evidence:
         """The replicas whose replication link is down, each with its primary. Both of them answer."""
         nodes = answering_nodes(self.views)
         names = {view.id: name for name, view in nodes.items()}
-        followed = {doubt.node: nodes[doubt.node].primary for doubt in self.agree().of("replication")}
+        followed = {name: view.primary for name, view in nodes.items() if view.link != "up"}
         return {name: names[primary] for name, primary in followed.items() if primary in names}
 
     @property
