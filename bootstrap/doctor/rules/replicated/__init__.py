@@ -1,1 +1,1 @@
-"""The rules for a primary with its replicas and Sentinels. `doctor.diagnose_replicated` applies them."""
+"""The rules for a primary with its replicas and Sentinels. `doctor.diagnose` applies them."""
