@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
     from valkey_bootstrap.exports.clients import Client
     from valkey_bootstrap.operations.advice.doctor import Diagnosis
-    from valkey_bootstrap.operations.forming.created import Created
+    from valkey_bootstrap.operations.lifecycle.created import Created
     from valkey_bootstrap.operations.lookup.call import Answer, Which
     from valkey_bootstrap.operations.maintain.configure import Settings
     from valkey_bootstrap.operations.maintain.faults import Fault
@@ -244,7 +244,7 @@ class Cluster(Handle):
         if not self._has_taken_ports:
             return
         from valkey_bootstrap.loop_threads import run
-        from valkey_bootstrap.operations.servers.taken_ports import find_taken_host_ports, taken_ports_error
+        from valkey_bootstrap.operations.nodes.taken_ports import find_taken_host_ports, taken_ports_error
 
         taken = run(lambda: find_taken_host_ports(self._deployment))
         if taken:
@@ -1073,9 +1073,9 @@ async def form(
         timeout: seconds until the cluster must be ready.
 
     Raises:
-        BootstrapError: see `operations.forming.form.form`.
+        BootstrapError: see `operations.lifecycle.form.form`.
     """
-    from valkey_bootstrap.operations.forming.form import form as run
+    from valkey_bootstrap.operations.lifecycle.form import form as run
     from valkey_bootstrap.operations.lookup.server_addresses import parse_servers
 
     targets = parse_servers(servers, shards, replicas)
@@ -1108,7 +1108,7 @@ async def attach(
     """
     from valkey_bootstrap.operations.lookup.cluster_query import ClusterQuery, is_address
     from valkey_bootstrap.operations.lookup.find import find_any, open_found
-    from valkey_bootstrap.operations.servers.taken_ports import find_taken_host_ports
+    from valkey_bootstrap.operations.nodes.taken_ports import find_taken_host_ports
 
     if len(where) > 1 and not all(map(is_address, where)):
         raise UsageError("give one name, or the addresses of some nodes", code="bad-address")

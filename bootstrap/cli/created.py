@@ -16,7 +16,7 @@ from valkey_bootstrap.planning.text import plural
 if TYPE_CHECKING:
     from valkey_bootstrap.api import Cluster
     from valkey_bootstrap.events import Event, Observer
-    from valkey_bootstrap.operations.forming.created import Created
+    from valkey_bootstrap.operations.lifecycle.created import Created
 
 
 def observe_creation(frame: Frame) -> Observer:

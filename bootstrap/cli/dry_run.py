@@ -77,7 +77,7 @@ def all_commands(plan: Plan) -> list[dict[str, str]]:
 
 def _replicated_commands(plan: Plan) -> list[dict[str, str]]:
     """Do what `all_commands` does, without cluster mode. The primary is named in the files of the nodes."""
-    from valkey_bootstrap.operations.replicated.roles import EAGER, STEADY
+    from valkey_bootstrap.operations.drivers.replication.sentinels import EAGER, STEADY
     from valkey_bootstrap.reconcile.proof import proof_commands
 
     [primary] = plan.primaries

@@ -13,16 +13,16 @@ from valkey_bootstrap.concurrency import to_the_end
 from valkey_bootstrap.errors import Conflict, NodeFailed, NotConverged
 from valkey_bootstrap.events import Observer, Reporter
 from valkey_bootstrap.operations.context import Deadline, ManagedContext, OperationContext, begin_operation
-from valkey_bootstrap.operations.forming.created import Created
+from valkey_bootstrap.operations.drivers.dispatch import driver_for, start_if_stopped
 from valkey_bootstrap.operations.lifecycle.create import CreateOptions, create
+from valkey_bootstrap.operations.lifecycle.created import Created
 from valkey_bootstrap.operations.lifecycle.start import start
 from valkey_bootstrap.operations.maintain.costly_settings import NewSettings, weigh
+from valkey_bootstrap.operations.nodes.unsaved_users import warn_of_lost_users
 from valkey_bootstrap.operations.plans import plan_with, prepared, refuse_differences
 from valkey_bootstrap.operations.security.protection import open_deployment, with_stored_login
-from valkey_bootstrap.operations.servers.unsaved_users import warn_of_lost_users
 from valkey_bootstrap.operations.state.cluster_state import read_state
 from valkey_bootstrap.operations.state.table import Condition, Intent
-from valkey_bootstrap.operations.steering import start_if_stopped, steering_of
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.plan import Node
 from valkey_bootstrap.planning.secret_values import SecretValues
@@ -132,7 +132,7 @@ async def _stop_others(spared: frozenset[str], runtime: Runtime, access: Access,
             async with cluster.clients() as clients:
                 await warn_of_lost_users(cluster, clients.only(running), reporter)
         finally:
-            await steering_of(cluster).stop(cluster, running, reporter)
+            await driver_for(cluster).stop(cluster, running, reporter)
 
 
 def _keep_shape(spec: ClusterSpec, record: Record, reporter: Reporter, options: CreateOptions) -> CreateOptions:

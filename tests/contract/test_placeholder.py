@@ -6,7 +6,7 @@ import anyio
 import pytest
 
 from tests.support.contract_world import World, answers, eventually, view_of
-from valkey_bootstrap.operations.servers.starting import first_files
+from valkey_bootstrap.operations.drivers.cluster.placeholder import first_files
 from valkey_bootstrap.planning.configuration import CONFIG_FILE, render_config
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.slots import covering_key

@@ -13,7 +13,7 @@ from tests.support.asking import ask
 from tests.support.commands.rigs import opened
 from tests.support.waiting import until
 from valkey_bootstrap import NotConverged, blocking
-from valkey_bootstrap.operations.replicated import failover
+from valkey_bootstrap.operations.drivers.replication import failover
 
 LONGER_THAN_A_TEST = "600000"  # milliseconds
 

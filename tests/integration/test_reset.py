@@ -236,7 +236,7 @@ async def test_a_server_that_is_reset_late_leaves_no_old_id_behind(cluster: Clus
         await run_steps(clients, reporter, [step for step in steps if step.node != first.name])
 
     lost_slots(cluster)
-    monkeypatch.setattr("valkey_bootstrap.operations.steering.cluster_reset.run_steps", one_first)
+    monkeypatch.setattr("valkey_bootstrap.operations.drivers.cluster.reset.run_steps", one_first)
     await cluster.reset()
     await assert_pristine(cluster)
 

@@ -6,8 +6,8 @@ import pytest
 
 import valkey_bootstrap
 from valkey_bootstrap import NodeFailed, NotConverged
+from valkey_bootstrap.operations.drivers.cluster.faults import missing_effect
 from valkey_bootstrap.operations.maintain.heal import layout_before
-from valkey_bootstrap.operations.steering.cluster_faults import missing_effect
 from valkey_bootstrap.planning.layout import Shard, make_layout
 from valkey_bootstrap.reconcile.rules.views import Silent
 

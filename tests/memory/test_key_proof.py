@@ -4,9 +4,9 @@ import re
 
 import pytest
 
+from valkey_bootstrap.operations.drivers.dispatch import converge
 from valkey_bootstrap.operations.maintain.restart import RollingRestart
 from valkey_bootstrap.operations.state import table
-from valkey_bootstrap.operations.steering import converge
 from valkey_bootstrap.testing.answers import USED_MEMORY
 
 SIX = ("--nodes", 6, "--replicas", 1)

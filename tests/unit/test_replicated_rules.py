@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from valkey_bootstrap import Address, Conflict
-from valkey_bootstrap.operations.replicated.faults import refuse_without_successor
+from valkey_bootstrap.operations.drivers.replication.faults import refuse_without_successor
 from valkey_bootstrap.operations.state.fault_kinds import Victims
 from valkey_bootstrap.reconcile.rules.choose_primary import DataFiles, ShardState, choose_primary
 from valkey_bootstrap.reconcile.rules.lead import last_primary, sentinels_are_calm, unproven_replicas

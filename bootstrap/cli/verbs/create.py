@@ -105,7 +105,7 @@ def form(
     frame = Frame(flags)
     login = options.take_credentials(flags)
     if dry_run:
-        from valkey_bootstrap.operations.forming.form import plan_form
+        from valkey_bootstrap.operations.lifecycle.form import plan_form
         from valkey_bootstrap.operations.lookup.server_addresses import parse_servers
 
         show_plan(plan_form(parse_servers(servers, shards, replicas), replicas), frame.output)

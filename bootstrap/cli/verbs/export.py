@@ -147,7 +147,7 @@ def export(client: Client, audience: Audience, kind: str, no_files: bool, **flag
 
 
 async def _find_with_primary(frame: ClusterFrame) -> tuple[Deployment, str]:
-    from valkey_bootstrap.operations.servers.taken_ports import find_taken_host_ports, taken_ports_error
+    from valkey_bootstrap.operations.nodes.taken_ports import find_taken_host_ports, taken_ports_error
 
     deployment = await frame.find()
     taken = await find_taken_host_ports(deployment)
@@ -163,7 +163,7 @@ async def _named_primary(deployment: Deployment) -> str:
     """
     if deployment.discovery.mode != "standalone" or len(deployment.nodes) == 1:
         return ""
-    from valkey_bootstrap.operations.replicated.notes import recall
+    from valkey_bootstrap.operations.drivers.replication.primary_file import recall
     from valkey_bootstrap.reconcile.deployment import managed
     from valkey_bootstrap.reconcile.rules.replicated_agreement import present_primary
 

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from valkey_bootstrap.cli.output import OutputOptions
     from valkey_bootstrap.events import Event, Observer
     from valkey_bootstrap.operations import serve as operation
-    from valkey_bootstrap.operations.forming.created import Created
+    from valkey_bootstrap.operations.lifecycle.created import Created
     from valkey_bootstrap.planning.plan import Node
 
 OF_CONTAINERS = {

@@ -16,11 +16,11 @@ from valkey_bootstrap.doctor.watch_copies import watch_copies
 from valkey_bootstrap.errors import BootstrapError
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.advice.lost_files import with_lost_files
+from valkey_bootstrap.operations.drivers.replication.primary_file import read_shard, recall
+from valkey_bootstrap.operations.nodes.programs import check_program
 from valkey_bootstrap.operations.observe.runtime_facts import known_of, with_runtime_facts
 from valkey_bootstrap.operations.observe.status import with_stopped
 from valkey_bootstrap.operations.plans import plan_with
-from valkey_bootstrap.operations.replicated.notes import read_shard, recall
-from valkey_bootstrap.operations.servers.programs import check_program
 from valkey_bootstrap.reconcile.clients import Clients, open_clients
 from valkey_bootstrap.reconcile.deployment import Deployment, Managed, interrupted
 from valkey_bootstrap.reconcile.nodes import ServerError

@@ -7,14 +7,14 @@ from dataclasses import dataclass
 
 from valkey_bootstrap.doctor.planner import Preflight
 from valkey_bootstrap.errors import BootstrapError, Conflict, UsageError
-from valkey_bootstrap.operations.forming.formation import refusal
+from valkey_bootstrap.operations.drivers.cluster.admission import refusal
+from valkey_bootstrap.operations.drivers.cluster.failover import dead_primary
 from valkey_bootstrap.operations.maintain.configure import intent_to_set
 from valkey_bootstrap.operations.reshape.change import intent_of
 from valkey_bootstrap.operations.reshape.decision import Situation, decide_change
 from valkey_bootstrap.operations.reshape.managed import recorded_plan
 from valkey_bootstrap.operations.reshape.requests import RemoveNodes
 from valkey_bootstrap.operations.state.table import Intent, Lasting, decide
-from valkey_bootstrap.operations.steering.cluster_failover import dead_primary
 from valkey_bootstrap.planning.build import plan_members
 from valkey_bootstrap.planning.layout import Layout
 from valkey_bootstrap.planning.placement import Place

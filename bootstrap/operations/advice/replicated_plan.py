@@ -14,7 +14,7 @@ from valkey_bootstrap.doctor.replicated_evidence import ReplicatedEvidence, Sent
 from valkey_bootstrap.doctor.rules.replicated.monitoring import monitor_commands, remove_commands
 from valkey_bootstrap.doctor.rules.replicated.sentinels import has_unknown_sentinels
 from valkey_bootstrap.doctor.steps import Asked
-from valkey_bootstrap.operations.replicated.roles import FOLLOW_NO_SERVER
+from valkey_bootstrap.operations.drivers.replication.roles import FOLLOW_NO_SERVER
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.rules.views import Silent, View
 

@@ -8,11 +8,11 @@ from dataclasses import replace
 from valkey_bootstrap.errors import NotConverged, UsageError
 from valkey_bootstrap.events import Observer, Reporter
 from valkey_bootstrap.operations.context import ManagedContext, begin_operation
-from valkey_bootstrap.operations.forming.created import Created
+from valkey_bootstrap.operations.lifecycle.created import Created
+from valkey_bootstrap.operations.nodes.new_certificates import renew
 from valkey_bootstrap.operations.observe.polling import poll_until
 from valkey_bootstrap.operations.plans import prepared
 from valkey_bootstrap.operations.security.protection import certify
-from valkey_bootstrap.operations.servers.new_certificates import renew
 from valkey_bootstrap.operations.state.table import Intent
 from valkey_bootstrap.planning.addressing import LOOPBACK, Address, local_addresses
 from valkey_bootstrap.planning.build import build_plan

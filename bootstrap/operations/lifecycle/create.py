@@ -14,9 +14,11 @@ from valkey_bootstrap.concurrency import to_the_end
 from valkey_bootstrap.errors import Conflict, PortTaken, Taken
 from valkey_bootstrap.events import FLOOR, Observer, Reporter
 from valkey_bootstrap.operations.context import DEFAULT_TIMEOUT, Deadline, ManagedContext, OperationContext
-from valkey_bootstrap.operations.forming.created import Created, announce_plan
+from valkey_bootstrap.operations.drivers.dispatch import driver_for
+from valkey_bootstrap.operations.lifecycle.created import Created, announce_plan
 from valkey_bootstrap.operations.lifecycle.delete import delete_claimed, delete_temporary
 from valkey_bootstrap.operations.lifecycle.rollback import Rollback, rollback
+from valkey_bootstrap.operations.nodes.new_certificates import renew
 from valkey_bootstrap.operations.observe.liveness import watching
 from valkey_bootstrap.operations.plans import plan_here, prepared
 from valkey_bootstrap.operations.security.open_nodes import warn_if_open
@@ -33,10 +35,8 @@ from valkey_bootstrap.operations.security.protection import (
     with_saved_users,
     with_user,
 )
-from valkey_bootstrap.operations.servers.new_certificates import renew
 from valkey_bootstrap.operations.state.cluster_state import loading_command, loading_subject
 from valkey_bootstrap.operations.state.table import Condition, Intent
-from valkey_bootstrap.operations.steering import steering_of
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.secret_values import SecretValues
 from valkey_bootstrap.planning.spec import ClusterSpec, given_ports
@@ -239,7 +239,7 @@ class _Creation:
             async with ctx.connected():
                 started = await self._start_servers(ctx, secrets, decided.old_secrets)
                 async with watching(plan, self.runtime):
-                    views, formed = await steering_of(ctx.cluster).prove(ctx)
+                    views, formed = await driver_for(ctx.cluster).prove(ctx)
             await self._load_data(ctx, decided)
             changed = started or formed or decided.data is not None
             # The observer may raise here, too. Then the rollback removes the cluster.
@@ -345,7 +345,7 @@ class _Creation:
             await self.runtime.store_secrets(plan.name, secrets.files)
         await ctx.finish_other_work()
         ctx.secrets = secrets
-        return await steering_of(ctx.cluster).start(ctx) > 0
+        return await driver_for(ctx.cluster).start(ctx) > 0
 
     async def _load_data(self, ctx: ManagedContext, decided: _Decided) -> None:
         if decided.data is None or self.options.sources is None:

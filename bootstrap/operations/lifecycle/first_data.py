@@ -6,7 +6,7 @@ import re
 
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.events import Reporter
-from valkey_bootstrap.operations.servers.programs import with_format
+from valkey_bootstrap.operations.nodes.programs import with_format
 from valkey_bootstrap.operations.transfer.fit import Target, refuse_unfit
 from valkey_bootstrap.operations.transfer.sources import Sources
 from valkey_bootstrap.operations.transfer.survey import Data

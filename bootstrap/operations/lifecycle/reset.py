@@ -15,14 +15,14 @@ from typing import TYPE_CHECKING
 from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.context import ManagedContext, begin_operation
+from valkey_bootstrap.operations.drivers.dispatch import driver_for
+from valkey_bootstrap.operations.drivers.temporary_start import temporarily_started, trial_server
 from valkey_bootstrap.operations.lifecycle.unblock import end_write_pauses, recover_servers
+from valkey_bootstrap.operations.nodes.stopping import delete_nodes
+from valkey_bootstrap.operations.nodes.taken_ports import find_taken_host_ports
 from valkey_bootstrap.operations.plans import plan_with, prepared
-from valkey_bootstrap.operations.servers.stopping import delete_nodes
-from valkey_bootstrap.operations.servers.taken_ports import find_taken_host_ports
 from valkey_bootstrap.operations.state.preview import Preview, Step
 from valkey_bootstrap.operations.state.table import Intent
-from valkey_bootstrap.operations.steering import steering_of
-from valkey_bootstrap.operations.steering.temporary_start import temporarily_started, trial_server
 from valkey_bootstrap.planning.plan import Plan, PlannedNode
 from valkey_bootstrap.planning.ports import taken_error
 from valkey_bootstrap.planning.text import plural
@@ -215,7 +215,7 @@ async def _empty_and_repair(ctx: ManagedContext) -> None:
                 await _empty(plan, clients, views)
                 return
     recovered = await recover_servers(ctx, servers, disposable=True)
-    views = await steering_of(cluster).restore_plan(ctx, recovered)
+    views = await driver_for(cluster).restore_plan(ctx, recovered)
     await _empty(plan, clients, views)
 
 

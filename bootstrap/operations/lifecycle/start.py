@@ -7,13 +7,13 @@ from dataclasses import replace
 
 from valkey_bootstrap.events import Observer, Reporter
 from valkey_bootstrap.operations.context import begin_operation
-from valkey_bootstrap.operations.forming.created import Created
+from valkey_bootstrap.operations.drivers.dispatch import driver_for, start_if_stopped
 from valkey_bootstrap.operations.lifecycle.create import CreateOptions, create_claimed
+from valkey_bootstrap.operations.lifecycle.created import Created
 from valkey_bootstrap.operations.lookup.find import find_node
 from valkey_bootstrap.operations.observe.status import Status, make_status, with_stopped
 from valkey_bootstrap.operations.security.protection import open_deployment, own_login
 from valkey_bootstrap.operations.state.table import Intent
-from valkey_bootstrap.operations.steering import start_if_stopped, steering_of
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.reconcile.deployment import Deployment, existing_record, managed
 
@@ -51,6 +51,6 @@ async def start_some(
         await ctx.load_plan()
         await ctx.end_faults_of(names)
         await start_if_stopped(ctx, names)
-        await steering_of(cluster).join(ctx, names)
+        await driver_for(cluster).join(ctx, names)
         views = await with_stopped(cluster, await ctx.all_clients.poll())
         return make_status(cluster, await ctx.final_state(), views)

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.operations.context import ManagedContext
-from valkey_bootstrap.operations.steering import start_if_stopped
+from valkey_bootstrap.operations.drivers.dispatch import start_if_stopped
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Managed
 from valkey_bootstrap.reconcile.rules.views import LATE, Silent, Views, answering_nodes

@@ -14,20 +14,20 @@ from valkey_bootstrap.errors import BootstrapError, Conflict, UsageError
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.guard import HIDDEN, harmless, is_secret_name, without_secrets
 from valkey_bootstrap.operations.context import ManagedContext, begin_operation
+from valkey_bootstrap.operations.drivers.dispatch import converge
+from valkey_bootstrap.operations.drivers.temporary_start import temporarily_started, trial_server
 from valkey_bootstrap.operations.maintain.costly_settings import NewSettings, weigh
 from valkey_bootstrap.operations.maintain.put_back import OldSettings
 from valkey_bootstrap.operations.maintain.restart import RollingRestart, lone_primaries, refuse_unhealthy, restart_steps
 from valkey_bootstrap.operations.maintain.user_listing import User, list_users
+from valkey_bootstrap.operations.nodes.saving import SNAPSHOT, switch_on_appending, write_anew
+from valkey_bootstrap.operations.nodes.unsaved_settings import outdated_nodes, set_by_hand, warn_of_losses
 from valkey_bootstrap.operations.observe.status import require_answers
 from valkey_bootstrap.operations.security.protection import write_configuration
-from valkey_bootstrap.operations.servers.saving import SNAPSHOT, switch_on_appending, write_anew
-from valkey_bootstrap.operations.servers.unsaved_settings import outdated_nodes, set_by_hand, warn_of_losses
 from valkey_bootstrap.operations.state.cluster_state import ClusterState, is_recorded
 from valkey_bootstrap.operations.state.fault_kinds import MEMORY_SETTINGS
 from valkey_bootstrap.operations.state.preview import Preview, Step
 from valkey_bootstrap.operations.state.table import Intent
-from valkey_bootstrap.operations.steering import converge
-from valkey_bootstrap.operations.steering.temporary_start import temporarily_started, trial_server
 from valkey_bootstrap.planning.configuration import (
     relies_on_snapshots,
     saves_every_write,

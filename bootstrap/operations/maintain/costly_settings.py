@@ -11,9 +11,9 @@ from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.errors import BootstrapError, Conflict, UsageError
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.context import ManagedContext
+from valkey_bootstrap.operations.drivers.temporary_start import temporarily_started
+from valkey_bootstrap.operations.nodes.saving import APPEND_ONLY, SNAPSHOT, write_anew
 from valkey_bootstrap.operations.observe.status import require_answers
-from valkey_bootstrap.operations.servers.saving import APPEND_ONLY, SNAPSHOT, write_anew
-from valkey_bootstrap.operations.steering.temporary_start import temporarily_started
 from valkey_bootstrap.planning.configuration import relies_on_snapshots, saves_every_write
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.setting_costs import Case, Cost, Stake, Wording, find_costs, judged_settings, tightened

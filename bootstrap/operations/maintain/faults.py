@@ -15,16 +15,16 @@ from valkey_bootstrap.concurrency import together
 from valkey_bootstrap.errors import Conflict, UsageError
 from valkey_bootstrap.events import PhaseReporter, Reporter
 from valkey_bootstrap.operations.context import ManagedContext, begin_operation
+from valkey_bootstrap.operations.drivers.dispatch import driver_for
 from valkey_bootstrap.operations.lookup.find import find_node
-from valkey_bootstrap.operations.observe.polling import poll_until
-from valkey_bootstrap.operations.servers.broken_promises import (
+from valkey_bootstrap.operations.nodes.broken_promises import (
     replicas_left,
     warn_of_no_takeover,
     warn_of_refused_writes,
 )
+from valkey_bootstrap.operations.observe.polling import poll_until
 from valkey_bootstrap.operations.state.fault_kinds import KINDS, FaultKind, Victims
 from valkey_bootstrap.operations.state.table import Intent
-from valkey_bootstrap.operations.steering import steering_of
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
 from valkey_bootstrap.planning.slots import key_slot
 from valkey_bootstrap.planning.text import listing
@@ -94,16 +94,16 @@ async def cause(deployment: Deployment, request: FaultRequest, reporter: Reporte
         clients = ctx.all_clients.only(cluster.record.running - ctx.state.lost_nodes)
         kind = KINDS[request.kind](cluster, clients)
 
-        steering = steering_of(cluster)
+        driver = driver_for(cluster)
         _refuse_unclear_nodes(cluster, request)
         kind.check()
         victims = await _find_victims(cluster, request, clients)
         lost_primaries = victims.primaries if kind.loses_nodes else []
         if request.wait and lost_primaries:
-            steering.refuse_without_successor(cluster, victims)
+            driver.refuse_without_successor(cluster, victims)
         if kind.loses_nodes:
             await _warn_of_settings(victims, lost_primaries, clients, reporter)
-            await steering.note_roles(cluster)
+            await driver.note_roles(cluster)
 
         names = listing(victims.names)
         successors: Mapping[str, str] = {}
@@ -111,7 +111,7 @@ async def cause(deployment: Deployment, request: FaultRequest, reporter: Reporte
             await together(partial(_secure_last_writes, name, victims, clients, phase) for name in lost_primaries)
             await _record_and_cause(ctx, request, kind, victims)
             if request.wait and kind.loses_nodes:
-                successors = await steering.await_loss(ctx.for_step(), kind, victims, partial(phase.progress, 0))
+                successors = await driver.await_loss(ctx.for_step(), kind, victims, partial(phase.progress, 0))
         return Fault(request.kind, tuple(victims.names), successors, reporter.elapsed)
 
 

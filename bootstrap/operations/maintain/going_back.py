@@ -6,8 +6,8 @@ from collections.abc import Sequence
 
 from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.errors import Conflict
-from valkey_bootstrap.operations.servers.keeping_keys import read_claims
-from valkey_bootstrap.operations.servers.programs import stored_format, with_format
+from valkey_bootstrap.operations.drivers.cluster.nodes_conf import read_claims
+from valkey_bootstrap.operations.nodes.programs import stored_format, with_format
 from valkey_bootstrap.planning.configuration import empty_data_files, saves_every_write
 from valkey_bootstrap.planning.server_facts import reads_format, reads_keys_of
 from valkey_bootstrap.planning.site import ServerInfo

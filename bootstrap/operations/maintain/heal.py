@@ -8,11 +8,11 @@ from functools import partial
 
 from valkey_bootstrap.events import Observer, Reporter
 from valkey_bootstrap.operations.context import begin_operation
+from valkey_bootstrap.operations.drivers.dispatch import converge, driver_for, start_if_stopped
 from valkey_bootstrap.operations.lifecycle.start import start
 from valkey_bootstrap.operations.observe.status import Status, make_status
 from valkey_bootstrap.operations.state.cluster_state import read_state
 from valkey_bootstrap.operations.state.table import Intent
-from valkey_bootstrap.operations.steering import converge, start_if_stopped, steering_of
 from valkey_bootstrap.planning.layout import Layout, Shard, make_layout
 from valkey_bootstrap.reconcile.deployment import Deployment, Managed, managed
 from valkey_bootstrap.reconcile.probe import refused_writes
@@ -33,7 +33,7 @@ async def heal(deployment: Deployment, observer: Observer | None, *, timeout: fl
             tell = partial(phase.progress, 0)
             # A primary that still has its usual settings when a node asks for its data sends it up to a second later.
             working = ctx.clients.only(cluster.record.running - ctx.state.lost_nodes)
-            async with steering_of(cluster).hurried(plan, working, reporter):
+            async with driver_for(cluster).hurried(plan, working, reporter):
                 await ctx.finish_other_work()
                 await start_if_stopped(ctx.for_step(quiet=True))
                 # First the nodes that come back must learn who leads: their own data is older.

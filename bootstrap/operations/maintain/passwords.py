@@ -15,7 +15,9 @@ from valkey_bootstrap.concurrency import run_per_node, together
 from valkey_bootstrap.errors import NodeFailed, UsageError
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.context import ManagedContext, begin_operation
+from valkey_bootstrap.operations.drivers.dispatch import driver_for
 from valkey_bootstrap.operations.maintain.configure import warn_if_served
+from valkey_bootstrap.operations.nodes.unsaved_users import compare_users
 from valkey_bootstrap.operations.observe.status import require_answers
 from valkey_bootstrap.operations.security.acl_file import file_with
 from valkey_bootstrap.operations.security.protection import (
@@ -28,10 +30,8 @@ from valkey_bootstrap.operations.security.protection import (
     with_user,
     write_configuration,
 )
-from valkey_bootstrap.operations.servers.unsaved_users import compare_users
 from valkey_bootstrap.operations.state.preview import Preview, Step
 from valkey_bootstrap.operations.state.table import Intent
-from valkey_bootstrap.operations.steering import steering_of
 from valkey_bootstrap.planning.configuration import ACL_FILE
 from valkey_bootstrap.planning.open_sentinels import open_sentinel_warnings
 from valkey_bootstrap.planning.spec import DEFAULT_USER
@@ -192,7 +192,7 @@ async def protect_sentinels(deployment: Deployment, reporter: Reporter, *, previ
 async def _update_sentinels(ctx: ManagedContext, cluster: Managed) -> None:
     """Give running Sentinels the credentials that `cluster` has now."""
     await ctx.switch_to(cluster)
-    await steering_of(cluster).pass_on_login(ctx)
+    await driver_for(cluster).pass_on_login(ctx)
 
 
 def _require_sentinels_and_password(cluster: Managed) -> None:

@@ -7,11 +7,11 @@ from dataclasses import dataclass
 
 from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.operations.context import ManagedContext
+from valkey_bootstrap.operations.drivers.dispatch import start_if_stopped
 from valkey_bootstrap.operations.maintain.restart import RollingRestart
+from valkey_bootstrap.operations.nodes.saving import switch_on_appending
+from valkey_bootstrap.operations.nodes.unsaved_settings import outdated_nodes
 from valkey_bootstrap.operations.security.protection import write_configuration
-from valkey_bootstrap.operations.servers.saving import switch_on_appending
-from valkey_bootstrap.operations.servers.unsaved_settings import outdated_nodes
-from valkey_bootstrap.operations.steering import start_if_stopped
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.rules.commands import config_set
 from valkey_bootstrap.reconcile.tuning import read_settings, run_ids

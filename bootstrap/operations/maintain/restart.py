@@ -12,18 +12,18 @@ import anyio
 from valkey_bootstrap.errors import BootstrapError, Conflict
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.context import ManagedContext, begin_operation
+from valkey_bootstrap.operations.drivers.dispatch import converge, driver_for, start_if_stopped, stop_if_running
 from valkey_bootstrap.operations.lookup.find import find_node
 from valkey_bootstrap.operations.maintain.going_back import drop_newer_files, end_without_saving
+from valkey_bootstrap.operations.nodes.broken_promises import replicas_left, warn_of_refused_writes
+from valkey_bootstrap.operations.nodes.long_waits import finish_anyway
+from valkey_bootstrap.operations.nodes.programs import check_program
+from valkey_bootstrap.operations.nodes.safeguards import save_again
+from valkey_bootstrap.operations.nodes.unsaved_settings import warn_of_losses
 from valkey_bootstrap.operations.observe.polling import Tell
 from valkey_bootstrap.operations.observe.status import Status, make_status, not_healthy
-from valkey_bootstrap.operations.servers.broken_promises import replicas_left, warn_of_refused_writes
-from valkey_bootstrap.operations.servers.keeping_keys import save_again
-from valkey_bootstrap.operations.servers.long_waits import finish_anyway
-from valkey_bootstrap.operations.servers.programs import check_program
-from valkey_bootstrap.operations.servers.unsaved_settings import warn_of_losses
 from valkey_bootstrap.operations.state.preview import Preview, Step
 from valkey_bootstrap.operations.state.table import Intent
-from valkey_bootstrap.operations.steering import converge, start_if_stopped, steering_of, stop_if_running
 from valkey_bootstrap.planning.configuration import NODES_FILE, saves_nothing
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.text import listing, plural
@@ -264,7 +264,7 @@ class RollingRestart:
                 f"the {self._what_it_serves} of {name} were not available for {anyio.current_time() - began:.1f} s"
             )
         nodes = answering_nodes(before)
-        if steering_of(self.ctx.cluster).returns_the_lead and name in nodes and nodes[name].slots:
+        if driver_for(self.ctx.cluster).returns_the_lead and name in nodes and nodes[name].slots:
             return await converge(self.ctx, current_layout(nodes), tell)
         return views
 

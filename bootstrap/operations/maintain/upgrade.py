@@ -12,18 +12,18 @@ from valkey_bootstrap.errors import BootstrapError, Conflict, RuntimeUnavailable
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations import plans
 from valkey_bootstrap.operations.context import ManagedContext, begin_operation
+from valkey_bootstrap.operations.drivers.dispatch import converge
 from valkey_bootstrap.operations.maintain.restart import (
     RollingRestart,
     refuse_unhealthy,
     restart_steps,
 )
+from valkey_bootstrap.operations.nodes.programs import Succession
+from valkey_bootstrap.operations.nodes.unsaved_settings import warn_of_losses
 from valkey_bootstrap.operations.observe.status import Status, make_status
 from valkey_bootstrap.operations.plans import plan_with, prepared
 from valkey_bootstrap.operations.security.protection import write_configuration
-from valkey_bootstrap.operations.servers.programs import Succession
-from valkey_bootstrap.operations.servers.unsaved_settings import warn_of_losses
 from valkey_bootstrap.operations.state.table import Condition, Intent
-from valkey_bootstrap.operations.steering import converge
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.configuration import ANNOUNCE_HOSTNAME, ENDPOINT_TYPE
 from valkey_bootstrap.planning.plan import FORMAT_VERSION, Plan, PlannedNode, UnfinishedChange

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from valkey_bootstrap.operations.servers.unsaved_users import NodeUsers, compare_all, kind_of_change, saved_users
+from valkey_bootstrap.operations.nodes.unsaved_users import NodeUsers, compare_all, kind_of_change, saved_users
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Managed
 from valkey_bootstrap.reconcile.rules.users import Rules

@@ -14,9 +14,19 @@ from valkey_bootstrap.concurrency import together
 from valkey_bootstrap.errors import Conflict, SpecError, UsageError
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.context import ManagedContext, begin_operation
+from valkey_bootstrap.operations.drivers.dispatch import converge, driver_for
+from valkey_bootstrap.operations.drivers.temporary_start import temporarily_started, trial_server
 from valkey_bootstrap.operations.lookup.find import find_node
 from valkey_bootstrap.operations.maintain.configure import warn_if_served
 from valkey_bootstrap.operations.maintain.lockout import needed_commands, refuse_lockout
+from valkey_bootstrap.operations.nodes.unsaved_users import (
+    LOST_USERS_FILE,
+    NodeUsers,
+    compare_users,
+    kind_of_change,
+    restoring_advice,
+    warn_of_replaced_users,
+)
 from valkey_bootstrap.operations.observe.status import require_answers
 from valkey_bootstrap.operations.security.acl_file import bad_line, file_with, line_numbers, missing_users, named_users
 from valkey_bootstrap.operations.security.open_nodes import warn_if_open
@@ -27,18 +37,8 @@ from valkey_bootstrap.operations.security.protection import (
     with_user,
     write_configuration,
 )
-from valkey_bootstrap.operations.servers.unsaved_users import (
-    LOST_USERS_FILE,
-    NodeUsers,
-    compare_users,
-    kind_of_change,
-    restoring_advice,
-    warn_of_replaced_users,
-)
 from valkey_bootstrap.operations.state.preview import Preview, Step
 from valkey_bootstrap.operations.state.table import Intent
-from valkey_bootstrap.operations.steering import converge, steering_of
-from valkey_bootstrap.operations.steering.temporary_start import temporarily_started, trial_server
 from valkey_bootstrap.planning.configuration import ACL_FILE, CONFIG_FILE
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.spec import DEFAULT_USER
@@ -140,7 +140,7 @@ async def _replace_users(ctx: ManagedContext, acl: str, user: str, preview: Prev
             await store_users(cluster, plan, running, written)
             await cluster.runtime.store_secrets(cluster.name, given_acl_mark(acl))
     ctx = ctx.with_plan(plan)
-    await steering_of(cluster).pass_on_login(ctx)
+    await driver_for(cluster).pass_on_login(ctx)
     await _prove_login(ctx, switched=user != old_user)
 
 

@@ -15,7 +15,8 @@ from typing import Any
 from valkey_bootstrap.errors import NodeFailed, UsageError
 from valkey_bootstrap.events import PhaseReporter, Reporter
 from valkey_bootstrap.operations.context import D, OperationContext, begin_operation
-from valkey_bootstrap.operations.forming.newcomers import copy_users
+from valkey_bootstrap.operations.drivers.cluster.new_nodes import copy_users
+from valkey_bootstrap.operations.nodes.broken_promises import warn_of_refused_writes
 from valkey_bootstrap.operations.observe.polling import poll_until
 from valkey_bootstrap.operations.observe.status import Status, make_status
 from valkey_bootstrap.operations.reshape.decision import (
@@ -31,7 +32,6 @@ from valkey_bootstrap.operations.reshape.loop import reach_goal
 from valkey_bootstrap.operations.reshape.requests import RemoveNodes, Request, Scale, check, counts_slots
 from valkey_bootstrap.operations.reshape.room import raise_limit_command, refuse_lockout, refuse_overflow
 from valkey_bootstrap.operations.reshape.servers import ChangeOptions, ClusterServers, external_servers
-from valkey_bootstrap.operations.servers.broken_promises import warn_of_refused_writes
 from valkey_bootstrap.operations.state.fault_kinds import describe_fault
 from valkey_bootstrap.operations.state.table import Intent
 from valkey_bootstrap.planning.moves import SlotMove
@@ -229,7 +229,7 @@ async def _settle(
     lost_names = set(given_up(situation, views)) - answering_nodes(views).keys()
     lost = [node for node in situation.nodes if node.name in lost_names]
     if situation.unfinished and lost:
-        from valkey_bootstrap.operations.servers.starting import promote_last_copies
+        from valkey_bootstrap.operations.drivers.cluster.start import promote_last_copies
 
         # By now, the servers would have arranged this themselves if they could.
         await promote_last_copies(clients.only(answering_nodes(views)), lost, reporter)
@@ -268,7 +268,7 @@ async def _await_calm(
 
 async def _outrank(goal: Goal, clients: Clients, views: Views, reporter: Reporter) -> None:
     """Give the new owners of given up slots the highest config epochs, since the old owner may come back."""
-    from valkey_bootstrap.operations.servers.keeping_keys import outrank
+    from valkey_bootstrap.operations.drivers.cluster.config_epochs import outrank
     from valkey_bootstrap.reconcile.rules.returning import Claim
 
     # While it was alone, the old owner may have raised its own epoch to the next one after the highest.

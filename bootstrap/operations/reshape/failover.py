@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.context import begin_operation
+from valkey_bootstrap.operations.drivers.dispatch import driver_for
 from valkey_bootstrap.operations.observe.status import Status
 from valkey_bootstrap.operations.state.table import Intent
-from valkey_bootstrap.operations.steering import steering_of
 from valkey_bootstrap.reconcile.deployment import Deployment
 
 
@@ -17,4 +17,4 @@ async def failover(cluster: Deployment, ref: str | int, reporter: Reporter, *, t
     roles. If it is dead, the writes that the replica had not received are lost, and a warning says so.
     """
     async with begin_operation(cluster, Intent("failover"), reporter, timeout=timeout) as ctx:
-        return await steering_of(ctx.cluster).fail_over(ctx, ref)
+        return await driver_for(ctx.cluster).fail_over(ctx, ref)

@@ -11,10 +11,10 @@ import anyio
 from valkey_bootstrap.concurrency import beside
 from valkey_bootstrap.errors import Conflict, NodeFailed, RuntimeUnavailable
 from valkey_bootstrap.events import Reporter
-from valkey_bootstrap.operations.forming.newcomers import copy_functions
+from valkey_bootstrap.operations.drivers.cluster.new_nodes import copy_functions
+from valkey_bootstrap.operations.nodes.saving import SNAPSHOT, write_anew
 from valkey_bootstrap.operations.observe.status import not_in_time
 from valkey_bootstrap.operations.reshape.servers import ChangeOptions
-from valkey_bootstrap.operations.servers.saving import SNAPSHOT, write_anew
 from valkey_bootstrap.planning.configuration import relies_on_snapshots
 from valkey_bootstrap.planning.moves import SlotMove
 from valkey_bootstrap.planning.text import plural

@@ -16,13 +16,13 @@ import anyio
 from valkey_bootstrap.concurrency import to_the_end
 from valkey_bootstrap.errors import NodeFailed, UsageError
 from valkey_bootstrap.operations.context import ManagedContext
+from valkey_bootstrap.operations.nodes.programs import check_program
 from valkey_bootstrap.operations.observe.liveness import watching
 from valkey_bootstrap.operations.plans import prepared, survey
 from valkey_bootstrap.operations.reshape.decision import Decision, Situation, given_up, missed_nodes
 from valkey_bootstrap.operations.reshape.requests import AddNodes, RemoveNodes, Request, Scale
 from valkey_bootstrap.operations.reshape.servers import REMOVE_SECONDS, ChangeOptions
 from valkey_bootstrap.operations.security.protection import check_own_certificate
-from valkey_bootstrap.operations.servers.programs import check_program
 from valkey_bootstrap.planning.addressing import ports_used
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.layout import Layout
@@ -149,7 +149,7 @@ class ManagedServers:
 
     async def _start(self, plan: Plan, names: Collection[str]) -> None:
         """Start those of the named servers that do not run."""
-        from valkey_bootstrap.operations.steering import start_if_stopped
+        from valkey_bootstrap.operations.drivers.dispatch import start_if_stopped
 
         await start_if_stopped(self._ctx.with_plan(plan).for_step(), names)
 
@@ -173,7 +173,7 @@ class ManagedServers:
 
     async def remove(self, names: Sequence[str]) -> None:
         """The servers are deleted with their data."""
-        from valkey_bootstrap.operations.servers.stopping import delete_nodes
+        from valkey_bootstrap.operations.nodes.stopping import delete_nodes
 
         await delete_nodes(self._runtime, self._plan.name, names)
 

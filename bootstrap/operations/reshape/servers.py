@@ -98,8 +98,7 @@ class ExternalServers:
 
     async def _refuse_unfit(self, views: Views) -> None:
         """Raise an error that lists all reasons, unless the new servers answer and are empty."""
-        from valkey_bootstrap.operations.forming.formation import refusal
-        from valkey_bootstrap.operations.forming.forwarded_ports import without_forwarded
+        from valkey_bootstrap.operations.drivers.cluster.admission import refusal, without_forwarded
         from valkey_bootstrap.reconcile.rules.admission import at_loopback, behind_other_ports, unfit
 
         new = self._new

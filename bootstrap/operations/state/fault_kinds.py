@@ -116,7 +116,7 @@ class Freeze(FaultKind):
 
     async def undo(self, fault: InjectedFault) -> None:
         cluster = self.cluster
-        # Without cluster mode, a deposed primary would take writes again. `Steering.start` knows which one may go on.
+        # Without cluster mode, a deposed primary would take writes again. `ModeDriver.start` knows which one may go on.
         thawed = [node.name for node in cluster.nodes if node.in_cluster_mode]
         paused = cluster.record.running.intersection(fault.nodes, thawed)
         await run_per_node(paused, lambda name: cluster.runtime.control(cluster.name, name, "resume"))

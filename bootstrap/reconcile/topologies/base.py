@@ -25,7 +25,7 @@ class Part(NamedTuple):
 class Topology(Protocol):
     """Asks the nodes of one deployment for their state, and judges it. Only the asking is not pure.
 
-    The views may be those of some nodes only. `operations.steering` has what differs between topologies when servers
+    The views may be those of some nodes only. `operations.drivers` has what differs between topologies when servers
     start, stop and change their roles.
     """
 

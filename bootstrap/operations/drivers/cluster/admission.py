@@ -1,0 +1,117 @@
+"""Refuses servers that cannot be part of a cluster. `reconcile/rules/admission.py` finds the reasons."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import NamedTuple
+
+from valkey_bootstrap.errors import Conflict, NodeFailed
+from valkey_bootstrap.planning.plan import PlannedNode
+from valkey_bootstrap.reconcile.clients import open_clients
+from valkey_bootstrap.reconcile.nodes import Connect
+from valkey_bootstrap.reconcile.rules.admission import Fault, FaultKind, announced_places, leads_elsewhere
+from valkey_bootstrap.reconcile.rules.views import Views, answering_nodes
+
+
+async def without_forwarded(
+    faults: Sequence[Fault], servers: Iterable[PlannedNode], views: Views, connect: Connect
+) -> tuple[Fault, ...]:
+    """Return the faults without those of announced ports that work. Each of these ports is asked for its node id."""
+    suspects = {fault.node for fault in faults if fault.kind == "port"}
+    if not suspects:
+        return tuple(faults)
+    nodes = answering_nodes(views)
+    places = {node: announced_places(node, nodes[node.name]) for node in servers if node.name in suspects}
+    async with open_clients(connect, {str(place): place for own in places.values() for place in own}) as clients:
+        answers = await clients.poll_patiently()
+    wrong = {node.name for node in places if leads_elsewhere(node, nodes[node.name], answers)}
+    return tuple(fault for fault in faults if fault.kind != "port" or fault.node in wrong)
+
+
+def refusal(faults: Sequence[Fault], cluster: str = "") -> Conflict | NodeFailed:
+    """Return one error that lists all faults of all nodes. `cluster` is "" for external servers."""
+    texts: dict[str, list[str]] = {}
+    for fault in faults:
+        texts.setdefault(fault.node, []).append(fault.text)
+    nodes = {node: "; ".join(own) for node, own in texts.items()}
+    if len(nodes) == 1:
+        [(node, text)] = nodes.items()
+        message = f"{node} {text}"
+    else:
+        message = f"{len(nodes)} servers cannot be used"
+    # The fault whose kind comes first in `_REFUSALS` decides the code and the hint. Nodes that could not be asked come
+    # first, because the other faults may disappear once these nodes answer.
+    kind = min((fault.kind for fault in faults), key=list(_REFUSALS).index)
+    affected = list(dict.fromkeys(fault.node for fault in faults if fault.kind == kind))
+    code = _REFUSALS[kind].code
+    hint = _refusal_hint(kind, affected, cluster)
+    if kind in ("unreachable", "login", "protected"):
+        return NodeFailed(message, code=code, nodes=nodes, hint=hint)
+    return Conflict(message, code=code, nodes=nodes, hint=hint)
+
+
+def _refusal_hint(kind: FaultKind, affected: Sequence[str], cluster: str) -> str:
+    """Return the hint for the nodes that have a fault of this kind. `cluster` is "" for external servers."""
+    usual = _REFUSALS[kind]
+    if not cluster:
+        # External servers are named by their addresses, which `status` takes.
+        return usual.hint.format(node=affected[0])
+    node_flags = " ".join(f"--node {node}" for node in affected)
+    restart = f"`valkey-bootstrap restart {cluster} {node_flags}`"
+    if kind == "unreachable":
+        return f"restart what hangs: {restart}"
+    if kind == "login":
+        return f"a restart restores users and passwords unless `ACL SAVE` stored others: {restart}"
+    if usual.code in ("not-empty", "other-shards"):
+        return f"see what is wrong: `valkey-bootstrap doctor {cluster}`"
+    return usual.hint
+
+
+class _Refusal(NamedTuple):
+    """The code and the hint of an error. In the hint, ``{node}`` stands for the first server that has the fault."""
+
+    code: str
+    hint: str
+
+
+_OTHER_CLUSTER = (
+    "see its cluster: `valkey-bootstrap status {node}`; to use the server for another one, reset it first with "
+    "`CLUSTER RESET`, which can delete its data"
+)
+
+_REFUSALS: Mapping[FaultKind, _Refusal] = {
+    "login": _Refusal(code="login-failed", hint="give the password with --password-file or VALKEY_BOOTSTRAP_PASSWORD"),
+    "protected": _Refusal(
+        code="protected-mode",
+        hint="start them with a password, and give it with --password-file; "
+        "or in a safe network with `protected-mode no`",
+    ),
+    "unreachable": _Refusal(code="unreachable", hint="start the servers, or correct the addresses"),
+    "mode": _Refusal(code="no-cluster-mode", hint="start the servers with `cluster-enabled yes`"),
+    "version": _Refusal(code="server-too-old", hint="use Valkey 7.2 or newer, or Redis 7.0"),
+    "clash": _Refusal(code="incompatible-servers", hint="use either Valkey or Redis on all nodes"),
+    "copy": _Refusal(
+        code="same-node-id",
+        hint="stop these servers, delete the `nodes.conf` in the folder of each, and start them again",
+    ),
+    "twice": _Refusal(code="same-node-twice", hint="give every server once"),
+    "loopback": _Refusal(
+        code="loopback-address",
+        hint="give an address at which the other nodes reach it; `ip -4 address` lists the addresses of this machine",
+    ),
+    "port": _Refusal(
+        code="announced-port-differs",
+        hint="give the address and port at which the other nodes reach it, or announce a port that is forwarded to it",
+    ),
+    "shard": _Refusal(
+        code="other-shards", hint="name the shards as they are: `valkey-bootstrap status {node}` shows them"
+    ),
+    "keys": _Refusal(
+        code="not-empty", hint="use empty servers; to see what these belong to: `valkey-bootstrap status {node}`"
+    ),
+    "functions": _Refusal(
+        code="not-empty", hint="use empty servers; `FUNCTION FLUSH` deletes functions that are not needed any more"
+    ),
+    "slots": _Refusal(code="not-empty", hint=_OTHER_CLUSTER),
+    "peers": _Refusal(code="not-empty", hint=_OTHER_CLUSTER),
+}

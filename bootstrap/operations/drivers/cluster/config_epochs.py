@@ -1,0 +1,45 @@
+"""Raises config epochs, so that a former primary cannot take its slots back when it starts again."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+
+import anyio
+
+from valkey_bootstrap.errors import NotConverged
+from valkey_bootstrap.events import Reporter
+from valkey_bootstrap.planning.layout import Layout
+from valkey_bootstrap.reconcile.clients import Clients
+from valkey_bootstrap.reconcile.loop import poll_seconds, run_steps
+from valkey_bootstrap.reconcile.rules.commands import BumpEpoch
+from valkey_bootstrap.reconcile.rules.returning import Claim, outranking
+from valkey_bootstrap.reconcile.rules.topology import current_layout
+from valkey_bootstrap.reconcile.rules.views import answering_nodes
+
+OUTRANK_SECONDS = 30.0
+"""Seconds for raising config epochs. Nodes hear of each other's epochs by pings, a second or more apart."""
+
+
+async def outrank(
+    claims: Collection[Claim], clients: Clients, reporter: Reporter, layout: Layout | None = None
+) -> None:
+    """Give the new owners of slots higher config epochs than the old owners claim, before one of these comes back.
+
+    `layout` says who will have the slots. None stands for the present owners.
+    """
+    steps: Sequence[BumpEpoch] = ()
+    with anyio.move_on_after(OUTRANK_SECONDS):
+        while claims:
+            nodes = answering_nodes(await clients.poll_patiently())
+            if not nodes:
+                break
+            steps = outranking(claims, layout or current_layout(nodes), nodes)
+            if not steps:
+                return
+            await run_steps(clients, reporter, steps)
+            await anyio.sleep(poll_seconds(len(nodes)))
+    if steps:
+        raise NotConverged(
+            f"{steps[0].node} did not get a higher config epoch than a server that may come back",
+            hint="run the same command again",
+        )

@@ -1,0 +1,136 @@
+"""Promotes a replica of a cluster by `CLUSTER FAILOVER`, also if its primary is dead."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+import anyio
+
+from valkey_bootstrap.errors import UsageError
+from valkey_bootstrap.operations.context import OperationContext
+from valkey_bootstrap.operations.drivers.cluster.config_epochs import outrank
+from valkey_bootstrap.operations.drivers.cluster.nodes_conf import read_claims
+from valkey_bootstrap.operations.lookup.find import find_node
+from valkey_bootstrap.operations.observe.status import Status, make_status, not_healthy, not_in_time
+from valkey_bootstrap.planning.slots import is_partition
+from valkey_bootstrap.reconcile.deployment import Deployment, as_member
+from valkey_bootstrap.reconcile.loop import Loop
+from valkey_bootstrap.reconcile.rules.agreement import Agreement, agree, summarize
+from valkey_bootstrap.reconcile.rules.commands import Step
+from valkey_bootstrap.reconcile.rules.next_steps import Goal, Next
+from valkey_bootstrap.reconcile.rules.promotion import best_replica, promoted
+from valkey_bootstrap.reconcile.rules.topology import Lost, current_layout, lost_nodes, without
+from valkey_bootstrap.reconcile.rules.views import LATE, Silent, Views, answering_nodes
+
+
+async def fail_over(ctx: OperationContext[Deployment], ref: str | int) -> Status:
+    deployment = ctx.cluster
+    reporter = ctx.reporter
+    views = await ctx.clients.poll_patiently()
+    node = (await find_node(deployment, ref)).name
+    dead = _require_healthy_or_dead_primary(node, deployment, views)
+    dead_name = next(iter(dead), "")
+    bring_back = _hint_to_bring_back(dead_name, deployment)
+    if dead and not dead[dead_name].slots:
+        message = f"{dead_name} does not answer, but owns no slots, so no replica has to take over"
+        reporter.warn(f"{message}; {bring_back}")
+        return make_status(deployment, ctx.state, views)
+    replica = best_replica(node, views, dead)
+    if replica is None:
+        hint = bring_back if dead else _hint_to_add_replica(node, deployment)
+        message = f"{node} is a primary without a replica, so no node can take over"
+        raise UsageError(message, code="no-replica", hint=hint)
+    if dead:
+        loss = "writes that it had not received are lost"
+        reporter.warn(f"{dead_name} does not answer: {replica} takes over, and {loss}; {bring_back}")
+    return await _promote(ctx, views, replica, dead)
+
+
+def _require_healthy_or_dead_primary(node: str, deployment: Deployment, views: Views) -> dict[str, Lost]:
+    """Return the `dead_primary` of this node's shard, if it has one. Raises `Conflict` for any other fault."""
+    agreement = agree(views, deployment.announced)
+    if agreement.healthy:
+        return {}
+    dead = dead_primary(node, deployment, views)
+    if not dead:
+        raise not_healthy(deployment, agreement, len(views))
+    return dead
+
+
+def _hint_to_bring_back(node: str, deployment: Deployment) -> str:
+    if deployment.runtime:
+        return f"to bring {node} back, run `valkey-bootstrap start {deployment.name}`"
+    return f"to bring {node} back, start its server"
+
+
+def _hint_to_add_replica(primary: str, deployment: Deployment) -> str:
+    command = "add-node" if deployment.runtime else "add-node HOST:PORT"
+    return f"add a replica first: `valkey-bootstrap {command} --replica-of {primary}`"
+
+
+async def _promote(ctx: OperationContext[Deployment], views: Views, replica: str, dead: Mapping[str, Lost]) -> Status:
+    """Let the replica take over, and return the status when every living node agrees."""
+    deployment = ctx.cluster
+    reporter = ctx.reporter
+    goal = _goal(deployment, views, replica, dead)
+    # A dead node is not polled again: on a network of containers, each poll would wait for its timeout.
+    living = ctx.clients.only([member.name for member in goal.members])
+    with reporter.phase("failover", f"Promoting {replica}", f"Promoted {replica}") as phase:
+
+        def report_progress(now: Agreement, todo: Next, _steps: Sequence[Step]) -> None:
+            if now.layout is not None and any(shard.primary == replica for shard in now.layout.shards):
+                phase.progress(1, summarize(now, len(views)))
+            else:
+                phase.progress(0, todo.waiting_for or f"{replica} is not a primary yet")
+
+        loop = Loop(living, reporter, report_progress, deployment.announced)
+        with anyio.move_on_after(ctx.timeout):
+            views = {**views, **await loop.run(goal)}
+            if deployment.runtime:
+                claims = await read_claims(deployment.runtime, deployment.name, dead)
+                await outrank(claims.values(), living, reporter)
+            return make_status(deployment, ctx.state, views)
+        text = f"the failover to {replica} was not complete after {ctx.timeout:g} s"
+        raise not_in_time(deployment.command("doctor"), text, loop, goal)
+
+
+def _goal(deployment: Deployment, views: Views, replica: str, dead: Mapping[str, Lost]) -> Goal:
+    """Return the goal in which this replica is the primary. A dead primary is absent, and may come back later."""
+    members = [as_member(node) for node in deployment.nodes]
+    return Goal(
+        [member for member in members if member.name not in dead],
+        promoted(current_layout(answering_nodes(views), dead), replica, absent=dead),
+        absent=[member for member in members if member.name in dead],
+    )
+
+
+def dead_primary(node: str, deployment: Deployment, views: Views) -> dict[str, Lost]:
+    """Return the dead primary of this node's shard, by name. Empty if it lives, or if the cluster has other faults.
+
+    The node may be this primary itself. The dead primary has no slots if a replica has taken over already.
+    """
+    members = {each.name: as_member(each) for each in deployment.nodes}
+    nodes = answering_nodes(views)
+    silent = {name: view.code for name, view in views.items() if isinstance(view, Silent)}
+    lost = lost_nodes([members[name] for name, code in silent.items() if code in ("unreachable", *LATE)], views)
+    if node in nodes:
+        primary = nodes[node].myself.primary
+    elif node in lost:
+        primary = lost[node].id
+    else:
+        primary = None
+    dead = {name: each for name, each in lost.items() if each.id == primary and each.primary is None}
+    doubts = agree(without([members[name] for name in dead], views), deployment.announced).doubts
+    if any(each.slots for each in dead.values()):
+        # Without this primary the cluster is not ok, and its replicas are not connected. Whether the slots of other
+        # primaries are missing, too, is checked below.
+        orphans = {name for name, view in nodes.items() if view.myself.primary == primary}
+        doubts = tuple(
+            doubt
+            for doubt in doubts
+            if doubt.kind not in ("state", "coverage") and not (doubt.kind == "replication" and doubt.node in orphans)
+        )
+    slots = sorted(pair for shard in current_layout(nodes, dead).shards for pair in shard.slots)
+    if doubts or not is_partition(slots):
+        return {}
+    return dead

@@ -1,0 +1,117 @@
+"""Gives the running servers of a cluster their planned roles and slots again."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+import anyio
+
+from valkey_bootstrap.concurrency import run_per_node
+from valkey_bootstrap.errors import NodeFailed
+from valkey_bootstrap.operations.context import ManagedContext
+from valkey_bootstrap.operations.drivers.cluster.form import form_and_prove
+from valkey_bootstrap.operations.drivers.cluster.placeholder import hide
+from valkey_bootstrap.planning.moves import SlotMove
+from valkey_bootstrap.planning.scaling import moves_between
+from valkey_bootstrap.reconcile.loop import FAILOVER_SECONDS, Loop, run_steps
+from valkey_bootstrap.reconcile.rules.agreement import agree
+from valkey_bootstrap.reconcile.rules.commands import CLEAR_PRIMARY
+from valkey_bootstrap.reconcile.rules.next_steps import Goal
+from valkey_bootstrap.reconcile.rules.placeholder import start_over
+from valkey_bootstrap.reconcile.rules.topology import current_layout
+from valkey_bootstrap.reconcile.rules.views import Views, answering_nodes
+
+AGREE_SECONDS = 0.5
+"""How long nodes may disagree before the cluster is formed again. After a failover, gossip is sometimes late."""
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterRepair:
+    """Repairs a cluster that differs from its plan, while the caller holds the claim on the cluster's name."""
+
+    ctx: ManagedContext
+
+    async def run(self, views: Views | None) -> Views:
+        """Restore the planned cluster, and return the views of the last poll.
+
+        Failovers are enough if there are `views`, and only roles have changed. Otherwise the cluster is formed again.
+        """
+        if views is not None:
+            restored = await self._restore_roles(views)
+            if restored is not None:
+                return restored
+        return await self._form_again()
+
+    async def _form_again(self) -> Views:
+        """Form a new cluster of the same servers, and return the views of the last poll.
+
+        This always works, and is no slower than repairing lost nodes, slots or epochs.
+        """
+        await run_per_node(self.ctx.clients.names, lambda name: hide(self.ctx, name))
+        while True:
+            last_try = anyio.current_time() > self.ctx.deadline.at
+            try:
+                all_alone = await self._start_over()
+                if all_alone or last_try:
+                    break
+            except NodeFailed as error:
+                # A replica with keys has taken over meanwhile, so that it is a primary now.
+                if last_try or "containing keys" not in "".join(error.nodes.values()):
+                    raise
+        views, _ = await form_and_prove(self.ctx)
+        return views
+
+    async def _start_over(self) -> bool:
+        """Give all servers new ids and their planned slots. Return whether none of them knows another node now.
+
+        They are not reset at the same moment. One that is late may meet one that is done, which then keeps the old id
+        as an owner of slots for ever. Servers send MEET by themselves to a node that has not connected for some time.
+        """
+        clients = self.ctx.clients
+        # Primaries are emptied first, because a primary with keys refuses CLUSTER RESET. A replica drops its keys.
+        await run_per_node(clients.names, self._clear)
+        await run_steps(clients, self.ctx.reporter, start_over(self.ctx.plan.nodes))
+        # A server may accept a connection while it answers the first poll, and read its MEET only afterwards.
+        await clients.poll()
+        return all(view.alone for view in answering_nodes(await clients.poll_patiently()).values())
+
+    async def _clear(self, name: str) -> None:
+        """Delete all data of a primary. A replica refuses that."""
+        node = next(node for node in self.ctx.plan.nodes if node.name == name)
+        # With this setting, a primary refuses writes until its replicas are in sync. They may just have been started.
+        key = "min-replicas-to-write"
+        allow = ("CONFIG", "SET", key, "0")
+        restore = ("CONFIG", "SET", key, node.setting(key, "0"))
+        await self.ctx.clients.run(name, allow, *CLEAR_PRIMARY, ("FLUSHALL", "SYNC"), restore)
+
+    async def _restore_roles(self, views: Views) -> Views | None:
+        """Restore the planned roles by failovers, and return the views of the last poll.
+
+        The result is None if slots have moved or have no owner, or if nodes do not agree. Then it is faster to form the
+        cluster again.
+        """
+        ctx = self.ctx
+        plan = ctx.plan
+        current = current_layout(answering_nodes(views))
+        if current.slots < plan.layout.slots or moves_between(current, plan.layout):
+            return None
+        if agree(views).of("unknown"):
+            # A forgotten node can be met again, but its ban spreads by gossip for a minute and removes it once more.
+            # Only a new id is safe from that.
+            return None
+        with anyio.move_on_after(AGREE_SECONDS) as scope:
+
+            def progressed() -> None:
+                scope.deadline = anyio.current_time() + FAILOVER_SECONDS
+
+            async def move(_moves: Sequence[SlotMove]) -> None:
+                scope.cancel()
+
+            loop = Loop(ctx.clients, ctx.reporter, _tell_nothing, plan.announced, move=move, progressed=progressed)
+            return await loop.run(Goal(plan.nodes, plan.layout))
+        return None
+
+
+def _tell_nothing(*_look: object) -> None:
+    """Report nothing, because restoring roles is not a phase of its own."""

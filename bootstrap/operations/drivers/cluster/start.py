@@ -1,0 +1,291 @@
+"""Starts the servers of a cluster, in an order in which those that have lost their files empty no others."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from typing import NamedTuple
+
+import anyio
+
+from valkey_bootstrap.doctor.file_repair import file_repair_command
+from valkey_bootstrap.errors import Conflict, NodeFailed
+from valkey_bootstrap.events import PhaseReporter, Reporter
+from valkey_bootstrap.operations.context import ManagedContext
+from valkey_bootstrap.operations.drivers.cluster.config_epochs import outrank
+from valkey_bootstrap.operations.drivers.cluster.nodes_conf import parse_claims, read_claims, restore_identities
+from valkey_bootstrap.operations.drivers.cluster.placeholder import first_files, hide
+from valkey_bootstrap.operations.nodes.data_files import inspect_data, read_files
+from valkey_bootstrap.operations.nodes.launching import await_listening, launch
+from valkey_bootstrap.operations.nodes.programs import check_program, refuse_intact_files
+from valkey_bootstrap.operations.nodes.recovery import (
+    give_empty_files,
+    keep_endangered_files,
+    start_readable,
+    with_data_files,
+)
+from valkey_bootstrap.operations.nodes.safeguards import refuse_deleted_files
+from valkey_bootstrap.operations.nodes.taken_ports import find_taken_ports, taken_ports_error
+from valkey_bootstrap.operations.security.protection import server_files
+from valkey_bootstrap.planning.configuration import NODES_FILE, saves_every_write
+from valkey_bootstrap.planning.plan import Plan, PlannedNode
+from valkey_bootstrap.planning.text import listing, plural
+from valkey_bootstrap.reconcile.clients import Clients
+from valkey_bootstrap.reconcile.loop import poll_seconds, run_steps
+from valkey_bootstrap.reconcile.rules.choose_primary import DataFiles, ShardState, choose_primary
+from valkey_bootstrap.reconcile.rules.next_steps import Goal, next_steps, silent_copies, successors
+from valkey_bootstrap.reconcile.rules.returning import Claim, claim_in, cluster_shards, kept_elsewhere
+from valkey_bootstrap.reconcile.rules.views import NodeView, Views, answering_nodes
+from valkey_bootstrap.runtimes.base import Record, Runtime
+
+_Launch = Callable[[Sequence[str]], Awaitable[None]]
+
+
+async def start_nodes(ctx: ManagedContext, *, only: Collection[str] | None = None, disposable: bool = False) -> int:
+    """Start the planned servers that do not run, primaries first, and wait until they answer. Return their number.
+
+    Paused servers are resumed. `disposable` says that the data will be deleted anyway, so that none has to be kept.
+    """
+    plan = ctx.plan
+    record = ctx.cluster.record
+    runtime = ctx.cluster.runtime
+
+    def is_chosen(name: str) -> bool:
+        return only is None or name in only
+
+    primaries_first = (*plan.primaries, *plan.replicas)
+    idle = [node.name for node in primaries_first if is_chosen(node.name) and node.name not in record.running]
+    await ctx.load_secrets(idle)
+    if not ctx.fresh:
+        await _resume_paused(runtime, plan.name, is_chosen)
+        await await_listening(ctx, [name for name in record.running if is_chosen(name)])
+    if not disposable:
+        await refuse_deleted_files(record, ctx.clients)
+    if not idle:
+        return 0
+    if not ctx.fresh:
+        await _refuse_foreign_primaries(plan, runtime, record, idle)
+
+    servers = plural(len(idle), "container" if plan.network else "server")
+    with ctx.reporter.phase("start", f"Starting {servers}", f"Started {servers}", total=len(idle)) as phase:
+        if ctx.fresh or disposable:
+            await check_program(plan, idle, record, runtime, ctx.clients, ctx.reporter)
+            order = _StartOrder(idle, {})
+        else:
+            order = await _prepare_return(ctx, idle)
+        start = partial(_launch, ctx, phase, disposable=disposable)
+        failed = await start_readable(ctx, order.first, start)
+        damaged = order.corrupt | {name: error.nodes[name] for name, error in failed.items()}
+        if damaged:
+            await refuse_intact_files(plan, damaged, record, runtime)
+        lost = [name for name in idle if name not in order.first or name in damaged]
+        if lost:
+            await _start_without_data(ctx, lost, start, damaged)
+    return len(idle)
+
+
+async def _refuse_foreign_primaries(plan: Plan, runtime: Runtime, record: Record, starting: Collection[str]) -> None:
+    """Raise `PortTaken` if another process has the port from which one of these nodes would replicate."""
+    taken = await find_taken_ports(plan, runtime, {node.name for node in plan.nodes} - record.running)
+    if not taken:
+        return
+    claims = await read_claims(runtime, plan.name, starting)
+    bus_ports = {node.addresses.bus_port for node in plan.nodes if node.port in taken}
+    if any(claim.primary_bus_port in bus_ports for claim in claims.values()):
+        raise taken_ports_error(taken, "a replica")
+
+
+async def _resume_paused(runtime: Runtime, cluster: str, is_chosen: Callable[[str], bool]) -> None:
+    servers = await runtime.inspect(cluster)
+    for name, server in servers.items():
+        if server.state == "paused" and is_chosen(name):
+            await runtime.control(cluster, name, "resume")
+
+
+class _StartOrder(NamedTuple):
+    """The servers that start at once. All others wait until a node with their keys has taken over."""
+
+    first: list[str]
+    corrupt: dict[str, str]  # node -> what is wrong with its files
+
+
+async def _prepare_return(ctx: ManagedContext, idle: Sequence[str]) -> _StartOrder:
+    """Inspect the files of servers that have run before, and keep them from overwriting newer data."""
+    runtime = ctx.cluster.runtime
+    record = ctx.cluster.record
+    nodes_files = await read_files(runtime, record.name, idle, NODES_FILE)
+    restored = await restore_identities(runtime, record, nodes_files)
+    for name in sorted(restored):
+        ctx.reporter.warn(f"the {NODES_FILE} of {name} was damaged or gone: it is rebuilt from another one")
+    record = replace(record, empty=record.empty.difference(restored))
+    await check_program(ctx.plan, idle, record, runtime, ctx.clients, ctx.reporter)
+
+    aof_enabled = saves_every_write(ctx.plan.spec.settings)
+    data = await inspect_data(runtime, record, [name for name in idle if name not in record.empty])
+    # A server that relies on snapshots may never have saved one.
+    returning = [name for name, files in data.items() if files.usable or not aof_enabled]
+    claims = parse_claims({name: restored.get(name, nodes_files[name]) for name in returning})
+    await outrank(claims.values(), ctx.clients.only(record.running), ctx.reporter)
+
+    outdated: set[str] = set()
+    # A primary with data in its AOF always stays the primary, so that no other node has to be looked at.
+    if not aof_enabled or any(claim.epoch and not data[name].has_data for name, claim in claims.items()):
+        outdated = await _choose_primaries(ctx, returning, claims, data)
+    corrupt = {name: files.corruption for name, files in data.items() if files.corruption}
+    return _StartOrder([name for name in returning if name not in outdated], corrupt)
+
+
+async def _choose_primaries(
+    ctx: ManagedContext, returning: Sequence[str], claims: Mapping[str, Claim], data: Mapping[str, DataFiles]
+) -> set[str]:
+    """Let running replicas with later writes take over. Return the nodes that wait for a stopped one to do so."""
+    views = answering_nodes(await ctx.clients.only(ctx.running).poll_patiently())
+    behind = {name for name, view in views.items() if view.role == "replica" and (not view.synced or view.offset <= 1)}
+    views |= {name: replace(views[name], synced=False) for name in behind}
+    staying = set()
+    outdated: set[str] = set()
+    for shard in await _read_shards(ctx, views, claims, data):
+        primary = choose_primary(shard)
+        await keep_endangered_files(ctx, shard, primary, returning)
+        if primary == shard.last_primary:
+            staying.add(primary)
+        elif shard.last_primary in returning and not shard.is_up_to_date(primary):
+            outdated |= shard.files.keys() - {primary}
+    others = [name for name in returning if name not in staying]
+    if others and not saves_every_write(ctx.plan.spec.settings):
+        await _keep_last_copies(ctx, others, ctx.running - behind)
+    return outdated
+
+
+async def _read_shards(
+    ctx: ManagedContext, views: Mapping[str, NodeView], returning: Mapping[str, Claim], data: Mapping[str, DataFiles]
+) -> list[ShardState]:
+    """Describe the shards of the `returning` nodes. `data` has the files that were inspected already."""
+    runtime = ctx.cluster.runtime
+    record = ctx.cluster.record
+    settings = ctx.plan.spec.settings
+    absent = sorted(record.with_files.difference(views, returning))
+    claims = {**returning, **await read_claims(runtime, record.name, absent)}
+    claims |= {name: claim for name, view in views.items() if (claim := claim_in(view.peers))}
+    shards = []
+    for last_primary, members in cluster_shards(claims, views).items():
+        if returning.keys().isdisjoint(members):
+            continue
+        shard = ShardState(
+            last_primary,
+            settings,
+            answering={name: views[name] for name in members if name in views},
+            unresponsive=[name for name in members if name in ctx.running and name not in views],
+            files={name: data[name] for name in members if name in data},
+            # A former primary cannot take over. It becomes a replica when it hears of its successor.
+            ineligible=[name for name in members if claims[name].epoch],
+        )
+        shards.append(await with_data_files(ctx.cluster, shard, members, returning))
+    return shards
+
+
+async def _start_without_data(
+    ctx: ManagedContext, lost: Sequence[str], start: _Launch, damaged: Mapping[str, str]
+) -> None:
+    """Start servers whose data files are gone or damaged, once other nodes have their keys. They become replicas."""
+    record = ctx.cluster.record
+    plan = ctx.plan
+    names = set(lost)
+    others = {node.name for node in plan.nodes} - names
+    nodes = answering_nodes(await _keep_last_copies(ctx, lost, others))
+    claims = await read_claims(ctx.cluster.runtime, plan.name, names)
+    await outrank(claims.values(), ctx.clients.only(nodes), ctx.reporter)
+    for name in sorted(names & claims.keys()):
+        if kept_elsewhere(claims[name], nodes):
+            continue
+        if name in damaged:
+            raise _last_copy_damaged(record, name, damaged)
+        ctx.reporter.warn(f"the data files of {name} were deleted, and no other node has its keys: they are gone")
+    for name in damaged:
+        ctx.reporter.warn(f"{name} is filled from another node: its own data files are damaged, and are kept")
+    await give_empty_files(ctx, damaged)
+    # What is left of deleted files may keep a server from starting, too.
+    unreadable = await start_readable(ctx, lost, start)
+    if unreadable:
+        await give_empty_files(ctx, unreadable)
+        await start(list(unreadable))
+
+
+def _last_copy_damaged(record: Record, name: str, logs: Mapping[str, str]) -> NodeFailed:
+    hint = f"give up the keys: `valkey-bootstrap remove-node {name} --lose-data --fewer-replicas -c {record.name}`"
+    repair = file_repair_command(record, name, logs[name])
+    if repair:
+        hint = f"repair them: {repair}; or {hint}"
+    message = f"the data files of {name} are damaged, and no other node has its keys"
+    return NodeFailed(message, code="server-append-only", nodes=logs, hint=hint)
+
+
+async def _keep_last_copies(ctx: ManagedContext, names: Sequence[str], others: Collection[str]) -> Views:
+    """Let replicas take over from nodes that lost data, before these nodes start again. Return the last views.
+
+    Raises `Conflict` if a node among the `others` does not answer, and may have the last copy of these nodes' keys.
+    """
+    plan = ctx.plan
+    lost = [node for node in plan.nodes if node.name in names]
+    views = await promote_last_copies(ctx.clients.only(others), lost, ctx.reporter)
+    silent = silent_copies(lost, [node for node in plan.nodes if node.name in others], views)
+    if silent:
+        hint = f"start all servers together: `valkey-bootstrap start {plan.name}`"
+        if ctx.cluster.record.running.issuperset(silent):
+            hint = f"see why: `valkey-bootstrap doctor {plan.name}`"
+        owners = listing(names, 3)
+        verb = "does" if len(silent) == 1 else "do"
+        raise Conflict(
+            f"{listing(silent, 3)} may have the last copy of the keys of {owners}, but {verb} not answer",
+            code="data-loss",
+            hint=hint,
+        )
+    return views
+
+
+async def promote_last_copies(clients: Clients, lost: Sequence[PlannedNode], reporter: Reporter) -> Views:
+    """Let replicas take over from stopped primaries whose data is lost or given up. Return the last views."""
+    while True:
+        views = await clients.poll_patiently()
+        steps = successors(lost, views)
+        if not steps:
+            return views
+        for name, step in steps.items():
+            reporter.warn(f"{step.node} took over from {name}, with the last copy of the keys")
+        await run_steps(clients, reporter, tuple(steps.values()))
+        await anyio.sleep(poll_seconds(len(clients.names)))
+
+
+async def _launch(ctx: ManagedContext, phase: PhaseReporter, names: Sequence[str], *, disposable: bool) -> None:
+    """Start servers in this order. If their data is `disposable`, primaries start as new ones do."""
+
+    async def spawn(node: PlannedNode) -> None:
+        files = dict(server_files(node, ctx.plan.spec.user, await ctx.load_secrets()))
+        if disposable:
+            files |= first_files(node)
+        first = first_files(node) if ctx.fresh else {}
+        await ctx.cluster.runtime.start(ctx.plan.name, node, files, first=first)
+
+    by_name = {node.name: node for node in ctx.plan.nodes}
+    nodes = [by_name[name] for name in names]
+    greet = partial(_take_first_steps, ctx) if ctx.fresh else None
+    await launch(ctx, nodes, spawn=spawn, greet=greet, progress=phase.progress)
+
+
+async def _take_first_steps(ctx: ManagedContext, node: PlannedNode) -> None:
+    """Give a server of a new cluster its config epoch and slots at once, before the other servers answer.
+
+    This must not wait: after its node timeout, a new primary notices that the placeholder does not answer, and does not
+    report `cluster_state:ok`. Errors are ignored here, because the loop that follows meets them again and reports
+    them.
+    """
+    clients = ctx.clients
+    with suppress(NodeFailed):
+        # Another server may have taken the port first. The planned one is recognised by its working folder.
+        [answer] = await clients.run(node.name, ("CONFIG", "GET", "dir"))
+        if answer == ["dir", node.setting("dir")]:
+            await hide(ctx, node.name)
+            views = await clients.only({node.name}).poll()
+            await run_steps(clients, ctx.reporter, next_steps(Goal((node,)), views).steps)

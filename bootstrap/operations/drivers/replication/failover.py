@@ -1,0 +1,143 @@
+"""Lets a replica take over: from a primary that works, without a loss of writes, and from one that is lost.
+
+`SENTINEL FAILOVER` is not used. It lets the old primary take writes for seconds, which are lost, and it cannot choose
+the successor.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Collection
+from contextlib import asynccontextmanager, suppress
+from functools import partial
+
+import anyio
+
+from valkey_bootstrap.errors import NotConverged, UsageError
+from valkey_bootstrap.operations.context import ManagedContext
+from valkey_bootstrap.operations.drivers.replication.launch import existing_servers
+from valkey_bootstrap.operations.drivers.replication.primary_file import recall, remember
+from valkey_bootstrap.operations.drivers.replication.readiness import await_links, await_offset, await_ready
+from valkey_bootstrap.operations.drivers.replication.roles import FOLLOW_NO_SERVER, demote, give_roles
+from valkey_bootstrap.operations.drivers.replication.sentinels import kill_sentinels, start_sentinels
+from valkey_bootstrap.operations.nodes.long_waits import finish_anyway
+from valkey_bootstrap.operations.observe.polling import Tell
+from valkey_bootstrap.operations.observe.status import not_healthy
+from valkey_bootstrap.planning.plan import Node
+from valkey_bootstrap.planning.text import listing
+from valkey_bootstrap.reconcile.nodes import Unreachable
+from valkey_bootstrap.reconcile.rules.replicated_agreement import present_primary
+from valkey_bootstrap.reconcile.rules.replicated_views import sentinels_of, servers_of
+from valkey_bootstrap.reconcile.rules.topology import best_copy
+from valkey_bootstrap.reconcile.rules.views import STOPPED, Silent, Views, answering_members
+
+PAUSE_SECONDS = 10.0
+"""How long a primary pauses writes at most during a hand-over, also if this process is killed."""
+
+
+async def fail_over(ctx: ManagedContext, node: Node, lost: Collection[str]) -> Views:
+    """Promote a replica, or the best replica of a primary. `lost` are the nodes that faults have silenced."""
+    asked = ctx.running.difference(lost)
+    views = await ctx.all_clients.only(asked).poll_patiently()
+    primary = present_primary(views)
+    successor = _choose_successor(ctx, node, views, primary)
+    working = answering_members(views)
+    with ctx.reporter.phase("failover", f"Promoting {successor}", f"Promoted {successor}") as phase:
+        tell = partial(phase.progress, 0)
+        if primary is None:
+            loss = "writes that it had not received are lost"
+            bring_back = f"to bring the other servers back, run {ctx.cluster.command('start')}"
+            ctx.reporter.warn(f"no primary answers: {successor} takes over, and {loss}; {bring_back}")
+            await take_over(ctx, successor, working, tell)
+        else:
+            await hand_over(ctx, successor, await await_ready(ctx, working, tell), tell)
+        views = await await_ready(ctx, working, tell)
+    return {name: views.get(name, Silent("does not answer", "no-answer")) for name in ctx.cluster.names}
+
+
+def _choose_successor(ctx: ManagedContext, node: Node, views: Views, primary: str | None) -> str:
+    cluster = ctx.cluster
+    servers = servers_of(views)
+    if node.sentinel:
+        hint = f"name a server: {listing(list(cluster.addresses))}"
+        raise UsageError(f"{node.name} is a Sentinel, which cannot become the primary", code="no-replica", hint=hint)
+    if len(cluster.addresses) == 1:
+        message = f"{node.name} is a primary without a replica, so no node can take over"
+        raise UsageError(message, code="no-replica", hint="create it with --replicas 1")
+    replicas = [name for name, view in servers.items() if view.follows is not None]
+    agreement = cluster.topology.agree(views)
+    # Without a primary, a replica that was never in sync may still be the last one with keys.
+    is_primary = node.name == primary or (primary is None and node.name not in servers)
+    is_disputed = primary is not None and bool(agreement.of("belief"))
+    if is_disputed or not replicas or not (is_primary or node.name in replicas):
+        stopped = {name: STOPPED for name in cluster.names if name not in views}
+        raise not_healthy(cluster, cluster.topology.agree({**stopped, **views}), len(cluster.names))
+    return best_copy(replicas, servers) if is_primary else node.name
+
+
+async def hand_over(ctx: ManagedContext, successor: str, views: Views, tell: Tell) -> None:
+    """Let a replica and the primary change roles. The `views` are those of nodes that are ready."""
+    primary = present_primary(views)
+    assert primary is not None, "the nodes are ready"
+    await ctx.load_secrets()
+    servers = list(servers_of(views))
+    sentinels = list(sentinels_of(views))
+
+    async def change_roles() -> None:
+        # The Sentinels would take the pause for a failure.
+        await kill_sentinels(ctx, sentinels)
+        memory = await recall(ctx.cluster)
+        lead = memory.next_lead(primary)
+        try:
+            async with _paused(ctx, primary):
+                await _await_last_write(ctx, primary, servers, tell)
+                lead = memory.next_lead(successor)
+                await remember(lead, ctx.cluster, existing_servers(ctx))
+                # It steps down first. If this command is killed, there is no primary rather than two.
+                await demote(ctx, primary, FOLLOW_NO_SERVER)
+                await give_roles(ctx, lead, await ctx.all_clients.only(servers).poll_patiently())
+            await await_links(ctx, successor, servers, tell)
+        finally:
+            ctx.deadline.begin_again()
+            await start_sentinels(ctx, sentinels, lead, tell)
+
+    await finish_anyway(change_roles, ctx.reporter, until=f"{successor} has taken over")
+
+
+@asynccontextmanager
+async def _paused(ctx: ManagedContext, primary: str) -> AsyncIterator[None]:
+    await ctx.all_clients.run_checked({primary: [("CLIENT", "PAUSE", f"{PAUSE_SECONDS * 1000:.0f}", "WRITE")]})
+    try:
+        yield
+    finally:
+        # If that fails, the pause ends by itself.
+        with suppress(Unreachable):
+            await ctx.all_clients.run(primary, ("CLIENT", "UNPAUSE"))
+
+
+async def _await_last_write(ctx: ManagedContext, primary: str, servers: Collection[str], tell: Tell) -> None:
+    """Wait until the replicas have every write of the paused primary. That must be well before the pause ends."""
+    seconds = PAUSE_SECONDS / 2
+    with anyio.move_on_after(seconds):
+        await await_offset(ctx, primary, set(servers) - {primary}, tell)
+        return
+    raise NotConverged(
+        f"the replicas did not get the last writes of {primary} within {seconds:g} s, so it stays the primary",
+        hint="run the same command again",
+    )
+
+
+async def take_over(ctx: ManagedContext, successor: str, working: Collection[str], tell: Tell) -> None:
+    """Promote a replica whose primary is lost. `working` are the nodes that answer."""
+    await ctx.load_secrets()
+    servers = [name for name in ctx.cluster.addresses if name in working]
+    sentinels = [name for name in ctx.cluster.sentinels if name in working]
+
+    async def change_roles() -> None:
+        await kill_sentinels(ctx, sentinels)
+        lead = (await recall(ctx.cluster)).next_lead(successor)
+        await remember(lead, ctx.cluster, servers)
+        await give_roles(ctx, lead, await ctx.all_clients.only(servers).poll_patiently())
+        await await_links(ctx, successor, servers, tell)
+        await start_sentinels(ctx, sentinels, lead, tell)
+
+    await finish_anyway(change_roles, ctx.reporter, until=f"{successor} has taken over")

@@ -1,0 +1,122 @@
+"""Starts, kills and restarts Sentinels, and checks that they can work with the servers."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from functools import partial
+
+from valkey_bootstrap.concurrency import run_per_node, to_the_end, together
+from valkey_bootstrap.errors import UsageError
+from valkey_bootstrap.operations.context import ManagedContext
+from valkey_bootstrap.operations.drivers.replication.freezes import frozen_nodes
+from valkey_bootstrap.operations.drivers.replication.launch import launch_nodes, refuse_foreign_targets
+from valkey_bootstrap.operations.drivers.replication.primary_file import recall
+from valkey_bootstrap.operations.nodes.long_waits import finish_anyway
+from valkey_bootstrap.operations.observe.polling import Tell
+from valkey_bootstrap.planning.addressing import LOOPBACK
+from valkey_bootstrap.planning.sentinel_file import Lead
+from valkey_bootstrap.planning.spec import DEFAULT_USER
+from valkey_bootstrap.planning.text import listing
+from valkey_bootstrap.reconcile.rules.commands import Command
+from valkey_bootstrap.reconcile.rules.replicated_views import sentinels_of
+from valkey_bootstrap.reconcile.rules.users import ALL_PERMISSIONS
+from valkey_bootstrap.reconcile.rules.views import Views
+from valkey_bootstrap.reconcile.sentinel_commands import MANAGED_SENTINEL_COMMANDS, forbidden_commands
+from valkey_bootstrap.runtimes.dialling import LocalVantage
+from valkey_bootstrap.runtimes.servers import OUTCOME_WORDS
+
+_DIAL_SECONDS = 10.0
+"""How long an announced host may take to resolve and to accept a connection."""
+
+STEADY: Command = (
+    "SENTINEL", "DEBUG",
+    # With the default of 1000, a Sentinel connects so late to a new primary that a short `down-after-milliseconds`
+    # deposes it. Shorter periods than these two make the reports of replicas count as stale, and abort failovers.
+    "ping-period", "300",
+    "info-period", "1000",
+    # By default, a Sentinel that was stalled for 2 s, as in a sleeping laptop, does nothing for 30 s.
+    "tilt-period", "1000",
+    # By default, it waits 15 s for a connection to a container that was stopped when it dialled.
+    "min-link-reconnect-period", "1000",
+)  # fmt: skip
+"""The periods of a Sentinel at work, in milliseconds. A restart forgets them."""
+
+EAGER: Command = ("SENTINEL", "DEBUG", "ping-period", "20", "min-link-reconnect-period", "1000")
+"""The periods of a Sentinel that has just started. That of pings is also the pause between two attempts to connect."""
+
+
+async def start_sentinels(ctx: ManagedContext, names: Collection[str], lead: Lead, tell: Tell) -> None:
+    """Start Sentinels, and wait until they have heard from their peers and from the servers.
+
+    The replicas should be in sync by then: a Sentinel asks a server again only after a second.
+    """
+    if not names:
+        return
+    await launch_nodes(ctx, names, lead)
+    await ctx.all_clients.run_checked({name: [EAGER] for name in names})
+    try:
+        await ctx.wait_until(names, partial(_unconnected, names), tell)
+    finally:
+        # Errors do not count here: the caller's next poll shows a Sentinel that does not answer.
+        await to_the_end(partial(run_per_node, names, lambda name: ctx.all_clients.run(name, STEADY)))
+
+
+def _unconnected(names: Collection[str], views: Views) -> str:
+    sentinels = sentinels_of(views)
+    for name in names:
+        if name not in sentinels:
+            return f"{name} does not answer"
+        for peer in sentinels[name].others.values():
+            if peer.name in names and (peer.faults or peer.pinged):
+                return f"{name} does not reach {peer.name} at {peer.address}"
+    return ""
+
+
+async def kill_sentinels(ctx: ManagedContext, names: Collection[str]) -> None:
+    """Kill Sentinels that will be started again. Raises `PortTaken` first if they could not."""
+    if names:
+        await refuse_foreign_targets(ctx, ctx.cluster.names, "the Sentinels")
+    await together(partial(ctx.cluster.runtime.control, ctx.plan.name, name, "kill") for name in names)
+    ctx.running.difference_update(names)
+
+
+async def renew_sentinels(ctx: ManagedContext, tell: Tell) -> None:
+    """Restart the Sentinels that work, with files that are written anew."""
+    names = ctx.running.intersection(ctx.cluster.sentinels) - await frozen_nodes(ctx.cluster)
+    await ctx.load_secrets()
+
+    async def restart() -> None:
+        await kill_sentinels(ctx, names)
+        memory = await recall(ctx.cluster)
+        await start_sentinels(ctx, names, memory.next_lead(memory.lead.primary), tell)
+
+    await finish_anyway(restart, ctx.reporter, until="the Sentinels run again")
+
+
+async def refuse_unreachable_host(ctx: ManagedContext, primary: str) -> None:
+    """Raise `UsageError` if local processes announce a host for other machines that does not work on this one."""
+    address = next(node.addresses.outward for node in ctx.plan.servers if node.name == primary)
+    if address is None:
+        return
+    contact = await LocalVantage().dial(address.host, address.port, timeout=_DIAL_SECONDS)
+    if contact.outcome == "open":
+        return
+    hint = "give --announce-host a name or an address that also leads from here to these servers"
+    if contact.outcome == "unresolvable":
+        hint = f"add the name to /etc/hosts; for a container, use `--add-host {address.host}:{LOOPBACK}`"
+    fault = f"{address} {OUTCOME_WORDS[contact.outcome]}"
+    message = f"Sentinels connect to the addresses that they hand out, but here {fault}"
+    raise UsageError(message, code="announce-impossible", hint=hint)
+
+
+async def refuse_missing_permissions(ctx: ManagedContext, server: str) -> None:
+    """Raise `UsageError` if a server would refuse commands of the Sentinels. They would only report a lost link."""
+    user = ctx.plan.spec.user or DEFAULT_USER
+    refused = await forbidden_commands(ctx.all_clients, server, user, MANAGED_SENTINEL_COMMANDS)
+    if refused:
+        commands = listing(list(dict.fromkeys(command[0] for command in refused)))
+        raise UsageError(
+            f"the Sentinels could not work: on {server}, their user {user} may not run {commands}",
+            code="locks-out",
+            hint=f"give it `{' '.join(ALL_PERMISSIONS)}` in the file of --acl-file",
+        )

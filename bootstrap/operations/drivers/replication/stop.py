@@ -1,0 +1,34 @@
+"""Stops Sentinels, the primary and its replicas, in that order, so that no failover begins and no write is lost."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+
+from valkey_bootstrap.concurrency import together
+from valkey_bootstrap.events import Reporter
+from valkey_bootstrap.operations.drivers.replication.freezes import end_freezes, frozen_nodes
+from valkey_bootstrap.operations.drivers.replication.primary_file import note_primary
+from valkey_bootstrap.operations.nodes.stopping import stop_servers
+from valkey_bootstrap.reconcile.deployment import Managed
+
+
+async def stop_group(cluster: Managed, running: Sequence[str], reporter: Reporter) -> tuple[str, ...]:
+    """Stop running nodes of a deployment whose record was just read, and return their names."""
+    frozen = await frozen_nodes(cluster)
+    # A Sentinel has nothing to save, and a frozen one must not act on what it knew before.
+    sentinels = [name for name in running if name in cluster.sentinels]
+    await together(partial(cluster.runtime.control, cluster.name, name, "kill") for name in sentinels)
+
+    servers = [name for name in running if name in cluster.addresses]
+    if servers:
+        primary = await note_primary(cluster, frozen, watched=not set(sentinels) >= _running_sentinels(cluster))
+        # A primary waits until its replicas have all writes, and for ten seconds if one of them is frozen.
+        killed = await end_freezes(cluster, frozen.intersection(servers), primary)
+        await stop_servers(cluster, [name for name in servers if name == primary], reporter)
+        await stop_servers(cluster, [name for name in servers if name != primary and name not in killed], reporter)
+    return tuple(running)
+
+
+def _running_sentinels(cluster: Managed) -> frozenset[str]:
+    return cluster.record.running.intersection(cluster.sentinels)

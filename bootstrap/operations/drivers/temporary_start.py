@@ -1,0 +1,67 @@
+"""Starts stopped servers for a check that only a server can do, and stops them again."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from functools import partial
+
+from valkey_bootstrap.errors import Conflict
+from valkey_bootstrap.operations.context import ManagedContext
+from valkey_bootstrap.operations.drivers.dispatch import driver_for, start_if_stopped, stop_if_running
+from valkey_bootstrap.operations.nodes.long_waits import finish_anyway
+from valkey_bootstrap.operations.observe.polling import poll_until
+from valkey_bootstrap.planning.configuration import relies_on_snapshots
+from valkey_bootstrap.planning.text import listing
+from valkey_bootstrap.reconcile.rules.views import Views, answering_nodes
+
+_SYNC_SECONDS = 4.0
+
+
+async def trial_server(ctx: ManagedContext) -> str:
+    """Return the server to start if any one is enough: a replica, if there is one."""
+    plan = await ctx.load_plan()
+    names = [node.name for node in (*plan.replicas, *plan.primaries)]
+    if not (plan.replicas and relies_on_snapshots(plan.spec.settings)):
+        return names[0]
+    # A planned replica may be a primary by now. It would save its snapshot with a new replication id.
+    primaries = await driver_for(ctx.cluster).stored_primaries(ctx.cluster)
+    return min(names, key=lambda name: name in primaries)
+
+
+@asynccontextmanager
+async def temporarily_started(
+    ctx: ManagedContext, names: Sequence[str], *, in_sync: bool = False
+) -> AsyncIterator[None]:
+    """Let stopped servers run during the block, as the plan of the context says. `names` may be empty.
+
+    With `in_sync`, replicas get a moment to catch up, so that they report no keys that were deleted since. Servers that
+    rely on RDB snapshots always get it: their snapshots can only be compared if they share a replication id.
+    """
+    if not names:
+        yield
+        return
+    try:
+        try:
+            await start_if_stopped(ctx.for_step(quiet=True), names)
+        except Conflict as error:
+            stopped = [name for name in ctx.cluster.addresses if name not in ctx.running]
+            if error.code != "data-loss" or len(stopped) == len(names):
+                raise
+            # Another server has newer data, and has to start first.
+            names = stopped
+            await start_if_stopped(ctx.for_step(quiet=True), names)
+        running = ctx.clients.only({*names, *ctx.running})
+        if len(running.names) > 1 and (in_sync or relies_on_snapshots(ctx.plan.spec.settings)):
+            async with driver_for(ctx.cluster).hurried(ctx.plan, running, ctx.reporter):
+                await poll_until(running, _unlinked_replicas, _SYNC_SECONDS)
+        yield
+    finally:
+        verb = "has" if len(names) == 1 else "have"
+        until = f"{listing(names, 3)} {verb} stopped again"
+        await finish_anyway(partial(stop_if_running, ctx, names), ctx.reporter, until=until)
+
+
+def _unlinked_replicas(views: Views) -> str:
+    unlinked = [name for name, view in answering_nodes(views).items() if view.link == "down"]
+    return f"{listing(unlinked, 3)} not in sync" if unlinked else ""

@@ -1,1 +1,0 @@
-"""Plans a cluster, and forms it on servers that run."""
