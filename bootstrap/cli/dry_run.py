@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import replace
 from typing import NamedTuple
 
 from valkey_bootstrap.cli import render, style
@@ -13,12 +12,9 @@ from valkey_bootstrap.cli.verb import print_json, print_lines
 from valkey_bootstrap.planning.configuration import program_arguments
 from valkey_bootstrap.planning.plan import Plan, PlannedNode
 from valkey_bootstrap.planning.sentinel_file import primary_address
-from valkey_bootstrap.planning.slots import SlotRange, covering_key
+from valkey_bootstrap.planning.slots import covering_key
 from valkey_bootstrap.reconcile.nodes import Credentials
-from valkey_bootstrap.reconcile.rules.commands import Meet, Replicate, Step
-from valkey_bootstrap.reconcile.rules.next_steps import Goal, next_steps, soon
-from valkey_bootstrap.reconcile.rules.placeholder import PLACEHOLDER
-from valkey_bootstrap.reconcile.rules.views import NodeView, Peer
+from valkey_bootstrap.reconcile.rules.commands import Step
 
 
 class _NodeCommand(NamedTuple):
@@ -52,26 +48,36 @@ def show_plan(plan: Plan, output: OutputOptions) -> None:
 def all_commands(plan: Plan) -> list[dict[str, str]]:
     """Return every command that would create the cluster, in order, each as ``{node, command}``.
 
-    They start the servers, change settings so that the cluster forms faster, form it, prove that it works, and restore
-    the settings.
+    They start the servers, change settings so that the cluster forms faster, form it, restore the settings, and verify
+    that it works.
     """
+    from valkey_bootstrap.operations.drivers.cluster.bootstrap import (
+        epoch_and_slot_commands,
+        meet_commands,
+        replicate_commands,
+    )
     from valkey_bootstrap.reconcile.tuning import own_window
 
     ours = bool(plan.creations)
     temporary = {key: value for key, value in own_window(plan).temporary.items() if plan.server.has(key)}
-    steps = planned_steps(plan)
+    speed_up = [
+        _NodeCommand(node.name, f"CONFIG SET {key} {value}") for node in plan.nodes for key, value in temporary.items()
+    ]
     commands: list[_NodeCommand] = []
-    early = 0
     if ours:
         commands += [_start_command(plan, node) for node in plan.nodes]
         # Servers that this tool starts get epoch and slots as soon as they answer, before the settings are changed.
-        early = next((index for index, step in enumerate(steps) if isinstance(step, Meet)), len(steps))
-    commands += map(_step_command, steps[:early])
-    for node in plan.nodes:
-        commands += [_NodeCommand(node.name, f"CONFIG SET {key} {value}") for key, value in temporary.items()]
-    commands += map(_step_command, steps[early:])
-    commands += _proof_commands(plan)
+        primaries = [node.name for node in plan.primaries]
+        commands += map(_step_command, epoch_and_slot_commands(plan.nodes, reset=primaries))
+        commands += speed_up
+    else:
+        commands += speed_up
+        commands += map(_step_command, epoch_and_slot_commands(plan.nodes))
+    commands += map(_step_command, meet_commands(plan.nodes))
+    node_ids = {node.name: f"<id of {node.name}>" for node in plan.primaries}
+    commands += map(_step_command, replicate_commands(plan.nodes, node_ids))
     commands += _restore_commands(plan, list(temporary), ours=ours)
+    commands += _proof_commands(plan)
     return [command._asdict() for command in commands]
 
 
@@ -97,9 +103,6 @@ def _start_command(plan: Plan, node: PlannedNode) -> _NodeCommand:
 
 
 def _step_command(step: Step) -> _NodeCommand:
-    if isinstance(step, Replicate):
-        # Servers choose their node ids when they start, so a plan can only name the primary.
-        return _NodeCommand(step.node, f"CLUSTER REPLICATE <id of {step.primary}>")
     return _NodeCommand(step.node, " ".join(step.command))
 
 
@@ -126,34 +129,3 @@ def _restore_commands(plan: Plan, keys: Sequence[str], *, ours: bool) -> Iterato
         for key in keys:
             original = node.setting(key, DEFAULTS[key]) if ours else "<its value before>"
             yield _NodeCommand(node.name, f"CONFIG SET {key} {original}")
-
-
-def planned_steps(plan: Plan) -> tuple[Step, ...]:
-    """Return the commands that form the cluster on servers that have just started, in order.
-
-    `next_steps` decides them, as in a real run, from the views that these servers would report.
-    """
-    goal = Goal(plan.nodes)
-    ours = bool(plan.creations)
-    started = {node.name: _first_view(node, ours=ours) for node in plan.nodes}
-    alone = {node.name: _lone_view(node, "master", epoch=node.epoch, slots=node.slots) for node in plan.nodes}
-    return (*next_steps(goal, started).steps, *next_steps(goal, alone).steps, *soon(goal, alone))
-
-
-def _first_view(node: PlannedNode, *, ours: bool) -> NodeView:
-    """Return the view that a server reports after its start. Primaries that this tool starts follow the placeholder."""
-    if not ours or node.primary is not None:
-        return _lone_view(node, "master")
-    view = _lone_view(node, "slave", primary=PLACEHOLDER)
-    placeholder = replace(view.myself, id=PLACEHOLDER, flags=frozenset({"master"}), primary=None)
-    return replace(view, peers={**view.peers, PLACEHOLDER: placeholder})
-
-
-def _lone_view(
-    node: PlannedNode, role: str, *, primary: str | None = None, epoch: int = 0, slots: tuple[SlotRange, ...] = ()
-) -> NodeView:
-    """Return the view that a server reports when it knows no other node. Its name stands for its node id."""
-    where = node.addresses
-    flags = frozenset({"myself", role})
-    line = Peer(node.name, where.meet, where.bus_port, flags, primary, connected=True, epoch=epoch, slots=slots)
-    return NodeView(node.name, "valkey", (0, 0, 0), state="ok", epoch=epoch, peers={node.name: line})

@@ -12,8 +12,14 @@ import anyio
 from valkey_bootstrap.concurrency import to_the_end
 from valkey_bootstrap.errors import Conflict, NodeFailed, NotConverged
 from valkey_bootstrap.events import Observer, Reporter
-from valkey_bootstrap.operations.context import Deadline, ManagedContext, OperationContext, begin_operation
-from valkey_bootstrap.operations.drivers.dispatch import driver_for, start_if_stopped
+from valkey_bootstrap.operations.context import (
+    DEFAULT_TIMEOUT,
+    Deadline,
+    ManagedContext,
+    OperationContext,
+    begin_operation,
+)
+from valkey_bootstrap.operations.drivers.dispatch import start_if_stopped, stop_nodes
 from valkey_bootstrap.operations.lifecycle.create import CreateOptions, create
 from valkey_bootstrap.operations.lifecycle.created import Created
 from valkey_bootstrap.operations.lifecycle.start import start
@@ -128,11 +134,12 @@ async def _stop_others(spared: frozenset[str], runtime: Runtime, access: Access,
     if record:
         running = [node.name for node in record.nodes if node.name in record.running - spared]
         cluster = await open_deployment(record, runtime, access)
-        try:
-            async with cluster.clients() as clients:
-                await warn_of_lost_users(cluster, clients.only(running), reporter)
-        finally:
-            await driver_for(cluster).stop(cluster, running, reporter)
+        ctx = OperationContext(cluster, reporter, Deadline.after(DEFAULT_TIMEOUT))
+        async with ctx.connected():
+            try:
+                await warn_of_lost_users(cluster, ctx.clients.only(running), reporter)
+            finally:
+                await stop_nodes(ctx, running)
 
 
 def _keep_shape(spec: ClusterSpec, record: Record, reporter: Reporter, options: CreateOptions) -> CreateOptions:

@@ -83,9 +83,7 @@ class Loop:
         doubtful: frozenset[Step] = frozenset()
         parted = not goal.leaving
         while True:
-            views = await self.clients.poll()
-            self.last = views
-            self.stalls.observe(views)
+            views = await self.poll()
             agreement = self.agreement(goal)
             todo = next_steps(goal, views)
             if todo.done and agreement.only(*self.may_remain):
@@ -100,7 +98,7 @@ class Loop:
                 # All members forget the nodes at the same time. They refuse to learn the ids again for a minute. After
                 # that, a member that still knew an id would spread it again.
                 steps = todo.forgets
-            await self._run(steps)
+            await self.send(steps)
             if todo.forgets and steps and self.remove_servers is not None:
                 await self.remove_servers([node.name for node in goal.leaving])
                 parted = True
@@ -110,7 +108,7 @@ class Loop:
             met = any(isinstance(step, Meet) for step in steps)
             if met:
                 await self._attach_replicas_early(goal, views, agreement, todo)
-            await self._pause(goal, views, agreement, met=met)
+            await self.pause(goal, agreement, met=met)
         self.stalls.finish()
         if not parted and self.remove_servers is not None:
             # The leaving nodes had never joined, so no member had to forget them.
@@ -118,6 +116,17 @@ class Loop:
         # Without this, the first writes might reach the replicas a second later.
         await self.clients.acknowledge(views)
         return views
+
+    async def poll(self) -> Views:
+        self.last = await self.clients.poll()
+        self.stalls.observe(self.last)
+        return self.last
+
+    def report(self, views: Views) -> Agreement:
+        """Report the progress that these views show, for a caller that sends steps itself."""
+        agreement = agree(views, self.announced)
+        self.tell(agreement, Next(), ())
+        return agreement
 
     def agreement(self, goal: Goal) -> Agreement:
         """Return what the nodes agreed on at the last poll. `members_of` says which leaving and absent nodes count."""
@@ -128,12 +137,12 @@ class Loop:
         following = soon(goal, views)
         if following:
             self.tell(agreement, todo, following)
-            await self._follow(following)
+            await self.send_when_known(following)
 
-    async def _pause(self, goal: Goal, views: Views, agreement: Agreement, *, met: bool) -> None:
+    async def pause(self, goal: Goal, agreement: Agreement, *, met: bool) -> None:
         """Adjust the tempo, and wait until the next poll is due."""
         if self.tempo is not None:
-            pinged = await self.tempo.keep(views, agreement, met=met, round_trip=self.clients.round_trip)
+            pinged = await self.tempo.keep(self.last, agreement, met=met, round_trip=self.clients.round_trip)
             if pinged:
                 return
         await anyio.sleep(poll_seconds(len(goal.members)))
@@ -157,7 +166,8 @@ class Loop:
         now = anyio.current_time()
         self._meetings |= {(step.node, step.peer): now for step in steps if isinstance(step, Meet) and step.again}
 
-    async def _run(self, steps: Sequence[Step]) -> None:
+    async def send(self, steps: Sequence[Step]) -> None:
+        """Run steps, and count new ones as progress."""
         if steps:
             await run_steps(self.clients, self.reporter, steps)
         if not self._done.issuperset(steps):
@@ -165,8 +175,10 @@ class Loop:
             self.stalls.note_progress()
             self.progressed()
 
-    async def _follow(self, steps: Sequence[Replicate]) -> None:
+    async def send_when_known(self, steps: Sequence[Replicate]) -> None:
         """Repeat the steps for some time, until each replica knows its primary. The next poll shows which ones do."""
+        if not steps:
+            return
         _report_steps(self.reporter, steps)
         commands = {step.node: step.command for step in steps}
         total = len(self.clients.names)

@@ -24,6 +24,9 @@ class Phase(NamedTuple):
     done: str
 
 
+AGREE = Phase("agree", "Waiting for every node to agree", "Every node agrees")
+
+
 class Phases(ExitStack):
     """Reports one phase after the other. A phase is finished by the next one, by `close`, or at the end of the block.
 
@@ -60,7 +63,7 @@ def formation_phases(plan: Plan, reporter: Reporter) -> Iterator[Tell]:
         Phase("meet", f"Connecting {nodes}", f"Connected {nodes}"): ("unknown", "link"),
         Phase("replicas", f"Syncing {replicas}", f"Synced {replicas}"): ("belief", "replication"),
         Phase("agree", "Waiting for every node to say ok", "Every node reports ok"): (
-            ("state", "flag", "stranger", "open", "address")
+            ("state", "flag", "stranger", "open", "address", "hidden")
         ),
     }
     left = [phase for phase in clears if planned or phase.name != "replicas"]
@@ -133,4 +136,4 @@ def _change_phase(name: str, steps: Sequence[Step], goal: Goal) -> Phase:
         case "forget":
             return counted("Removing", "Removed", "node", len(goal.leaving))
         case _:
-            return Phase(name, "Waiting for every node to agree", "Every node agrees")
+            return AGREE._replace(name=name)

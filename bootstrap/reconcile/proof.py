@@ -1,9 +1,8 @@
-"""Proves that a cluster is ready: all nodes agree, and every primary takes a write at the address that it announces."""
+"""Has the readiness checks that need more than a poll: test writes, connections between containers, and modules."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Mapping, Sequence
 
 from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.errors import NodeFailed, see_log
@@ -12,155 +11,19 @@ from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.layout import Layout
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.slots import SlotRange, covering_key
-from valkey_bootstrap.planning.spec import replica_counts
 from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.clients import TRIES, Clients
-from valkey_bootstrap.reconcile.loop import Loop, run_steps
 from valkey_bootstrap.reconcile.nodes import Connect, Reply, ServerError, Unreachable
-from valkey_bootstrap.reconcile.progress import formation_phases
 from valkey_bootstrap.reconcile.rules.agreement import (
-    Agreement,
-    DoubtKind,
-    agree,
     announced_address,
-    conforms,
-    rearranged,
-    same_numbers,
-    summarize,
-    taken_over,
 )
-from valkey_bootstrap.reconcile.rules.commands import Command, Step
-from valkey_bootstrap.reconcile.rules.next_steps import Goal, Next
-from valkey_bootstrap.reconcile.rules.placeholder import show_state
-from valkey_bootstrap.reconcile.rules.views import HIDDEN, LATE, NodeView, Views, answering_nodes
-from valkey_bootstrap.reconcile.stalls import StallDetector
-from valkey_bootstrap.reconcile.tuning import Tempo
+from valkey_bootstrap.reconcile.rules.commands import Command
+from valkey_bootstrap.reconcile.rules.views import LATE, NodeView
 
 PROOF_KEY = "valkey-bootstrap:proof"
 
 DIAL_MILLISECONDS = 1000
 """Milliseconds that a node may take to connect to another node."""
-
-
-@dataclass(frozen=True, slots=True)
-class Proof:
-    """Says what a cluster has to prove.
-
-    Args:
-        exact: every shard must consist of its planned nodes with its planned slots, as it does right after formation.
-            Otherwise a warning says which primaries have lost replicas to others.
-        write: write, read and delete one key on every primary. Only for new clusters, never for one in use.
-        moving: slots may be half moved. The caller finishes these moves afterwards.
-        holders: see `Goal`.
-        stalls: gets the progress of the formation.
-    """
-
-    exact: bool
-    write: bool
-    moving: bool = False
-    holders: Mapping[int, str] = field(default_factory=dict)
-    stalls: StallDetector = field(default_factory=StallDetector)
-
-
-async def prove(
-    plan: Plan, clients: Clients, connect: Connect, reporter: Reporter, proof: Proof, tempo: Tempo | None = None
-) -> Views:
-    """Complete a cluster, prove that it is ready, and return the views of the last poll."""
-    total = len(plan.nodes)
-    goal = Goal(plan.nodes, holders=proof.holders)
-    unfinished: tuple[DoubtKind, ...] = ("open",) if proof.moving else ()
-    with formation_phases(plan, reporter) as tell:
-        # Replicas may be missing in CLUSTER SLOTS ("hidden") at first: they appear there after a first write.
-        loop = Loop(
-            clients, reporter, tell, plan.announced, tempo, ("hidden", "forbidden", *unfinished), stalls=proof.stalls
-        )
-        views = await loop.run(goal)
-        nodes = answering_nodes(views)
-        hidden = [node for node in plan.nodes if nodes[node.name].state == HIDDEN]
-        if hidden:
-            await run_steps(clients, reporter, [step for node in hidden for step in show_state(node, plan.spec.user)])
-            loop.may_remain = ("hidden", *unfinished)
-            views = await loop.run(goal)
-        layout = _agreed(plan, views, exact=proof.exact)
-    with reporter.phase("proof", "Checking every node", "Checked every node", total=total) as phase:
-        if proof.write:
-            await _prove_writes(plan, layout, views, clients, connect, reporter)
-
-        def tell_rest(agreement: Agreement, _todo: Next, _steps: Sequence[Step]) -> None:
-            lacking = len({doubt.node for doubt in agreement.doubts})
-            phase.progress(total - min(lacking, total), summarize(agreement, total))
-
-        loop = Loop(clients, reporter, tell_rest, plan.announced, tempo, unfinished, stalls=proof.stalls)
-        views = await loop.run(goal)
-        layout = _agreed(plan, views, exact=proof.exact)
-        await check_modules(plan, clients)
-    for warning in _layout_warnings(plan, layout, exact=proof.exact):
-        reporter.warn(warning)
-    return views
-
-
-async def _prove_writes(
-    plan: Plan, layout: Layout, views: Views, clients: Clients, connect: Connect, reporter: Reporter
-) -> None:
-    # If the announced addresses are only for clients on other machines, the control addresses are used.
-    unrouted = plan.announcement is not None and not plan.announcement.routed
-    elsewhere = unrouted or any(node.addresses.outward for node in plan.nodes)
-    witnesses = {} if elsewhere else answering_nodes(views)
-    await write_everywhere(layout, witnesses, clients, connect, reporter)
-    if plan.network is not None:
-        await dial_inside(plan, layout, clients)
-
-
-def _layout_warnings(plan: Plan, layout: Layout, *, exact: bool) -> Iterator[str]:
-    if exact:
-        for planned, leader in taken_over(layout, plan.layout).items():
-            yield f"{leader} took over from {planned}, which did not answer while the cluster formed"
-        return
-    warning = _rearranged(plan, layout)
-    if warning:
-        yield warning
-
-
-def _agreed(plan: Plan, views: Views, *, exact: bool) -> Layout:
-    """Return the layout that all nodes agree on. With `exact`, raise `NodeFailed` if it is not the planned one."""
-    layout = agree(views).layout
-    assert layout is not None, "the loop ends when all nodes agree"
-    if not exact:
-        return layout
-    differences = conforms(layout, plan.layout)
-    if differences:
-        if plan.runtime == "none":
-            cluster = "the cluster"
-            hint = f"see `valkey-bootstrap status {plan.nodes[0].addresses.host}`"
-        else:
-            cluster = f'"{plan.name}"'
-            hint = f"give it the planned shape: {_scale_command(plan)}"
-        raise NodeFailed(
-            f"{cluster} has another shape than planned: {'; '.join(differences)}",
-            code="another-cluster",
-            hint=hint,
-        )
-    return layout
-
-
-def _rearranged(plan: Plan, layout: Layout) -> str:
-    """Return a warning if the primaries have other numbers of replicas than planned, otherwise "".
-
-    The warning names the command that restores the plan. There is none for external servers, nor after nodes were added
-    or removed one by one.
-    """
-    if plan.runtime == "none" and not same_numbers(layout, plan.layout):
-        # A damaged cluster was repaired. Its numbers are not planned, but follow from those of the servers.
-        return ""
-    found = rearranged(layout, plan.layout)
-    planned = sorted(len(shard.replicas) for shard in plan.layout.shards if shard.slots)
-    if found and plan.runtime != "none" and planned == sorted(replica_counts(plan.spec)):
-        return f"{found}; to get the planned shape back, run {_scale_command(plan)}"
-    return found
-
-
-def _scale_command(plan: Plan) -> str:
-    return f"`valkey-bootstrap scale {plan.name} --nodes {len(plan.nodes)} --replicas {plan.spec.replicas}`"
 
 
 async def check_modules(plan: Plan, clients: Clients) -> None:

@@ -1,5 +1,7 @@
 """Without append-only files, the latest snapshot of a shard counts at a start, whichever node has it."""
 
+import signal
+
 import pytest
 
 from tests.support.asking import ask
@@ -141,6 +143,26 @@ def test_a_replica_that_ran_alone_does_not_look_newer(processes):
     assert snapshot.stat().st_mtime_ns == saved_at
     rig.ok("start")
     assert ask(primary, "GET", "last") == "write"
+
+
+@pytest.mark.sampled("standalone")
+@every_mode
+def test_the_end_of_serve_keeps_the_snapshot_of_a_replica_that_ran_alone(processes):
+    rig = processes
+    rig.ok(*SHARD)
+    with rig.start("serve") as process:
+        try:
+            assert process.stdout.readline().startswith("NODE")
+            fill_and_stop_the_replica(rig)
+            rig.ok("stop")
+            snapshot = rig.folder / rig.node(1) / "dump.rdb"
+            saved_at = snapshot.stat().st_mtime_ns
+            rig.ok("start", "--node", 1)
+        finally:
+            process.send_signal(signal.SIGTERM)
+            process.communicate(timeout=60)
+    assert process.returncode == 0
+    assert snapshot.stat().st_mtime_ns == saved_at
 
 
 @pytest.mark.sampled("standalone")

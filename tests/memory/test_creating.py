@@ -18,7 +18,7 @@ import pytest
 from tests.support.commands.in_memory import Memory
 from valkey_bootstrap.errors import PortTaken
 from valkey_bootstrap.operations.context import Deadline
-from valkey_bootstrap.operations.drivers.cluster.form import form_and_prove
+from valkey_bootstrap.operations.drivers.cluster.form import form_cluster
 from valkey_bootstrap.planning.plan import Facts, Plan, PlannedNode
 from valkey_bootstrap.planning.ports import ENDED, taken_error
 from valkey_bootstrap.testing import FakeRuntime
@@ -283,9 +283,9 @@ def test_a_creation_that_ran_out_of_time_asks_for_more(command: Memory, monkeypa
 
     async def form_too_late(ctx):
         ctx.deadline = Deadline(at=0, seconds=2)
-        return await form_and_prove(ctx)
+        return await form_cluster(ctx)
 
-    monkeypatch.setattr("valkey_bootstrap.operations.drivers.cluster.driver.form_and_prove", form_too_late)
+    monkeypatch.setattr("valkey_bootstrap.operations.drivers.cluster.driver.form_cluster", form_too_late)
     told = command.fails(6, "--nodes", 6)
     assert "was not ready after 2 s: 0/6 nodes know all 6" in told
     assert "hint: allow more time with --timeout" in told

@@ -31,8 +31,7 @@ def test_the_architecture_names_existing_files() -> None:
     named = re.findall(r"`([\w/]+(?:\.py|/))`", (PROJECT / "docs" / "architecture.md").read_text())
     assert len(named) > 30
     files = [f"{path}{'/' * path.is_dir()}" for top in ("bootstrap", "tests") for path in (PROJECT / top).rglob("*")]
-    # `bootstrap.py` is a file of users.
-    assert [name for name in named if not any(f"/{name}" in file for file in files)] == ["bootstrap.py"]
+    assert [name for name in named if not any(f"/{name}" in file for file in files)] == []
 
 
 def test_the_readme_leads_to_every_page() -> None:

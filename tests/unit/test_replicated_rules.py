@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from valkey_bootstrap import Address, Conflict
-from valkey_bootstrap.operations.drivers.replication.faults import refuse_without_successor
+from valkey_bootstrap.operations.drivers.replication.faults import require_successor
 from valkey_bootstrap.operations.state.fault_kinds import Victims
 from valkey_bootstrap.reconcile.rules.choose_primary import DataFiles, ShardState, choose_primary
 from valkey_bootstrap.reconcile.rules.lead import last_primary, sentinels_are_calm, unproven_replicas
@@ -226,13 +226,13 @@ def test_which_nodes_have_a_gap(views, nodes):
 )
 def test_a_fault_is_refused_if_no_failover_can_follow(victims, change, reason):
     with pytest.raises(Conflict, match=reason):
-        refuse_without_successor(Victims(victims, None, READY | change), planned_sentinels=3)
+        require_successor(Victims(victims, None, READY | change), planned_sentinels=3)
 
 
 def test_a_fault_is_allowed_if_a_failover_can_follow():
-    refuse_without_successor(Victims(["a"], None, READY), planned_sentinels=3)
+    require_successor(Victims(["a"], None, READY), planned_sentinels=3)
     standalone = {"a": primary("a"), "b": replica("b", priority=0)}
-    refuse_without_successor(Victims(["a"], None, standalone), planned_sentinels=0)
+    require_successor(Victims(["a"], None, standalone), planned_sentinels=0)
 
 
 @pytest.mark.parametrize(

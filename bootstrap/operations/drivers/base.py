@@ -1,77 +1,96 @@
-"""Defines `ModeDriver`, the steps of commands that differ between topologies."""
+"""Defines `ModeDriver`, the steps of commands that differ between modes."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
-from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.context import ManagedContext, OperationContext
 from valkey_bootstrap.operations.observe.polling import Tell
 from valkey_bootstrap.operations.observe.status import Status
 from valkey_bootstrap.operations.state.fault_kinds import FaultKind, Victims
 from valkey_bootstrap.planning.layout import Layout
-from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.reconcile.clients import Clients
-from valkey_bootstrap.reconcile.deployment import Deployment, Managed
+from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.rules.agreement import DoubtKind
 from valkey_bootstrap.reconcile.rules.views import Views
 
 
+class FormResult(NamedTuple):
+    """What `ModeDriver.form` found and did."""
+
+    views: Views
+    changed: bool  # the deployment was not complete before
+    new: bool  # no server had a role before, so the shards must be exactly the planned ones
+    allows_test_key: bool  # no client uses it yet, so `verify` may write and delete a key
+
+
 class ModeDriver(Protocol):
-    """The steps of commands that differ between topologies. The caller holds the claim on the deployment's name."""
+    """The steps of commands that differ between modes. A driver has no state, and only delegates to its package."""
 
-    returns_the_lead: bool
-    """Whether a primary leads again after its restart, since clients may know only its address."""
+    fails_back: bool
+    """Whether a primary gets its role back after its restart, since clients may know only its address."""
 
-    async def start(self, ctx: ManagedContext, *, only: Collection[str] | None = None, disposable: bool = False) -> int:
-        """Start the nodes that do not run, wait until they answer, and return their number.
+    # Lifecycle. Commands call `start` and `stop` through `dispatch.py`, which adds the safeguards.
 
-        The record of the context must be up to date; see `start_if_stopped`. Frozen nodes work again, too.
+    async def start(self, ctx: ManagedContext, names: Collection[str], *, disposable: bool) -> int:
+        """Start or resume those of the nodes that do not run, wait until they answer, and return their number.
+
         `disposable` says that the data will be deleted anyway.
         """
 
-    async def prove(self, ctx: ManagedContext) -> tuple[Views, bool]:
-        """Complete a deployment whose nodes run, and prove that it is ready. Return the views, and if it lacked any."""
+    async def form(self, ctx: ManagedContext) -> FormResult:
+        """Make the running nodes work together, and wait until they agree. Earlier failovers are kept."""
+
+    async def verify(self, ctx: ManagedContext, formed: FormResult) -> Views:
+        """Check that a formed deployment is ready for clients, and return the views of the last poll."""
 
     async def join(self, ctx: ManagedContext, names: Collection[str]) -> None:
         """Wait until these started nodes take part again. Other nodes may be stopped, or may not answer."""
 
-    async def stop(self, cluster: Managed, running: Sequence[str], reporter: Reporter) -> tuple[str, ...]:
-        """Stop running nodes, and return their names. Servers save their data first."""
+    async def stop(self, ctx: ManagedContext, names: Sequence[str]) -> None:
+        """Stop these running nodes. Servers save their data first."""
 
-    async def reach(
-        self, ctx: ManagedContext, layout: Layout | None, tell: Tell, may_remain: Collection[DoubtKind] = ()
+    # Roles.
+
+    async def converge(
+        self, ctx: ManagedContext, layout: Layout | None, tell: Tell, may_remain: Collection[DoubtKind]
     ) -> Views:
         """Give the servers the roles of a layout without losing a write, and wait until all nodes agree.
 
         None keeps the present roles. `may_remain` are doubts that need not be waited for.
         """
 
-    def hurried(self, plan: Plan, clients: Clients, reporter: Reporter) -> AbstractAsyncContextManager[object]:
-        """Let servers that are in use notice each other sooner during a block."""
+    async def promote(self, ctx: OperationContext[Deployment], ref: str | int) -> Status:
+        """Promote a replica, or the best replica of a primary, which may be dead."""
 
     async def restore_plan(self, ctx: ManagedContext, views: Views | None) -> Views:
-        """Give running servers their planned roles, at the cost of their keys if that is faster.
+        """Give running servers their planned roles. Their keys are deleted if that is faster.
 
         `views` are from the last poll, None if servers were started since.
         """
 
-    async def pass_on_login(self, ctx: ManagedContext) -> None:
-        """Give the stored login to the nodes that cannot take it while they run."""
-
-    async def fail_over(self, ctx: OperationContext[Deployment], ref: str | int) -> Status:
-        """Promote a replica, or the best replica of a primary, which may be dead."""
-
-    def refuse_without_successor(self, cluster: Managed, victims: Victims) -> None:
-        """Raise `Conflict` unless a replica can take over from each primary among the victims of a fault."""
-
-    async def stored_primaries(self, cluster: Managed) -> Collection[str]:
+    async def stored_primaries(self, ctx: ManagedContext) -> Collection[str]:
         """Return the servers that are primaries according to their files."""
 
-    async def note_roles(self, cluster: Managed) -> None:
-        """Make sure that the present roles outlast a fault, whatever has changed them."""
+    # Settings.
 
-    async def await_loss(self, ctx: ManagedContext, kind: FaultKind, victims: Victims, tell: Tell) -> Mapping[str, str]:
+    def fast_gossip(self, ctx: ManagedContext, clients: Clients) -> AbstractAsyncContextManager[object]:
+        """Let servers that are in use notice each other sooner during a block."""
+
+    async def update_credentials(self, ctx: ManagedContext) -> None:
+        """Pass the stored credentials to the nodes that cannot change them while they run."""
+
+    # Injected faults.
+
+    def require_successor(self, ctx: ManagedContext, victims: Victims) -> None:
+        """Raise `Conflict` unless a replica can take over from each primary among the victims."""
+
+    async def persist_roles(self, ctx: ManagedContext) -> None:
+        """Make sure that the present roles are on disk, whatever has changed them."""
+
+    async def await_failover(
+        self, ctx: ManagedContext, kind: FaultKind, victims: Victims, tell: Tell
+    ) -> Mapping[str, str]:
         """Wait until clients are served without the victims. Return each lost primary -> its successor."""

@@ -1,4 +1,4 @@
-"""Starts and stops the servers of a deployment, and changes their roles, in the way that its topology needs."""
+"""Picks the driver for a mode, and runs the safeguards of all modes before it starts or stops nodes."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Collection, Sequence
 
 from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.drivers.base import ModeDriver
-from valkey_bootstrap.operations.drivers.cluster.driver import ClusterDriver
+from valkey_bootstrap.operations.nodes.safeguards import before_start, before_stop
 from valkey_bootstrap.operations.observe.polling import Tell, tell_nothing
 from valkey_bootstrap.planning.layout import Layout
 from valkey_bootstrap.reconcile.deployment import Deployment
@@ -15,33 +15,47 @@ from valkey_bootstrap.reconcile.rules.views import Views
 
 
 def driver_for(deployment: Deployment) -> ModeDriver:
+    """Return the driver for the deployment's mode. Only that one is imported."""
     if deployment.discovery.has_slots:
+        from valkey_bootstrap.operations.drivers.cluster.driver import ClusterDriver
+
         return ClusterDriver()
     from valkey_bootstrap.operations.drivers.replication.driver import ReplicationDriver
 
     return ReplicationDriver()
 
 
+async def start_nodes(ctx: ManagedContext, names: Collection[str] | None = None, *, disposable: bool = False) -> int:
+    """Do `ModeDriver.start` for these nodes, or for all. The record of the context must be up to date."""
+    assert not ctx.dry_run, "a dry run starts no server"
+    if names is None:
+        names = [node.name for node in ctx.plan.nodes]
+    await before_start(ctx, names, disposable=disposable)
+    return await driver_for(ctx.cluster).start(ctx, names, disposable=disposable)
+
+
 async def start_if_stopped(
     ctx: ManagedContext, names: Collection[str] | None = None, *, disposable: bool = False
 ) -> int:
-    """Start those of these nodes, or of all, that do not run now. See `ModeDriver.start`."""
-    assert not ctx.dry_run, "a dry run starts no server"
-    return await driver_for(ctx.cluster).start(await ctx.refreshed(), only=names, disposable=disposable)
+    """Read the record again, and do `start_nodes`."""
+    return await start_nodes(await ctx.refreshed(), names, disposable=disposable)
+
+
+async def stop_nodes(ctx: ManagedContext, names: Sequence[str]) -> None:
+    """Do `ModeDriver.stop` for those of the nodes that run. The record of the context must be up to date."""
+    running = [name for name in names if name in ctx.running]
+    await before_stop(ctx, running)
+    await ctx.all_clients.only(running).disconnect()
+    await driver_for(ctx.cluster).stop(ctx, running)
 
 
 async def stop_if_running(ctx: ManagedContext, names: Sequence[str]) -> None:
-    """Stop those of these nodes that run now."""
-    from valkey_bootstrap.operations.nodes.stopping import prepare_stop
-
-    present = await ctx.cluster.refreshed()
-    running = [name for name in names if name in present.record.running]
-    await prepare_stop(ctx, running)
-    await driver_for(present).stop(present, running, ctx.reporter)
+    """Read the record again, and do `stop_nodes`."""
+    await stop_nodes(await ctx.refreshed(), names)
 
 
 async def converge(
     ctx: ManagedContext, layout: Layout | None = None, tell: Tell = tell_nothing, may_remain: Collection[DoubtKind] = ()
 ) -> Views:
-    """Do `ModeDriver.reach`, with the whole timeout."""
-    return await driver_for(ctx.cluster).reach(ctx.for_step(), layout, tell, may_remain)
+    """Do `ModeDriver.converge`, with the whole timeout."""
+    return await driver_for(ctx.cluster).converge(ctx.for_step(), layout, tell, may_remain)

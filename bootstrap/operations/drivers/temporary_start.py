@@ -25,7 +25,7 @@ async def trial_server(ctx: ManagedContext) -> str:
     if not (plan.replicas and relies_on_snapshots(plan.spec.settings)):
         return names[0]
     # A planned replica may be a primary by now. It would save its snapshot with a new replication id.
-    primaries = await driver_for(ctx.cluster).stored_primaries(ctx.cluster)
+    primaries = await driver_for(ctx.cluster).stored_primaries(ctx)
     return min(names, key=lambda name: name in primaries)
 
 
@@ -53,7 +53,7 @@ async def temporarily_started(
             await start_if_stopped(ctx.for_step(quiet=True), names)
         running = ctx.clients.only({*names, *ctx.running})
         if len(running.names) > 1 and (in_sync or relies_on_snapshots(ctx.plan.spec.settings)):
-            async with driver_for(ctx.cluster).hurried(ctx.plan, running, ctx.reporter):
+            async with driver_for(ctx.cluster).fast_gossip(ctx, running):
                 await poll_until(running, _unlinked_replicas, _SYNC_SECONDS)
         yield
     finally:

@@ -1,4 +1,7 @@
-"""Creates a cluster and proves that it is ready. An existing cluster is completed, started or verified instead."""
+"""Creates a cluster: plan, start, form, verify, load. `_Creation.run` has these steps.
+
+An existing cluster takes the same steps, and so is started, completed or only verified.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ from valkey_bootstrap.concurrency import to_the_end
 from valkey_bootstrap.errors import Conflict, PortTaken, Taken
 from valkey_bootstrap.events import FLOOR, Observer, Reporter
 from valkey_bootstrap.operations.context import DEFAULT_TIMEOUT, Deadline, ManagedContext, OperationContext
-from valkey_bootstrap.operations.drivers.dispatch import driver_for
+from valkey_bootstrap.operations.drivers.dispatch import driver_for, start_nodes
 from valkey_bootstrap.operations.lifecycle.created import Created, announce_plan
 from valkey_bootstrap.operations.lifecycle.delete import delete_claimed, delete_temporary
 from valkey_bootstrap.operations.lifecycle.rollback import Rollback, rollback
@@ -151,7 +154,7 @@ async def plan_creation(
 
 
 @dataclass(frozen=True, slots=True)
-class _Decided:
+class _Planned:
     """What a creation has decided before it changes anything.
 
     Args:
@@ -189,6 +192,23 @@ class _Creation:
     options: CreateOptions
     deadline: Deadline
 
+    async def run(self, ctx: ManagedContext | None, busy_ports: Mapping[int, str]) -> Created:
+        """Plan, start, form, verify and load. If a step fails, a new cluster is removed again."""
+        planned = await self._plan(ctx, busy_ports)
+        undo = Rollback(made=planned.new, retain=self.options.retain, in_use=self.options.in_use)
+        async with rollback(self.runtime, self.spec.name, self.reporter, undo):
+            ctx = await self._prepare(ctx, planned)
+            driver = driver_for(ctx.cluster)
+            async with ctx.connected():
+                started = await self._start(ctx, planned)
+                async with watching(ctx.plan, self.runtime):
+                    formed = await driver.form(ctx)
+                    views = await driver.verify(ctx, formed)
+            await self._load(ctx, planned)
+            changed = started or formed.changed or planned.data is not None
+            # The observer may raise here, too. Then the rollback removes the cluster.
+            return await self._report(ctx, views, new=planned.new, changed=changed)
+
     async def admit(self, record: Record) -> ManagedContext:
         """Read the state of an existing cluster. Raises `Conflict` if other work has to be finished first."""
         cluster = await open_deployment(record, self.runtime, self.access)
@@ -225,27 +245,7 @@ class _Creation:
         # The error of the last try reaches the user.
         return await self.run(ctx, busy_ports)
 
-    async def run(self, ctx: ManagedContext | None, busy_ports: Mapping[int, str]) -> Created:
-        """Take the steps of a creation. If one fails, a new cluster is removed again."""
-        decided = await self._decide(ctx, busy_ports)
-        announce_plan(decided.plan, self.reporter, exists=not decided.new)
-        undo = Rollback(made=decided.new, retain=self.options.retain, in_use=self.options.in_use)
-        async with rollback(self.runtime, self.spec.name, self.reporter, undo):
-            plan = await self._record_cluster(decided)
-            secrets = await self._issue_secrets(decided, plan)
-            ctx = await self._open(ctx, plan, secrets)
-            ctx.fresh = decided.fresh
-            await self._record_sources(ctx, decided)
-            async with ctx.connected():
-                started = await self._start_servers(ctx, secrets, decided.old_secrets)
-                async with watching(plan, self.runtime):
-                    views, formed = await driver_for(ctx.cluster).prove(ctx)
-            await self._load_data(ctx, decided)
-            changed = started or formed or decided.data is not None
-            # The observer may raise here, too. Then the rollback removes the cluster.
-            return await self._report(ctx, plan, views, new=decided.new, changed=changed)
-
-    async def _decide(self, ctx: ManagedContext | None, busy_ports: Mapping[int, str]) -> _Decided:
+    async def _plan(self, ctx: ManagedContext | None, busy_ports: Mapping[int, str]) -> _Planned:
         """Make the plan, and check the login, the certificates and the data. Nothing is changed."""
         options = self.options
         record = ctx.cluster.record if ctx else None
@@ -267,7 +267,8 @@ class _Creation:
         data = await self._missing_data(plan, fresh=fresh, half_loaded=half_loaded)
         if data is not None:
             self.deadline.begin_again()  # the time for reading the data does not count
-        return _Decided(plan, record, fresh, old_secrets, secrets, data)
+        announce_plan(plan, self.reporter, exists=record is not None)
+        return _Planned(plan, record, fresh, old_secrets, secrets, data)
 
     async def _missing_data(self, plan: Plan, *, fresh: bool, half_loaded: bool) -> Data | None:
         """Return the checked data that the cluster still has to get."""
@@ -293,15 +294,25 @@ class _Creation:
             )
         return data
 
-    async def _record_cluster(self, decided: _Decided) -> Plan:
+    async def _prepare(self, ctx: ManagedContext | None, planned: _Planned) -> ManagedContext:
+        """Create what the servers need before they start. Return the context, with the plan and the secrets."""
+        plan = await self._record_cluster(planned)
+        secrets = await self._issue_secrets(planned, plan)
+        ctx = await self._open(ctx, plan, secrets)
+        ctx.fresh = planned.fresh
+        ctx.secrets = secrets
+        await self._record_sources(ctx, planned)
+        return ctx
+
+    async def _record_cluster(self, planned: _Planned) -> Plan:
         """Record the cluster, and create its folder or network. Return the plan with what is known only now."""
-        plan = decided.plan
-        if decided.new and plan.network is not None:
+        plan = planned.plan
+        if planned.new and plan.network is not None:
             name = plan.network.name
             with self.reporter.phase("network", f"Creating network {name}", f"Created network {name}"):
                 return await prepared(plan, self.runtime)
         plan = await prepared(plan, self.runtime)
-        record = decided.record
+        record = planned.record
         if record is None:
             return plan
         has_other_sources = plan.sources not in (None, record.sources)
@@ -310,12 +321,12 @@ class _Creation:
             await self.runtime.amend(plan)
         return plan
 
-    async def _issue_secrets(self, decided: _Decided, plan: Plan) -> Secrets:
+    async def _issue_secrets(self, planned: _Planned, plan: Plan) -> Secrets:
         """Return the secrets with a valid certificate for each node. Those of a fresh cluster are stored at once."""
-        secrets = await certify(decided.secrets, plan.nodes)
-        if has_new_certificate(secrets, decided.old_secrets):
+        secrets = await certify(planned.secrets, plan.nodes)
+        if has_new_certificate(secrets, planned.old_secrets):
             await check_own_certificate(secrets, plan)
-        if decided.fresh:
+        if planned.fresh:
             await self.runtime.store_secrets(plan.name, secrets.files)
         return secrets
 
@@ -328,44 +339,45 @@ class _Creation:
         await ctx.switch_to(cluster)
         return ctx.with_plan(plan)
 
-    async def _record_sources(self, ctx: ManagedContext, decided: _Decided) -> None:
+    async def _record_sources(self, ctx: ManagedContext, planned: _Planned) -> None:
         """Record the sources before a server starts: after a kill, no command may call the cluster ready."""
         sources = self.options.sources
-        if sources is not None and decided.fresh:
+        if sources is not None and planned.fresh:
             await ctx.record(replace(ctx.stored, loading=await sources.full_names()))
 
-    async def _start_servers(self, ctx: ManagedContext, secrets: Secrets, old_secrets: Secrets) -> bool:
+    async def _start(self, ctx: ManagedContext, planned: _Planned) -> bool:
         """Bring the running servers up to date, and start the other ones. Return whether there were any."""
         plan = ctx.plan
         if not ctx.fresh:
-            await use_new_password(plan.spec, secrets, old_secrets, ctx.clients.only(ctx.running))
-            await renew(ctx, secrets, old_secrets)
+            secrets = await ctx.load_secrets()
+            await use_new_password(plan.spec, secrets, planned.old_secrets, ctx.clients.only(ctx.running))
+            await renew(ctx, secrets, planned.old_secrets)
             # New certificates are stored only after the running servers use them. If this command is killed before
             # that, the next one finds the old certificates and replaces them again.
             await self.runtime.store_secrets(plan.name, secrets.files)
+            ctx.secrets = secrets  # `renew` may have dropped them
         await ctx.finish_other_work()
-        ctx.secrets = secrets
-        return await driver_for(ctx.cluster).start(ctx) > 0
+        return await start_nodes(ctx) > 0
 
-    async def _load_data(self, ctx: ManagedContext, decided: _Decided) -> None:
-        if decided.data is None or self.options.sources is None:
+    async def _load(self, ctx: ManagedContext, planned: _Planned) -> None:
+        if planned.data is None or self.options.sources is None:
             return
         from valkey_bootstrap.operations.transfer.load import LoadOptions, fill
 
         how = LoadOptions(
             self.options.timeout,
-            allow_eviction=decided.plan.spec.allow_eviction,
-            disposable=decided.new and not self.options.retain,
+            allow_eviction=planned.plan.spec.allow_eviction,
+            disposable=planned.new and not self.options.retain,
             first_data=True,
         )
-        await fill(ctx.cluster, decided.data, self.reporter, how)
+        await fill(ctx.cluster, planned.data, self.reporter, how)
         self.options.sources.was_loaded = True
-        if decided.fresh:
+        if planned.fresh:
             await ctx.record(replace(ctx.stored, loading=None))
         else:
             await ctx.note_data_loaded()
 
-    async def _report(self, ctx: ManagedContext, plan: Plan, views: Views, *, new: bool, changed: bool) -> Created:
+    async def _report(self, ctx: ManagedContext, views: Views, *, new: bool, changed: bool) -> Created:
         """Report that the cluster is ready, unless a part of its first data is still missing. Return the result."""
         await ctx.prove_keys()
         unprotected = await warn_if_open(ctx.cluster, views, self.reporter)
@@ -376,7 +388,7 @@ class _Creation:
             self.reporter.emit("cluster.ready", seconds=round(seconds, 3), created=new, **FLOOR)
         return Created(
             ctx.cluster,
-            plan,
+            ctx.plan,
             views,
             made=new,
             changed=changed,

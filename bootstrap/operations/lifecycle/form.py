@@ -13,8 +13,9 @@ from valkey_bootstrap.errors import NodeFailed, SpecError
 from valkey_bootstrap.events import FLOOR, Observer, Reporter
 from valkey_bootstrap.operations.context import Deadline, OperationContext
 from valkey_bootstrap.operations.drivers.cluster.admission import refusal, without_forwarded
-from valkey_bootstrap.operations.drivers.cluster.form import form_and_prove, until_loaded
+from valkey_bootstrap.operations.drivers.cluster.form import form_cluster, until_loaded
 from valkey_bootstrap.operations.drivers.cluster.new_nodes import copy_users
+from valkey_bootstrap.operations.drivers.cluster.verify import verify_cluster
 from valkey_bootstrap.operations.lifecycle.created import Created, announce_plan
 from valkey_bootstrap.operations.lookup.server_addresses import ServerAddress
 from valkey_bootstrap.operations.observe.polling import poll_until
@@ -85,7 +86,8 @@ async def form(
         nodes = tuple(Node(node.name, node.index, node.host, node.zone, node.addresses) for node in plan.nodes)
         ctx = OperationContext(Deployment(reporter.cluster, None, access, nodes), reporter, deadline).with_plan(plan)
         ctx.all_clients = clients
-        views, formed = await form_and_prove(ctx, _command(targets, plan), by_shards=by_shards)
+        formed = await form_cluster(ctx, _command(targets, plan), by_shards=by_shards)
+        views = await verify_cluster(ctx, formed)
     deployment = deployment_of_others(reporter.cluster, access, nodes)
     without_slots = [shard.primary for shard in plan.layout.shards if not shard.slots]
     if without_slots:
@@ -93,13 +95,13 @@ async def form(
         reporter.warn(f"no slots yet for {listing(without_slots)}; to move some there, run {rebalance}")
     unprotected = await warn_if_open(deployment, views, reporter)
     seconds = reporter.elapsed
-    reporter.emit("cluster.ready", seconds=round(seconds, 3), created=formed, **FLOOR)
+    reporter.emit("cluster.ready", seconds=round(seconds, 3), created=formed.changed, **FLOOR)
     return Created(
         deployment,
         plan,
         views,
-        made=formed,
-        changed=formed,
+        made=formed.changed,
+        changed=formed.changed,
         seconds=seconds,
         timeline=reporter.timeline,
         unprotected=unprotected,

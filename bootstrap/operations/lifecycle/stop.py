@@ -6,10 +6,9 @@ from collections.abc import Sequence
 
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.context import begin_operation
-from valkey_bootstrap.operations.drivers.dispatch import driver_for
+from valkey_bootstrap.operations.drivers.dispatch import stop_nodes
 from valkey_bootstrap.operations.lookup.find import find_node
 from valkey_bootstrap.operations.nodes.safeguards import save_again
-from valkey_bootstrap.operations.nodes.stopping import prepare_stop
 from valkey_bootstrap.operations.nodes.unsaved_settings import warn_of_losses
 from valkey_bootstrap.operations.state.table import Intent
 from valkey_bootstrap.reconcile.deployment import Deployment, managed
@@ -27,5 +26,5 @@ async def stop(cluster: Deployment, refs: Sequence[str | int], reporter: Reporte
         await warn_of_losses(ctx, ctx.clients.only(running), restarts=False)
         if running and deployment.saves_nothing:
             reporter.warn("these servers save nothing: keys that no running replica has are lost")
-        await prepare_stop(ctx, running)
-        return await driver_for(deployment).stop(deployment, running, reporter)
+        await stop_nodes(ctx, running)
+        return tuple(running)

@@ -100,10 +100,10 @@ async def cause(deployment: Deployment, request: FaultRequest, reporter: Reporte
         victims = await _find_victims(cluster, request, clients)
         lost_primaries = victims.primaries if kind.loses_nodes else []
         if request.wait and lost_primaries:
-            driver.refuse_without_successor(cluster, victims)
+            driver.require_successor(ctx, victims)
         if kind.loses_nodes:
             await _warn_of_settings(victims, lost_primaries, clients, reporter)
-            await driver.note_roles(cluster)
+            await driver.persist_roles(ctx)
 
         names = listing(victims.names)
         successors: Mapping[str, str] = {}
@@ -111,7 +111,7 @@ async def cause(deployment: Deployment, request: FaultRequest, reporter: Reporte
             await together(partial(_secure_last_writes, name, victims, clients, phase) for name in lost_primaries)
             await _record_and_cause(ctx, request, kind, victims)
             if request.wait and kind.loses_nodes:
-                successors = await driver.await_loss(ctx.for_step(), kind, victims, partial(phase.progress, 0))
+                successors = await driver.await_failover(ctx.for_step(), kind, victims, partial(phase.progress, 0))
         return Fault(request.kind, tuple(victims.names), successors, reporter.elapsed)
 
 

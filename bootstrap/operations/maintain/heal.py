@@ -28,12 +28,12 @@ async def heal(deployment: Deployment, observer: Observer | None, *, timeout: fl
     await _return_held_slots(own, observer, timeout)
     async with begin_operation(own, Intent("heal"), reporter, timeout=timeout) as ctx:
         cluster = ctx.cluster
-        plan = await ctx.load_plan()
+        await ctx.load_plan()
         with reporter.phase("heal", "Healing", "Healed") as phase:
             tell = partial(phase.progress, 0)
             # A primary that still has its usual settings when a node asks for its data sends it up to a second later.
             working = ctx.clients.only(cluster.record.running - ctx.state.lost_nodes)
-            async with driver_for(cluster).hurried(plan, working, reporter):
+            async with driver_for(cluster).fast_gossip(ctx, working):
                 await ctx.finish_other_work()
                 await start_if_stopped(ctx.for_step(quiet=True))
                 # First the nodes that come back must learn who leads: their own data is older.

@@ -192,7 +192,7 @@ async def protect_sentinels(deployment: Deployment, reporter: Reporter, *, previ
 async def _update_sentinels(ctx: ManagedContext, cluster: Managed) -> None:
     """Give running Sentinels the credentials that `cluster` has now."""
     await ctx.switch_to(cluster)
-    await driver_for(cluster).pass_on_login(ctx)
+    await driver_for(cluster).update_credentials(ctx)
 
 
 def _require_sentinels_and_password(cluster: Managed) -> None:

@@ -264,7 +264,7 @@ class RollingRestart:
                 f"the {self._what_it_serves} of {name} were not available for {anyio.current_time() - began:.1f} s"
             )
         nodes = answering_nodes(before)
-        if driver_for(self.ctx.cluster).returns_the_lead and name in nodes and nodes[name].slots:
+        if driver_for(self.ctx.cluster).fails_back and name in nodes and nodes[name].slots:
             return await converge(self.ctx, current_layout(nodes), tell)
         return views
 

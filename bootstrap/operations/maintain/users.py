@@ -140,7 +140,7 @@ async def _replace_users(ctx: ManagedContext, acl: str, user: str, preview: Prev
             await store_users(cluster, plan, running, written)
             await cluster.runtime.store_secrets(cluster.name, given_acl_mark(acl))
     ctx = ctx.with_plan(plan)
-    await driver_for(cluster).pass_on_login(ctx)
+    await driver_for(cluster).update_credentials(ctx)
     await _prove_login(ctx, switched=user != old_user)
 
 

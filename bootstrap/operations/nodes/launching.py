@@ -38,14 +38,14 @@ async def launch(
     nodes: Sequence[PlannedNode],
     *,
     spawn: _NodeStep,
-    greet: _NodeStep | None = None,
+    on_started: _NodeStep | None = None,
     progress: Callable[[int, str], None] | None = None,
 ) -> None:
     """Start nodes side by side. Each one is asked as soon as it has started, without waiting for the others.
 
     Args:
         spawn: starts the process or the container of a node.
-        greet: called for each node as soon as it answers.
+        on_started: called for each node as soon as it answers.
         progress: gets the number of nodes that have answered, and the reason for a long wait.
     """
     plan = ctx.plan
@@ -88,8 +88,8 @@ async def launch(
     async def bring_up(node: PlannedNode) -> None:
         await start_server(node)
         await await_answer(node)
-        if greet is not None:
-            await greet(node)
+        if on_started is not None:
+            await on_started(node)
         await runtime.note_program(plan.name, node.name)
 
     async def watch_for_deaths() -> None:

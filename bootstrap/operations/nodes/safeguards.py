@@ -1,18 +1,43 @@
-"""Lets servers stop and come back without a loss of keys, whatever they remember and whatever their files have lost."""
+"""Protects data whenever nodes start or stop.
+
+`drivers/dispatch.py` calls `before_start` and `before_stop`. So what is added to these holds in every mode.
+"""
 
 from __future__ import annotations
+
+from collections.abc import Collection
+from functools import partial
 
 from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.errors import Conflict, NodeFailed
 from valkey_bootstrap.operations.context import ManagedContext
-from valkey_bootstrap.operations.nodes.data_files import without_aof
+from valkey_bootstrap.operations.nodes.data_files import inspect_data, without_aof
 from valkey_bootstrap.operations.nodes.saving import APPEND_ONLY, write_anew
+from valkey_bootstrap.planning.configuration import relies_on_snapshots
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.clients import Clients
+from valkey_bootstrap.reconcile.deployment import Managed
+from valkey_bootstrap.reconcile.rules.views import parse_info
 from valkey_bootstrap.runtimes.base import Record
 
 
-async def refuse_deleted_files(record: Record, clients: Clients) -> None:
+async def before_start(ctx: ManagedContext, names: Collection[str], *, disposable: bool) -> None:
+    """Raise an error if these nodes must not start. Some may run already. `disposable` data needs no protection."""
+    # This refuses a wrong password, and renews expired certificates.
+    await ctx.load_secrets([name for name in names if name not in ctx.running])
+    if not disposable:
+        await _refuse_deleted_files(ctx.cluster.record, ctx.all_clients)
+
+
+async def before_stop(ctx: ManagedContext, names: Collection[str]) -> None:
+    """Prepare running nodes for their stop. This also runs in clean-ups, so it refuses nothing."""
+    if relies_on_snapshots(ctx.cluster.spec.settings):
+        servers = ctx.clients.only(names)
+        # A server that cannot be asked saves as usual.
+        await run_per_node(servers.names, partial(_keep_unchanged_snapshot, ctx.cluster, servers))
+
+
+async def _refuse_deleted_files(record: Record, clients: Clients) -> None:
     """Raise `Conflict` if a server runs without its folder. It saves nothing, and ends when the cluster changes.
 
     The record shows such a server as stopped, since a process is found by its folder. So it is asked for the path of
@@ -35,7 +60,7 @@ async def save_again(ctx: ManagedContext) -> None:
     """Let running servers whose data files were deleted write them again, before a server stops."""
     cluster = ctx.cluster
     record = cluster.record
-    await refuse_deleted_files(record, ctx.clients)
+    await _refuse_deleted_files(record, ctx.clients)
     if ctx.dry_run:
         return
     deleted = await without_aof(cluster.runtime, record, cluster.running_servers)
@@ -50,3 +75,19 @@ async def save_again(ctx: ManagedContext) -> None:
             nodes=error.nodes,
             hint=error.hint,
         ) from error
+
+
+async def _keep_unchanged_snapshot(cluster: Managed, clients: Clients, name: str) -> None:
+    """Keep a replica that has only loaded its snapshot from saving it again. Its old data would then look new."""
+    [reply] = await clients.run(name, ("INFO", "replication", "persistence"))
+    info = parse_info(str(reply))
+    never_synced = info.get("master_link_down_since_seconds") == "-1"
+    if not never_synced or info.get("rdb_changes_since_last_save") != "0":
+        return
+    head = (await inspect_data(cluster.runtime, cluster.record, [name]))[name].head
+    if (
+        head is not None
+        and head.history == info.get("master_replid")
+        and str(head.offset) == info.get("master_repl_offset")
+    ):
+        await clients.run(name, ("CONFIG", "SET", "shutdown-on-sigterm", "nosave"))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 
@@ -11,10 +11,7 @@ import anyio
 from valkey_bootstrap.concurrency import beside, run_per_node
 from valkey_bootstrap.errors import BootstrapError, NodeFailed
 from valkey_bootstrap.events import HEARTBEAT_SECONDS, Reporter
-from valkey_bootstrap.operations.context import ManagedContext
-from valkey_bootstrap.operations.nodes.data_files import inspect_data
 from valkey_bootstrap.operations.nodes.saving import cannot_save, is_saving
-from valkey_bootstrap.planning.configuration import relies_on_snapshots
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Managed
@@ -33,8 +30,8 @@ _SAFE = "safe"
 """With this word, a primary with slots refuses to stop."""
 
 
-async def stop_servers(cluster: Managed, running: Sequence[str], reporter: Reporter) -> tuple[str, ...]:
-    """Stop running servers side by side, and return their names.
+async def stop_servers(cluster: Managed, running: Sequence[str], reporter: Reporter) -> None:
+    """Stop running servers concurrently.
 
     Raises:
         NodeFailed: a server refuses to stop, for example because its disk is full, or has not ended in time.
@@ -57,32 +54,6 @@ async def stop_servers(cluster: Managed, running: Sequence[str], reporter: Repor
         _, errors = await run_per_node(running, stop)
     if errors:
         raise _not_stopped(cluster.name, errors)
-    return tuple(running)
-
-
-async def prepare_stop(ctx: ManagedContext, names: Collection[str]) -> None:
-    """Use the open connections to nodes that are about to stop for the last time, and close them."""
-    if relies_on_snapshots(ctx.cluster.spec.settings):
-        servers = ctx.clients.only(names)
-        # A server that cannot be asked saves as usual.
-        await run_per_node(servers.names, partial(_keep_unchanged_snapshot, ctx.cluster, servers))
-    await ctx.all_clients.only(names).disconnect()
-
-
-async def _keep_unchanged_snapshot(cluster: Managed, clients: Clients, name: str) -> None:
-    """Keep a replica that has only loaded its snapshot from saving it again. Its old data would then look new."""
-    [reply] = await clients.run(name, ("INFO", "replication", "persistence"))
-    info = parse_info(str(reply))
-    never_synced = info.get("master_link_down_since_seconds") == "-1"
-    if not never_synced or info.get("rdb_changes_since_last_save") != "0":
-        return
-    head = (await inspect_data(cluster.runtime, cluster.record, [name]))[name].head
-    if (
-        head is not None
-        and head.history == info.get("master_replid")
-        and str(head.offset) == info.get("master_repl_offset")
-    ):
-        await clients.run(name, ("CONFIG", "SET", _AT_SIGNAL, "nosave"))
 
 
 async def _watch_for_refusal(name: str, cluster: Managed, clients: Clients) -> None:

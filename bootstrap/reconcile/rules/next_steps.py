@@ -1,7 +1,7 @@
 """Decides the next commands for a cluster, from its goal and from what every node reports now.
 
-This is the only place that decides what is done to a cluster. `create`, `form`, `failover`, `reset` and the commands
-that change a cluster's shape differ in the goal that they set.
+New servers get their commands straight from the plan (`operations/drivers/cluster/bootstrap.py`). This module decides
+for any other state. `start`, `failover`, `reset` and the commands that change a cluster's shape differ in their goal.
 
 Nothing is stored between two polls. So if a command is killed at any point, the same command can continue. For every
 goal, these rules hold after every step (tests/property/test_goals.py):
@@ -333,7 +333,7 @@ def _lowest_free_epoch(used: Collection[int]) -> int:
 
 
 def _meetings(connected: Sequence[PlannedNode], nodes: Mapping[str, NodeView]) -> Iterator[Meet]:
-    """Introduce nodes that do not know each other: all of them or, in a large cluster, the hubs to all others."""
+    """Introduce nodes that do not know each other."""
     ids = {node.name: nodes[node.name].id for node in connected}
     settled = {name: {peer.id for peer in nodes[name].peers.values() if not peer.handshake} for name in ids}
     # A handshake that fails disappears after the node timeout. Until then the meeting is under way.
@@ -349,15 +349,21 @@ def _meetings(connected: Sequence[PlannedNode], nodes: Mapping[str, NodeView]) -
         moved = known is not None and not known.connected and known.address != other.addresses.meet
         return not meeting and (moved or ids[other.name] not in settled[one.name])
 
-    hubs = connected if len(connected) <= MESH_UP_TO else connected[:HUBS]
+    for hub, peer in meeting_pairs(connected):
+        # Where only one of the two knows the other, a message was lost, or the meeting is still under way.
+        if must_meet(hub, peer):
+            yield _meet(hub, peer, again=ids[hub.name] in settled[peer.name])
+        # If both have moved, both have to be met: a server learns its own address only from a node that meets it.
+        if ids[peer.name] in settled[hub.name] and must_meet(peer, hub):
+            yield _meet(peer, hub, again=True)
+
+
+def meeting_pairs(nodes: Sequence[PlannedNode]) -> Iterator[tuple[PlannedNode, PlannedNode]]:
+    """Yield the nodes to introduce: all pairs or, in a large cluster, each hub with all others."""
+    hubs = nodes if len(nodes) <= MESH_UP_TO else nodes[:HUBS]
     for index, hub in enumerate(hubs):
-        for peer in connected[index + 1 :]:
-            # Where only one of the two knows the other, a message was lost, or the meeting is still under way.
-            if must_meet(hub, peer):
-                yield _meet(hub, peer, again=ids[hub.name] in settled[peer.name])
-            # If both have moved, both have to be met: a server learns its own address only from a node that meets it.
-            if ids[peer.name] in settled[hub.name] and must_meet(peer, hub):
-                yield _meet(peer, hub, again=True)
+        for peer in nodes[index + 1 :]:
+            yield hub, peer
 
 
 def _meet(node: PlannedNode, peer: PlannedNode, *, again: bool) -> Meet:

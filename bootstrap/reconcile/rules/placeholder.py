@@ -23,13 +23,11 @@ from valkey_bootstrap.planning.slots import SLOTS
 from valkey_bootstrap.planning.spec import DEFAULT_USER
 from valkey_bootstrap.reconcile.rules.commands import (
     COVERAGE,
-    AddSlots,
     ChangeUser,
     DropSlot,
     FirstWrite,
     RequireCoverage,
     Reset,
-    SetEpoch,
     Step,
     Transaction,
 )
@@ -117,13 +115,3 @@ def in_transactions(steps: Sequence[Step], names: Collection[str]) -> Iterator[S
         yield Transaction(name, "EXEC")
         # Before the end of the transaction the server is a replica, and refuses writes.
         yield from (step for step in mine if isinstance(step, FirstWrite))
-
-
-def start_over(members: Sequence[PlannedNode]) -> tuple[Step, ...]:
-    """Return the steps that give servers without keys, in any state, the epochs and slots of a new cluster."""
-    steps: list[Step] = []
-    for node in members:
-        steps.append(SetEpoch(node.name, node.epoch))
-        if node.slots:
-            steps += [AddSlots(node.name, node.slots), FirstWrite(node.name)]
-    return tuple(in_transactions(steps, [node.name for node in members]))

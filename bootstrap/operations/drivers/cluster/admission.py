@@ -6,11 +6,21 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from valkey_bootstrap.errors import Conflict, NodeFailed
+from valkey_bootstrap.operations.context import D, OperationContext
 from valkey_bootstrap.planning.plan import PlannedNode
 from valkey_bootstrap.reconcile.clients import open_clients
 from valkey_bootstrap.reconcile.nodes import Connect
-from valkey_bootstrap.reconcile.rules.admission import Fault, FaultKind, announced_places, leads_elsewhere
+from valkey_bootstrap.reconcile.rules.admission import Fault, FaultKind, admit, announced_places, leads_elsewhere
 from valkey_bootstrap.reconcile.rules.views import Views, answering_nodes
+
+
+async def refuse_unfit_servers(ctx: OperationContext[D], views: Views, *, by_shards: bool) -> None:
+    """Raise one error that lists all faults of the planned servers. For `by_shards`, see `admit`."""
+    plan = ctx.plan
+    suspected = admit(plan, views, managed=ctx.cluster.runtime is not None, by_shards=by_shards)
+    faults = await without_forwarded(suspected, plan.nodes, views, ctx.cluster.access.connect)
+    if faults:
+        raise refusal(faults, plan.name if ctx.cluster.runtime else "")
 
 
 async def without_forwarded(

@@ -1,20 +1,82 @@
-"""Brings some started servers back into their cluster."""
+"""Waits until the nodes of a cluster agree, and explains why if they do not."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import AsyncIterator, Collection, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from typing import TYPE_CHECKING
 
 import anyio
 
-from valkey_bootstrap.operations.context import ManagedContext
+from valkey_bootstrap.concurrency import beside
+from valkey_bootstrap.operations.context import D, ManagedContext, OperationContext
+from valkey_bootstrap.operations.observe.polling import Tell
 from valkey_bootstrap.operations.observe.status import not_in_time
+from valkey_bootstrap.planning.layout import Layout
 from valkey_bootstrap.planning.text import listing
+from valkey_bootstrap.reconcile.clients import Clients
+from valkey_bootstrap.reconcile.deployment import Managed
 from valkey_bootstrap.reconcile.loop import Loop
-from valkey_bootstrap.reconcile.rules.agreement import Agreement, DoubtKind
+from valkey_bootstrap.reconcile.rules.agreement import Agreement, DoubtKind, summarize
 from valkey_bootstrap.reconcile.rules.commands import Step
 from valkey_bootstrap.reconcile.rules.next_steps import Goal, Next
 from valkey_bootstrap.reconcile.rules.views import Views, answering_nodes
+from valkey_bootstrap.reconcile.stalls import StallDetector
 from valkey_bootstrap.reconcile.tuning import fast_window, in_use, own_window
+from valkey_bootstrap.runtimes.dialling import LocalVantage
+
+if TYPE_CHECKING:
+    from valkey_bootstrap.operations.observe.timeout_causes import Inquiry
+
+
+@asynccontextmanager
+async def readiness_deadline(ctx: OperationContext[D]) -> AsyncIterator[StallDetector]:
+    """Raise an error that says what is missing and why: at the deadline, or earlier if waiting cannot help."""
+    stalls = StallDetector()
+
+    async def watch() -> None:
+        await stalls.wait_for_stall()
+        raise await _inquiry(ctx).lasting_cause(stalls)
+
+    with anyio.move_on_after(ctx.deadline.remaining) as scope:
+        async with beside(watch):
+            yield stalls
+    if scope.cancelled_caught:
+        raise await _inquiry(ctx).explain_timeout(ctx.timeout, ctx.reporter)
+
+
+def _inquiry(ctx: OperationContext[D]) -> Inquiry:
+    # Imported here, because most formations do not need the doctor.
+    from valkey_bootstrap.operations.observe.timeout_causes import Inquiry
+
+    cluster = ctx.cluster
+    if isinstance(cluster, Managed):
+        return Inquiry(
+            ctx.plan, ctx.clients, cluster.credentials, cluster.runtime.vantages(cluster.record), managed=True
+        )
+    return Inquiry(ctx.plan, ctx.clients, cluster.credentials, [LocalVantage()], managed=False)
+
+
+def fast_gossip(ctx: ManagedContext, clients: Clients) -> AbstractAsyncContextManager[object]:
+    """Let these servers ping more often during a block. Clients may be using them."""
+    return fast_window(own_window(ctx.plan, in_use), clients, ctx.reporter)
+
+
+async def converge(ctx: ManagedContext, layout: Layout | None, tell: Tell, may_remain: Collection[DoubtKind]) -> Views:
+    """Give the nodes the roles of a layout, and wait until all agree. None keeps the present roles."""
+    plan = ctx.plan
+    goal = Goal(plan.nodes, layout)
+
+    def tell_agreement(agreement: Agreement, *_: object) -> None:
+        tell(summarize(agreement, len(plan.nodes)))
+
+    loop = Loop(ctx.clients, ctx.reporter, tell_agreement, plan.announced, may_remain=may_remain)
+    with anyio.move_on_after(ctx.deadline.remaining):
+        # The settings are changed again after each restart: the restarted server has its configured ones.
+        async with fast_gossip(ctx, ctx.clients):
+            return await loop.run(goal)
+    text = f"the nodes did not agree after {ctx.timeout:g} s"
+    raise not_in_time(ctx.cluster.command("doctor"), text, loop, goal)
 
 
 async def join(ctx: ManagedContext, names: Collection[str]) -> None:
@@ -37,7 +99,7 @@ async def join(ctx: ManagedContext, names: Collection[str]) -> None:
     loop = Loop(clients, reporter, stop_when_joined, plan.announced)
     with reporter.phase("join", "Joining", "Joined the cluster"):
         with anyio.move_on_after(deadline.remaining):
-            async with fast_window(own_window(plan, in_use), clients, reporter):
+            async with fast_gossip(ctx, clients):
                 with joined:
                     await loop.run(goal)
             return

@@ -13,7 +13,7 @@ from valkey_bootstrap.reconcile.rules.promotion import owner_of
 from valkey_bootstrap.reconcile.rules.views import NodeView, Views, answering_nodes
 
 
-def refuse_without_successor(names: Collection[str], nodes: Mapping[str, NodeView]) -> None:
+def require_successor(names: Collection[str], nodes: Mapping[str, NodeView]) -> None:
     """Raise `Conflict` unless each primary among the named nodes has a replica that the other primaries can elect."""
     hint = "to lose its slots for a while, add --no-wait"
     survivors = [view for name, view in nodes.items() if name not in names]
@@ -32,7 +32,7 @@ def refuse_without_successor(names: Collection[str], nodes: Mapping[str, NodeVie
         raise Conflict(f"no replica can take over: {votes}", code="no-successor", hint=hint)
 
 
-async def await_loss(kind: FaultKind, victims: Victims, tell: Tell, timeout: float) -> dict[str, str]:
+async def await_failover(kind: FaultKind, victims: Victims, tell: Tell, timeout: float) -> dict[str, str]:
     """Wait until the cluster works without the victims. Return each lost primary -> its successor."""
     lost_ids = {name: victims.all_views[name].id for name in victims.names}
     asked = set(victims.all_views)

@@ -10,15 +10,16 @@ import anyio
 from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.operations.context import ManagedContext
-from valkey_bootstrap.operations.drivers.cluster.form import form_and_prove
-from valkey_bootstrap.operations.drivers.cluster.placeholder import hide
+from valkey_bootstrap.operations.drivers.cluster.bootstrap import epoch_and_slot_commands
+from valkey_bootstrap.operations.drivers.cluster.form import form_cluster
+from valkey_bootstrap.operations.drivers.cluster.placeholder import hide_cluster_state
+from valkey_bootstrap.operations.drivers.cluster.verify import verify_cluster
 from valkey_bootstrap.planning.moves import SlotMove
 from valkey_bootstrap.planning.scaling import moves_between
 from valkey_bootstrap.reconcile.loop import FAILOVER_SECONDS, Loop, run_steps
 from valkey_bootstrap.reconcile.rules.agreement import agree
 from valkey_bootstrap.reconcile.rules.commands import CLEAR_PRIMARY
 from valkey_bootstrap.reconcile.rules.next_steps import Goal
-from valkey_bootstrap.reconcile.rules.placeholder import start_over
 from valkey_bootstrap.reconcile.rules.topology import current_layout
 from valkey_bootstrap.reconcile.rules.views import Views, answering_nodes
 
@@ -48,7 +49,7 @@ class ClusterRepair:
 
         This always works, and is no slower than repairing lost nodes, slots or epochs.
         """
-        await run_per_node(self.ctx.clients.names, lambda name: hide(self.ctx, name))
+        await run_per_node(self.ctx.clients.names, lambda name: hide_cluster_state(self.ctx, name))
         while True:
             last_try = anyio.current_time() > self.ctx.deadline.at
             try:
@@ -59,8 +60,8 @@ class ClusterRepair:
                 # A replica with keys has taken over meanwhile, so that it is a primary now.
                 if last_try or "containing keys" not in "".join(error.nodes.values()):
                     raise
-        views, _ = await form_and_prove(self.ctx)
-        return views
+        formed = await form_cluster(self.ctx)
+        return await verify_cluster(self.ctx, formed)
 
     async def _start_over(self) -> bool:
         """Give all servers new ids and their planned slots. Return whether none of them knows another node now.
@@ -71,7 +72,7 @@ class ClusterRepair:
         clients = self.ctx.clients
         # Primaries are emptied first, because a primary with keys refuses CLUSTER RESET. A replica drops its keys.
         await run_per_node(clients.names, self._clear)
-        await run_steps(clients, self.ctx.reporter, start_over(self.ctx.plan.nodes))
+        await run_steps(clients, self.ctx.reporter, epoch_and_slot_commands(self.ctx.plan.nodes, reset=clients.names))
         # A server may accept a connection while it answers the first poll, and read its MEET only afterwards.
         await clients.poll()
         return all(view.alone for view in answering_nodes(await clients.poll_patiently()).values())

@@ -14,9 +14,10 @@ from valkey_bootstrap.doctor.file_repair import file_repair_command
 from valkey_bootstrap.errors import Conflict, NodeFailed
 from valkey_bootstrap.events import PhaseReporter, Reporter
 from valkey_bootstrap.operations.context import ManagedContext
+from valkey_bootstrap.operations.drivers.cluster.bootstrap import missing_epochs_and_slots
 from valkey_bootstrap.operations.drivers.cluster.config_epochs import outrank
 from valkey_bootstrap.operations.drivers.cluster.nodes_conf import parse_claims, read_claims, restore_identities
-from valkey_bootstrap.operations.drivers.cluster.placeholder import first_files, hide
+from valkey_bootstrap.operations.drivers.cluster.placeholder import first_files, hide_cluster_state
 from valkey_bootstrap.operations.nodes.data_files import inspect_data, read_files
 from valkey_bootstrap.operations.nodes.launching import await_listening, launch
 from valkey_bootstrap.operations.nodes.programs import check_program, refuse_intact_files
@@ -26,7 +27,6 @@ from valkey_bootstrap.operations.nodes.recovery import (
     start_readable,
     with_data_files,
 )
-from valkey_bootstrap.operations.nodes.safeguards import refuse_deleted_files
 from valkey_bootstrap.operations.nodes.taken_ports import find_taken_ports, taken_ports_error
 from valkey_bootstrap.operations.security.protection import server_files
 from valkey_bootstrap.planning.configuration import NODES_FILE, saves_every_write
@@ -35,7 +35,7 @@ from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.loop import poll_seconds, run_steps
 from valkey_bootstrap.reconcile.rules.choose_primary import DataFiles, ShardState, choose_primary
-from valkey_bootstrap.reconcile.rules.next_steps import Goal, next_steps, silent_copies, successors
+from valkey_bootstrap.reconcile.rules.next_steps import silent_copies, successors
 from valkey_bootstrap.reconcile.rules.returning import Claim, claim_in, cluster_shards, kept_elsewhere
 from valkey_bootstrap.reconcile.rules.views import NodeView, Views, answering_nodes
 from valkey_bootstrap.runtimes.base import Record, Runtime
@@ -43,26 +43,19 @@ from valkey_bootstrap.runtimes.base import Record, Runtime
 _Launch = Callable[[Sequence[str]], Awaitable[None]]
 
 
-async def start_nodes(ctx: ManagedContext, *, only: Collection[str] | None = None, disposable: bool = False) -> int:
-    """Start the planned servers that do not run, primaries first, and wait until they answer. Return their number.
+async def start_cluster(ctx: ManagedContext, names: Collection[str], *, disposable: bool) -> int:
+    """Start those of the servers that do not run, primaries first, and wait until they answer. Return their number.
 
     Paused servers are resumed. `disposable` says that the data will be deleted anyway, so that none has to be kept.
     """
     plan = ctx.plan
     record = ctx.cluster.record
     runtime = ctx.cluster.runtime
-
-    def is_chosen(name: str) -> bool:
-        return only is None or name in only
-
     primaries_first = (*plan.primaries, *plan.replicas)
-    idle = [node.name for node in primaries_first if is_chosen(node.name) and node.name not in record.running]
-    await ctx.load_secrets(idle)
+    idle = [node.name for node in primaries_first if node.name in names and node.name not in record.running]
     if not ctx.fresh:
-        await _resume_paused(runtime, plan.name, is_chosen)
-        await await_listening(ctx, [name for name in record.running if is_chosen(name)])
-    if not disposable:
-        await refuse_deleted_files(record, ctx.clients)
+        await _resume_paused(runtime, plan.name, names)
+        await await_listening(ctx, [name for name in record.running if name in names])
     if not idle:
         return 0
     if not ctx.fresh:
@@ -97,10 +90,10 @@ async def _refuse_foreign_primaries(plan: Plan, runtime: Runtime, record: Record
         raise taken_ports_error(taken, "a replica")
 
 
-async def _resume_paused(runtime: Runtime, cluster: str, is_chosen: Callable[[str], bool]) -> None:
+async def _resume_paused(runtime: Runtime, cluster: str, names: Collection[str]) -> None:
     servers = await runtime.inspect(cluster)
     for name, server in servers.items():
-        if server.state == "paused" and is_chosen(name):
+        if server.state == "paused" and name in names:
             await runtime.control(cluster, name, "resume")
 
 
@@ -270,22 +263,21 @@ async def _launch(ctx: ManagedContext, phase: PhaseReporter, names: Sequence[str
 
     by_name = {node.name: node for node in ctx.plan.nodes}
     nodes = [by_name[name] for name in names]
-    greet = partial(_take_first_steps, ctx) if ctx.fresh else None
-    await launch(ctx, nodes, spawn=spawn, greet=greet, progress=phase.progress)
+    on_started = partial(_assign_epoch_and_slots, ctx) if ctx.fresh else None
+    await launch(ctx, nodes, spawn=spawn, on_started=on_started, progress=phase.progress)
 
 
-async def _take_first_steps(ctx: ManagedContext, node: PlannedNode) -> None:
-    """Give a server of a new cluster its config epoch and slots at once, before the other servers answer.
+async def _assign_epoch_and_slots(ctx: ManagedContext, node: PlannedNode) -> None:
+    """Do step 1 of `bootstrap.py` on a server of a new cluster, before the other servers answer.
 
     This must not wait: after its node timeout, a new primary notices that the placeholder does not answer, and does not
-    report `cluster_state:ok`. Errors are ignored here, because the loop that follows meets them again and reports
-    them.
+    report `cluster_state:ok`. Errors are ignored here, because `form_cluster` repeats the step and reports them.
     """
     clients = ctx.clients
     with suppress(NodeFailed):
         # Another server may have taken the port first. The planned one is recognised by its working folder.
         [answer] = await clients.run(node.name, ("CONFIG", "GET", "dir"))
         if answer == ["dir", node.setting("dir")]:
-            await hide(ctx, node.name)
+            await hide_cluster_state(ctx, node.name)
             views = await clients.only({node.name}).poll()
-            await run_steps(clients, ctx.reporter, next_steps(Goal((node,)), views).steps)
+            await run_steps(clients, ctx.reporter, missing_epochs_and_slots([node], views))

@@ -1,4 +1,4 @@
-"""Starts and stops a primary with its replicas and Sentinels, and changes their roles, without a loss of writes.
+"""The driver for the modes `standalone` and `sentinel`: one primary with its replicas and Sentinels.
 
 Two rules hold in every module:
 

@@ -14,14 +14,16 @@ import anyio
 
 from valkey_bootstrap.errors import NotConverged, UsageError
 from valkey_bootstrap.operations.context import ManagedContext
+from valkey_bootstrap.operations.drivers.replication.convergence import await_links, await_offset, await_ready
 from valkey_bootstrap.operations.drivers.replication.launch import existing_servers
 from valkey_bootstrap.operations.drivers.replication.primary_file import recall, remember
-from valkey_bootstrap.operations.drivers.replication.readiness import await_links, await_offset, await_ready
 from valkey_bootstrap.operations.drivers.replication.roles import FOLLOW_NO_SERVER, demote, give_roles
 from valkey_bootstrap.operations.drivers.replication.sentinels import kill_sentinels, start_sentinels
+from valkey_bootstrap.operations.lookup.find import find_node
 from valkey_bootstrap.operations.nodes.long_waits import finish_anyway
 from valkey_bootstrap.operations.observe.polling import Tell
-from valkey_bootstrap.operations.observe.status import not_healthy
+from valkey_bootstrap.operations.observe.status import Status, make_status, not_healthy, with_stopped
+from valkey_bootstrap.planning.layout import Layout
 from valkey_bootstrap.planning.plan import Node
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.nodes import Unreachable
@@ -34,9 +36,11 @@ PAUSE_SECONDS = 10.0
 """How long a primary pauses writes at most during a hand-over, also if this process is killed."""
 
 
-async def fail_over(ctx: ManagedContext, node: Node, lost: Collection[str]) -> Views:
-    """Promote a replica, or the best replica of a primary. `lost` are the nodes that faults have silenced."""
-    asked = ctx.running.difference(lost)
+async def fail_over(ctx: ManagedContext, ref: str | int) -> Status:
+    """Promote a replica, or the best replica of a primary."""
+    node = await find_node(ctx.cluster, ref)
+    await ctx.load_plan()
+    asked = ctx.running - ctx.state.lost_nodes
     views = await ctx.all_clients.only(asked).poll_patiently()
     primary = present_primary(views)
     successor = _choose_successor(ctx, node, views, primary)
@@ -51,7 +55,8 @@ async def fail_over(ctx: ManagedContext, node: Node, lost: Collection[str]) -> V
         else:
             await hand_over(ctx, successor, await await_ready(ctx, working, tell), tell)
         views = await await_ready(ctx, working, tell)
-    return {name: views.get(name, Silent("does not answer", "no-answer")) for name in ctx.cluster.names}
+    views = {name: views.get(name, Silent("does not answer", "no-answer")) for name in ctx.cluster.names}
+    return make_status(ctx.cluster, ctx.state, await with_stopped(ctx.cluster, views))
 
 
 def _choose_successor(ctx: ManagedContext, node: Node, views: Views, primary: str | None) -> str:
@@ -72,6 +77,16 @@ def _choose_successor(ctx: ManagedContext, node: Node, views: Views, primary: st
         stopped = {name: STOPPED for name in cluster.names if name not in views}
         raise not_healthy(cluster, cluster.topology.agree({**stopped, **views}), len(cluster.names))
     return best_copy(replicas, servers) if is_primary else node.name
+
+
+async def converge(ctx: ManagedContext, layout: Layout | None, tell: Tell) -> Views:
+    """Wait until all nodes agree, and switch over if the layout has another primary. None keeps the present one."""
+    ctx = await ctx.refreshed()
+    views = await await_ready(ctx, ctx.cluster.names, tell)
+    if layout is None or layout.shards[0].primary == present_primary(views):
+        return views
+    await hand_over(ctx, layout.shards[0].primary, views, tell)
+    return await await_ready(ctx, ctx.cluster.names, tell)
 
 
 async def hand_over(ctx: ManagedContext, successor: str, views: Views, tell: Tell) -> None:

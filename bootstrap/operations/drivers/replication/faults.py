@@ -18,7 +18,7 @@ from valkey_bootstrap.reconcile.rules.topology import best_copy
 from valkey_bootstrap.reconcile.rules.views import Views
 
 
-def refuse_without_successor(victims: Victims, planned_sentinels: int) -> None:
+def require_successor(victims: Victims, planned_sentinels: int) -> None:
     """Raise `Conflict` unless a replica can take over from the primary among the victims of a fault."""
     hint = "to have no primary for a while, add --no-wait"
     survivors = {name: view for name, view in victims.all_views.items() if name not in victims.names}
@@ -36,7 +36,7 @@ def refuse_without_successor(victims: Victims, planned_sentinels: int) -> None:
         raise Conflict(f"no replica can take over: {votes}", code="no-successor", hint=hint)
 
 
-async def await_loss(ctx: ManagedContext, victims: Victims, tell: Tell) -> dict[str, str]:
+async def await_failover(ctx: ManagedContext, victims: Victims, tell: Tell) -> dict[str, str]:
     """Wait until the Sentinels have replaced a lost primary. Without Sentinels, promote the best replica."""
     if not victims.primaries:
         return {}

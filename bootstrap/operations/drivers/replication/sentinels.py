@@ -80,17 +80,21 @@ async def kill_sentinels(ctx: ManagedContext, names: Collection[str]) -> None:
     ctx.running.difference_update(names)
 
 
-async def renew_sentinels(ctx: ManagedContext, tell: Tell) -> None:
-    """Restart the Sentinels that work, with files that are written anew."""
-    names = ctx.running.intersection(ctx.cluster.sentinels) - await frozen_nodes(ctx.cluster)
-    await ctx.load_secrets()
+async def renew_sentinels(ctx: ManagedContext) -> None:
+    """Restart the Sentinels that work, with the stored credentials."""
+    running = ctx.running.intersection(ctx.cluster.sentinels)
+    if not running:
+        return
+    with ctx.reporter.phase("sentinels", "Restarting the Sentinels", "Gave the Sentinels the login") as phase:
+        names = running - await frozen_nodes(ctx.cluster)
+        await ctx.load_secrets()
 
-    async def restart() -> None:
-        await kill_sentinels(ctx, names)
-        memory = await recall(ctx.cluster)
-        await start_sentinels(ctx, names, memory.next_lead(memory.lead.primary), tell)
+        async def restart() -> None:
+            await kill_sentinels(ctx, names)
+            memory = await recall(ctx.cluster)
+            await start_sentinels(ctx, names, memory.next_lead(memory.lead.primary), partial(phase.progress, 0))
 
-    await finish_anyway(restart, ctx.reporter, until="the Sentinels run again")
+        await finish_anyway(restart, ctx.reporter, until="the Sentinels run again")
 
 
 async def refuse_unreachable_host(ctx: ManagedContext, primary: str) -> None:

@@ -11,6 +11,7 @@ from valkey_bootstrap.concurrency import together
 from valkey_bootstrap.doctor.file_repair import file_repair_command
 from valkey_bootstrap.errors import Conflict
 from valkey_bootstrap.operations.context import ManagedContext
+from valkey_bootstrap.operations.drivers.replication.convergence import await_links
 from valkey_bootstrap.operations.drivers.replication.freezes import end_freezes, frozen_nodes
 from valkey_bootstrap.operations.drivers.replication.launch import (
     existing_servers,
@@ -18,7 +19,6 @@ from valkey_bootstrap.operations.drivers.replication.launch import (
     refuse_foreign_targets,
 )
 from valkey_bootstrap.operations.drivers.replication.primary_file import Memory, read_shard, recall, remember
-from valkey_bootstrap.operations.drivers.replication.readiness import await_links
 from valkey_bootstrap.operations.drivers.replication.roles import give_roles
 from valkey_bootstrap.operations.drivers.replication.sentinels import (
     kill_sentinels,
@@ -29,7 +29,6 @@ from valkey_bootstrap.operations.drivers.replication.sentinels import (
 from valkey_bootstrap.operations.nodes.launching import await_listening
 from valkey_bootstrap.operations.nodes.programs import check_program, refuse_intact_files
 from valkey_bootstrap.operations.nodes.recovery import give_empty_files, keep_endangered_files, start_readable
-from valkey_bootstrap.operations.nodes.safeguards import refuse_deleted_files
 from valkey_bootstrap.operations.observe.polling import still_loading
 from valkey_bootstrap.planning.sentinel_file import Lead
 from valkey_bootstrap.planning.text import listing, plural
@@ -39,7 +38,7 @@ from valkey_bootstrap.reconcile.rules.replicated_views import servers_of
 from valkey_bootstrap.reconcile.rules.views import Silent, Views
 
 
-async def start_group(ctx: ManagedContext, names: Collection[str], *, disposable: bool = False) -> int:
+async def start_replication(ctx: ManagedContext, names: Collection[str], *, disposable: bool) -> int:
     """Start those of the nodes that do not run, end their freezes, and give all servers that answer their roles.
 
     Args:
@@ -51,9 +50,6 @@ async def start_group(ctx: ManagedContext, names: Collection[str], *, disposable
     cluster = ctx.cluster
     frozen = await frozen_nodes(cluster)
     idle = [node for node in ctx.plan.nodes if node.name in names and node.name not in ctx.running]
-    await ctx.load_secrets([node.name for node in idle])
-    if not disposable:
-        await refuse_deleted_files(cluster.record, ctx.all_clients)
     if any(node.sentinel for node in idle):
         await refuse_foreign_targets(ctx, cluster.names, "the Sentinels")
     if not ctx.fresh:

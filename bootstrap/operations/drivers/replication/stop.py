@@ -6,15 +6,16 @@ from collections.abc import Sequence
 from functools import partial
 
 from valkey_bootstrap.concurrency import together
-from valkey_bootstrap.events import Reporter
+from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.drivers.replication.freezes import end_freezes, frozen_nodes
 from valkey_bootstrap.operations.drivers.replication.primary_file import note_primary
 from valkey_bootstrap.operations.nodes.stopping import stop_servers
 from valkey_bootstrap.reconcile.deployment import Managed
 
 
-async def stop_group(cluster: Managed, running: Sequence[str], reporter: Reporter) -> tuple[str, ...]:
-    """Stop running nodes of a deployment whose record was just read, and return their names."""
+async def stop_replication(ctx: ManagedContext, running: Sequence[str]) -> None:
+    """Stop running nodes of a deployment whose record was just read."""
+    cluster = ctx.cluster
     frozen = await frozen_nodes(cluster)
     # A Sentinel has nothing to save, and a frozen one must not act on what it knew before.
     sentinels = [name for name in running if name in cluster.sentinels]
@@ -25,9 +26,8 @@ async def stop_group(cluster: Managed, running: Sequence[str], reporter: Reporte
         primary = await note_primary(cluster, frozen, watched=not set(sentinels) >= _running_sentinels(cluster))
         # A primary waits until its replicas have all writes, and for ten seconds if one of them is frozen.
         killed = await end_freezes(cluster, frozen.intersection(servers), primary)
-        await stop_servers(cluster, [name for name in servers if name == primary], reporter)
-        await stop_servers(cluster, [name for name in servers if name != primary and name not in killed], reporter)
-    return tuple(running)
+        await stop_servers(cluster, [name for name in servers if name == primary], ctx.reporter)
+        await stop_servers(cluster, [name for name in servers if name != primary and name not in killed], ctx.reporter)
 
 
 def _running_sentinels(cluster: Managed) -> frozenset[str]:

@@ -1,23 +1,17 @@
-"""Waits until a primary, its replicas and its Sentinels are ready, and proves that."""
+"""Waits until a primary, its replicas and its Sentinels agree, and writes reach the replicas."""
 
 from __future__ import annotations
 
 from collections.abc import Collection
 from functools import partial
 
-from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.drivers.replication.roles import unlinked_replicas
-from valkey_bootstrap.operations.drivers.replication.sentinels import STEADY
-from valkey_bootstrap.operations.nodes.write_check import check_writes
 from valkey_bootstrap.operations.observe.polling import Tell
 from valkey_bootstrap.planning.text import listing
-from valkey_bootstrap.reconcile.proof import check_modules, write_everywhere
 from valkey_bootstrap.reconcile.rules.replicated_agreement import present_primary
 from valkey_bootstrap.reconcile.rules.replicated_views import servers_of
-from valkey_bootstrap.reconcile.rules.topology import current_layout
-from valkey_bootstrap.reconcile.rules.views import Views, answering_members, answering_nodes
-from valkey_bootstrap.reconcile.tuning import restore, sync_window
+from valkey_bootstrap.reconcile.rules.views import Views, answering_members
 
 _CHANNEL = "valkey-bootstrap:ready"
 
@@ -56,27 +50,10 @@ async def await_links(ctx: ManagedContext, primary: str, names: Collection[str],
     await ctx.wait_until(set(names) - {primary}, partial(unlinked_replicas, primary), tell)
 
 
-async def await_joined(ctx: ManagedContext, names: Collection[str], tell: Tell) -> None:
+async def await_joined(ctx: ManagedContext, names: Collection[str]) -> None:
     """Wait until nodes that were just started work with those that answer. Without a primary, there is no work."""
-    views = await ctx.all_clients.only(ctx.running).poll_patiently()
-    if present_primary(views) is not None:
-        await await_ready(ctx, {*names, *answering_members(views)}, tell)
-
-
-async def prove_group(ctx: ManagedContext) -> Views:
-    """Prove that a failover would work now, and that the primary takes writes. Only a new one gets a key."""
-    names = ctx.cluster.names
-    with ctx.reporter.phase("proof", "Checking every node", "Checked every node", total=len(names)) as phase:
-        # A Sentinel that Docker has restarted has the default periods.
-        await run_per_node(ctx.cluster.sentinels, lambda name: ctx.all_clients.run(name, STEADY))
-        views = await await_ready(ctx, names, partial(phase.progress, 0))
-        window = sync_window(ctx.plan)
-        if window is not None:
-            # A killed command may have left the temporary settings.
-            await restore(window, ctx.clients, ctx.reporter)
-        await check_writes(ctx, views)
-        if ctx.fresh:
-            layout = current_layout(answering_nodes(views))
-            await write_everywhere(layout, {}, ctx.all_clients, ctx.cluster.access.connect, ctx.reporter)
-        await check_modules(ctx.plan, ctx.all_clients)
-    return views
+    ctx = await ctx.refreshed()
+    with ctx.reporter.phase("join", "Joining", "Joined") as phase:
+        views = await ctx.all_clients.only(ctx.running).poll_patiently()
+        if present_primary(views) is not None:
+            await await_ready(ctx, {*names, *answering_members(views)}, partial(phase.progress, 0))

@@ -1,0 +1,113 @@
+"""Turns new servers into a cluster. `create`, `form` and `reset` run these steps, and `--dry-run -v` prints them.
+
+1. Every node gets a config epoch, and every primary its slots: `CLUSTER SET-CONFIG-EPOCH`, `CLUSTER ADDSLOTSRANGE`.
+2. The nodes are introduced to each other: `CLUSTER MEET`.
+3. Every replica follows its primary: `CLUSTER REPLICATE`.
+4. Every node is polled until gossip has converged.
+
+The plan has made all choices: the slot ranges (`planning/slots.py`), the primary of each replica, on another host if
+possible (`planning/placement.py`), and the addresses (`planning/addressing.py`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from typing import TYPE_CHECKING
+
+from valkey_bootstrap.planning.plan import PlannedNode
+from valkey_bootstrap.reconcile.rules.commands import AddSlots, FirstWrite, Meet, Replicate, SetEpoch, Step
+from valkey_bootstrap.reconcile.rules.next_steps import Goal, meeting_pairs
+from valkey_bootstrap.reconcile.rules.placeholder import follows_placeholder, in_transactions
+from valkey_bootstrap.reconcile.rules.views import NodeView, View, Views, answering_nodes
+
+if TYPE_CHECKING:
+    from valkey_bootstrap.reconcile.loop import Loop
+
+
+async def bootstrap_cluster(loop: Loop, goal: Goal, views: Views) -> Views:
+    """Form the cluster, and return the views in which all nodes agree. `views` are from a poll of all servers."""
+    nodes = goal.members
+    if _are_new(nodes, views):
+        # 1. Epochs and slots.
+        loop.report(views)
+        await loop.send(missing_epochs_and_slots(nodes, views))
+        views = await loop.poll()
+
+    if _are_ready_to_meet(nodes, views):
+        # 2. MEET.
+        agreement = loop.report(views)
+        await loop.send(meet_commands(nodes))
+
+        # 3. REPLICATE, on each replica as soon as it knows its primary. Other nodes may still be meeting.
+        node_ids = {name: view.id for name, view in answering_nodes(views).items()}
+        await loop.send_when_known(replicate_commands(nodes, node_ids))
+        await loop.pause(goal, agreement, met=True)
+
+    # 4. Convergence: every node shows the same members, slots and roles (`reconcile/rules/agreement.py`).
+    # The loop also sends whatever is missing, as after a lost message, an interrupted run or a restart.
+    return await loop.run(goal)
+
+
+def epoch_and_slot_commands(nodes: Sequence[PlannedNode], reset: Collection[str] = ()) -> list[Step]:
+    """Return step 1. The servers in `reset` get `CLUSTER RESET` first, in the same transaction.
+
+    Epochs come first, since a node that knows another one refuses them. Each is unique, and replicas have the lower
+    ones. Otherwise some nodes may never learn that a replica is one.
+    """
+    steps: list[Step] = [SetEpoch(node.name, node.epoch) for node in nodes]  # CLUSTER SET-CONFIG-EPOCH 4
+    for node in nodes:
+        if node.slots:
+            steps.append(AddSlots(node.name, node.slots))  # CLUSTER ADDSLOTSRANGE 0 5460
+            if node.name in reset:
+                steps.append(FirstWrite(node.name))  # so that CLUSTER SLOTS lists its replicas sooner
+    return list(in_transactions(steps, reset))
+
+
+def missing_epochs_and_slots(nodes: Sequence[PlannedNode], views: Views) -> list[Step]:
+    """Return step 1 for the servers that have not had it.
+
+    `create` sends it to each server as soon as that answers. Its primaries need the reset: they start as replicas of a
+    placeholder, which saves two seconds (`placeholder.py`).
+    """
+    answers = answering_nodes(views)
+    unused = [node for node in nodes if node.name in answers and _is_unused(answers[node.name])]
+    reset = [node.name for node in unused if follows_placeholder(answers[node.name])]
+    return epoch_and_slot_commands(unused, reset)
+
+
+def meet_commands(nodes: Sequence[PlannedNode]) -> list[Meet]:
+    """Return step 2. A node is met at the address at which other nodes reach it, which may not be that for clients."""
+    return [
+        Meet(node.name, peer.name, peer.addresses.meet, peer.addresses.bus_port)  # CLUSTER MEET 172.28.0.3 6380
+        for node, peer in meeting_pairs(nodes)
+    ]
+
+
+def replicate_commands(nodes: Sequence[PlannedNode], node_ids: Mapping[str, str]) -> list[Replicate]:
+    """Return step 3. Servers choose their own node ids, so these are not in the plan."""
+    return [
+        Replicate(node.name, node.primary, node_ids[node.primary])  # CLUSTER REPLICATE 07c37dfe...
+        for node in nodes
+        if node.primary is not None
+    ]
+
+
+def _are_new(nodes: Sequence[PlannedNode], views: Views) -> bool:
+    """Return whether all servers answer, and none has got further than step 1."""
+    return all(_is_unused(views[node.name]) or _has_only_epoch_and_slots(node, views[node.name]) for node in nodes)
+
+
+def _are_ready_to_meet(nodes: Sequence[PlannedNode], views: Views) -> bool:
+    return len(nodes) > 1 and all(_has_only_epoch_and_slots(node, views[node.name]) for node in nodes)
+
+
+def _is_unused(view: View) -> bool:
+    if not isinstance(view, NodeView) or view.keys:
+        return False
+    return follows_placeholder(view) or (view.blank and view.epoch == 0)
+
+
+def _has_only_epoch_and_slots(node: PlannedNode, view: View) -> bool:
+    if not isinstance(view, NodeView) or view.keys or not view.alone:
+        return False
+    return view.role == "primary" and view.epoch == node.epoch and view.myself.slots == node.slots

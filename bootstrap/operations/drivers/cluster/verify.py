@@ -1,0 +1,118 @@
+"""Verifies that a formed cluster is ready for clients."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from valkey_bootstrap.errors import NodeFailed
+from valkey_bootstrap.operations.context import D, OperationContext
+from valkey_bootstrap.operations.drivers.base import FormResult
+from valkey_bootstrap.operations.drivers.cluster.convergence import readiness_deadline
+from valkey_bootstrap.operations.nodes.write_check import check_writes
+from valkey_bootstrap.planning.layout import Layout
+from valkey_bootstrap.planning.plan import Plan
+from valkey_bootstrap.planning.spec import replica_counts
+from valkey_bootstrap.reconcile.loop import Loop
+from valkey_bootstrap.reconcile.proof import check_modules, dial_inside, write_everywhere
+from valkey_bootstrap.reconcile.rules.agreement import (
+    Agreement,
+    agree,
+    conforms,
+    rearranged,
+    same_numbers,
+    summarize,
+    taken_over,
+)
+from valkey_bootstrap.reconcile.rules.commands import Step
+from valkey_bootstrap.reconcile.rules.next_steps import Goal, Next
+from valkey_bootstrap.reconcile.rules.topology import current_layout
+from valkey_bootstrap.reconcile.rules.views import Views, answering_nodes
+
+
+async def verify_cluster(ctx: OperationContext[D], formed: FormResult) -> Views:
+    """Check that every primary accepts writes, and that all nodes agree. Return the views of the last poll."""
+    plan = ctx.plan
+    total = len(plan.nodes)
+    async with readiness_deadline(ctx) as stalls:
+        with ctx.reporter.phase("proof", "Checking every node", "Checked every node", total=total) as phase:
+
+            def report_progress(agreement: Agreement, _todo: Next, _steps: Sequence[Step]) -> None:
+                lacking = len({doubt.node for doubt in agreement.doubts})
+                phase.progress(total - min(lacking, total), summarize(agreement, total))
+
+            if formed.allows_test_key:
+                await _write_test_keys(ctx, formed.views)
+            # A slot is still open if `form_cluster` could not finish its move. The status reports that.
+            loop = Loop(ctx.clients, ctx.reporter, report_progress, plan.announced, may_remain=["open"], stalls=stalls)
+            views = await loop.run(Goal(plan.nodes))
+            layout = _agreed(plan, views, exact=formed.new)
+            await check_modules(plan, ctx.clients)
+        for warning in _layout_warnings(plan, layout, exact=formed.new):
+            ctx.reporter.warn(warning)
+        if not formed.allows_test_key:
+            await check_writes(ctx, views)
+    return views
+
+
+async def _write_test_keys(ctx: OperationContext[D], views: Views) -> None:
+    plan = ctx.plan
+    layout = current_layout(answering_nodes(views))
+    # If the announced addresses are only for clients on other machines, the control addresses are used.
+    unrouted = plan.announcement is not None and not plan.announcement.routed
+    elsewhere = unrouted or any(node.addresses.outward for node in plan.nodes)
+    witnesses = {} if elsewhere else answering_nodes(views)
+    await write_everywhere(layout, witnesses, ctx.clients, ctx.cluster.access.connect, ctx.reporter)
+    if plan.network is not None:
+        await dial_inside(plan, layout, ctx.clients)
+
+
+def _agreed(plan: Plan, views: Views, *, exact: bool) -> Layout:
+    """Return the layout that all nodes agree on. With `exact`, raise `NodeFailed` if it is not the planned one."""
+    layout = agree(views).layout
+    assert layout is not None, "the loop ends when all nodes agree"
+    if not exact:
+        return layout
+    differences = conforms(layout, plan.layout)
+    if differences:
+        if plan.runtime == "none":
+            cluster = "the cluster"
+            hint = f"see `valkey-bootstrap status {plan.nodes[0].addresses.host}`"
+        else:
+            cluster = f'"{plan.name}"'
+            hint = f"give it the planned shape: {_scale_command(plan)}"
+        raise NodeFailed(
+            f"{cluster} has another shape than planned: {'; '.join(differences)}",
+            code="another-cluster",
+            hint=hint,
+        )
+    return layout
+
+
+def _layout_warnings(plan: Plan, layout: Layout, *, exact: bool) -> Iterator[str]:
+    if exact:
+        for planned, leader in taken_over(layout, plan.layout).items():
+            yield f"{leader} took over from {planned}, which did not answer while the cluster formed"
+        return
+    warning = _rearranged(plan, layout)
+    if warning:
+        yield warning
+
+
+def _rearranged(plan: Plan, layout: Layout) -> str:
+    """Return a warning if the primaries have other numbers of replicas than planned, otherwise "".
+
+    The warning names the command that restores the plan. There is none for external servers, nor after nodes were added
+    or removed one by one.
+    """
+    if plan.runtime == "none" and not same_numbers(layout, plan.layout):
+        # A damaged cluster was repaired. Its numbers are not planned, but follow from those of the servers.
+        return ""
+    found = rearranged(layout, plan.layout)
+    planned = sorted(len(shard.replicas) for shard in plan.layout.shards if shard.slots)
+    if found and plan.runtime != "none" and planned == sorted(replica_counts(plan.spec)):
+        return f"{found}; to get the planned shape back, run {_scale_command(plan)}"
+    return found
+
+
+def _scale_command(plan: Plan) -> str:
+    return f"`valkey-bootstrap scale {plan.name} --nodes {len(plan.nodes)} --replicas {plan.spec.replicas}`"

@@ -1,0 +1,43 @@
+"""Forms and verifies a primary with its replicas and Sentinels."""
+
+from __future__ import annotations
+
+from valkey_bootstrap.concurrency import run_per_node
+from valkey_bootstrap.operations.context import ManagedContext
+from valkey_bootstrap.operations.drivers.base import FormResult
+from valkey_bootstrap.operations.drivers.replication.convergence import await_ready
+from valkey_bootstrap.operations.drivers.replication.sentinels import STEADY
+from valkey_bootstrap.operations.nodes.write_check import check_writes
+from valkey_bootstrap.reconcile.progress import AGREE, Phases
+from valkey_bootstrap.reconcile.proof import check_modules, write_everywhere
+from valkey_bootstrap.reconcile.rules.topology import current_layout
+from valkey_bootstrap.reconcile.rules.views import Views, answering_nodes
+from valkey_bootstrap.reconcile.tuning import restore, sync_window
+
+
+async def form_replication(ctx: ManagedContext) -> FormResult:
+    """Wait until a failover would work: the replicas are in sync, and every Sentinel knows all nodes.
+
+    The nodes have their roles from the start, so that a replica never accepts a write.
+    """
+    names = ctx.cluster.names
+    # A Sentinel that Docker has restarted has the default periods.
+    await run_per_node(ctx.cluster.sentinels, lambda name: ctx.all_clients.run(name, STEADY))
+    with Phases(ctx.reporter) as phases:
+        views = await await_ready(ctx, names, lambda missing: phases.show(AGREE).progress(0, missing))
+    window = sync_window(ctx.plan)
+    if window is not None:
+        # A killed command may have left the temporary settings.
+        await restore(window, ctx.clients, ctx.reporter)
+    return FormResult(views, changed=ctx.fresh, new=ctx.fresh, allows_test_key=ctx.fresh)
+
+
+async def verify_replication(ctx: ManagedContext, formed: FormResult) -> Views:
+    """Check that the primary accepts writes, and that the servers have loaded their modules."""
+    with ctx.reporter.phase("proof", "Checking every node", "Checked every node", total=len(ctx.cluster.names)):
+        await check_writes(ctx, formed.views)
+        if formed.allows_test_key:
+            layout = current_layout(answering_nodes(formed.views))
+            await write_everywhere(layout, {}, ctx.all_clients, ctx.cluster.access.connect, ctx.reporter)
+        await check_modules(ctx.plan, ctx.all_clients)
+    return formed.views

@@ -1,0 +1,81 @@
+"""New servers get their commands from `bootstrap.py`. The loop would send the same, so it can take over at any time."""
+
+import pytest
+
+from valkey_bootstrap.operations.drivers.cluster.bootstrap import (
+    epoch_and_slot_commands,
+    meet_commands,
+    missing_epochs_and_slots,
+    replicate_commands,
+)
+from valkey_bootstrap.planning.build import build_plan
+from valkey_bootstrap.planning.site import Site
+from valkey_bootstrap.planning.spec import ClusterSpec
+from valkey_bootstrap.reconcile.loop import Loop
+from valkey_bootstrap.reconcile.rules.next_steps import MESH_UP_TO, Goal, next_steps, soon
+from valkey_bootstrap.testing.simulation import Simulation
+
+STEPS = ["SET-CONFIG-EPOCH", "ADDSLOTSRANGE", "MEET", "REPLICATE"]
+
+
+def plan_of(nodes, replicas):
+    return build_plan(ClusterSpec(nodes=nodes, replicas=replicas), Site.assumed())
+
+
+def sent(command):
+    return [words[1] for _, words in command.servers.journal if words[0] == "CLUSTER" and words[1] in STEPS]
+
+
+@pytest.mark.parametrize("created", [True, False])
+@pytest.mark.parametrize(("nodes", "replicas"), [(1, 0), (2, 1), (3, 0), (5, 1), (12, 3), (MESH_UP_TO + 2, 1)])
+def test_the_loop_would_send_the_same_commands(nodes, replicas, created):
+    plan = plan_of(nodes, replicas)
+    goal = Goal(plan.nodes)
+    simulation = Simulation.of(plan.nodes, created=created)
+    first = missing_epochs_and_slots(plan.nodes, simulation.views())
+    assert tuple(first) == next_steps(goal, simulation.views()).steps
+    with simulation.busy():
+        for step in first:
+            simulation.run(step)
+
+    views = simulation.views()
+    node_ids = {name: view.id for name, view in views.items()}
+    assert missing_epochs_and_slots(plan.nodes, views) == []
+    assert tuple(meet_commands(plan.nodes)) == next_steps(goal, views).steps
+    assert tuple(replicate_commands(plan.nodes, node_ids)) == soon(goal, views)
+
+
+def test_a_server_with_keys_is_not_reset():
+    plan = plan_of(3, 0)
+    simulation = Simulation.of(plan.nodes, created=True)
+    simulation.put("valkey0", "key", "value")
+    others = epoch_and_slot_commands(plan.nodes[1:], reset=["valkey1", "valkey2"])
+    assert missing_epochs_and_slots(plan.nodes, simulation.views()) == others
+
+
+@pytest.mark.parametrize("operation", ["create", "reset"])
+def test_all_commands_are_sent_before_the_loop_runs(command, monkeypatch, operation):
+    arguments = ("--nodes", 5, "--replicas", 1)
+    if operation == "reset":
+        command.ok(*arguments)
+        command.ok("call", "CLUSTER", "DELSLOTS", "20")
+        command.servers.journal.clear()
+        arguments = ("reset", "valkey")
+    sent_before_loop = []
+    run = Loop.run
+
+    async def note_and_run(loop, goal):
+        sent_before_loop.append(sent(command))
+        return await run(loop, goal)
+
+    monkeypatch.setattr(Loop, "run", note_and_run)
+    command.ok(*arguments)
+    assert [sent(command).count(step) for step in STEPS] == [5, 2, 10, 3]
+    assert sent(command)[-13:] == ["MEET"] * 10 + ["REPLICATE"] * 3
+    assert sent_before_loop[0] == sent(command)
+
+
+def test_test_keys_are_written_with_the_configured_settings(command):
+    command.ok("--nodes", 3)
+    changes = [words[0] for _, words in command.changed()]
+    assert "CONFIG" not in changes[changes.index("SET") :]
