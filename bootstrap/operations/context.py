@@ -13,7 +13,7 @@ wherever the command is killed.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Collection
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, nullcontext
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, nullcontext, suppress
 from copy import copy
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -22,7 +22,7 @@ from typing import Generic, Self, TypeVar, Unpack, cast
 import anyio
 
 from valkey_bootstrap.concurrency import beside
-from valkey_bootstrap.errors import BootstrapError, NotConverged
+from valkey_bootstrap.errors import BootstrapError, NotConverged, RuntimeUnavailable
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.observe.polling import Tell, poll_until, raise_if_refused
 from valkey_bootstrap.operations.security.protection import checked_secrets, load_secrets
@@ -232,7 +232,7 @@ class OperationContext(Generic[D]):
             stalls.observe(views)
             await self._check_responding(views)
 
-        async with beside(partial(self._fail_on_permanent_cause, names, stalls)):
+        async with self.failing_early(stalls, names):
             clients = self.all_clients.only(names)
             last = await poll_until(clients, find_missing, self.deadline.remaining, tell, between=check)
         if not last.missing:
@@ -245,13 +245,19 @@ class OperationContext(Generic[D]):
             hint=f"see what is wrong: {self.cluster.command('doctor')}",
         )
 
+    def failing_early(self, stalls: StallDetector, names: Collection[str]) -> AbstractAsyncContextManager[None]:
+        """End the block with `NotConverged` if it stalls, and waiting cannot cure what holds up these nodes."""
+        return beside(partial(self._fail_on_permanent_cause, names, stalls))
+
     async def _fail_on_permanent_cause(self, names: Collection[str], stalls: StallDetector) -> None:
         await stalls.wait_for_stall()
         # Imported here, because most waits do not need the doctor.
         from valkey_bootstrap.operations.observe.timeout_causes import wait_for_permanent_failure
 
         what = f'"{self.cluster.name}" cannot become ready'
-        raise await wait_for_permanent_failure(self.cluster, self.all_clients, stalls, what, names)
+        # Without the container engine there is no diagnosis, but the nodes may still become ready.
+        with suppress(RuntimeUnavailable):
+            raise await wait_for_permanent_failure(self.cluster, self.all_clients, stalls, what, names)
 
     async def _check_responding(self, views: Views) -> None:
         silent = {name: view for name, view in views.items() if isinstance(view, Silent)}

@@ -36,6 +36,32 @@ def test_start_fails_early_if_a_replica_cannot_authenticate(processes, password)
     assert "CONFIG SET masterauth" in told
 
 
+@pytest.mark.sampled("heal-cluster", "start-cluster")
+@every_mode
+@pytest.mark.parametrize("line", ["heal", "restart --node 1", "start --node 1"], ids=["heal", "rolling", "start"])
+def test_commands_fail_early_if_a_started_replica_may_not_sync(processes, line):
+    rig = processes
+    rig.ok(*PAIR)
+    rig.ok("stop", "--node", 1)
+    rig.ok("call", "--node", 0, "ACL", "SETUSER", "default", "-psync", "-sync")
+    told = rig.error(6, "not-converged", *line.split())
+    assert "cannot become ready" in told
+    assert "psync" in told.lower()
+
+
+def test_a_node_joins_although_another_replica_cannot_sync(processes, password):
+    rig = processes
+    rig.ok("--nodes", 3, "--replicas", 2, *password)
+    rig.ok("call", "--node", 1, "CONFIG", "SET", "masterauth", "wrong")
+    rig.ok("stop", "--node", 2)
+    rig.ok("call", "--node", 0, "CLIENT", "KILL", "TYPE", "replica")
+    # Its full sync takes long enough for a diagnosis.
+    rig.ok("call", "--node", 0, "SET", "key", "value")
+    rig.ok("call", "--node", 0, "CONFIG", "SET", "rdb-key-save-delay", 4_000_000)
+    rig.ok("start", "--node", 2)
+    assert "master_link_status:up" in rig.ok("call", "--node", 2, "INFO", "replication")
+
+
 @pytest.mark.sampled("standalone")
 @every_mode
 def test_no_command_waits_for_the_configured_sync_delay(processes):

@@ -100,13 +100,12 @@ async def lasting_findings(
 ) -> Sequence[Finding]:
     """Look at an existing deployment until causes are certain that waiting cannot cure, and return them.
 
-    Without cluster mode, only those count that hold up the `awaited` nodes. None stands for all.
+    Only those count that hold up the `awaited` nodes. None stands for all.
     """
     known = known_of(deployment)
     vantages: Sequence[Vantage] = ()
     if known.cluster_mode:
         known, vantages = await with_runtime_facts(deployment, known)
-        awaited = None
     _, found = await _await_lasting(clients, known, vantages, stalls, awaited)
     return found
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Collection, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from typing import TYPE_CHECKING
 
 import anyio
@@ -73,7 +73,7 @@ async def converge(ctx: ManagedContext, layout: Layout | None, tell: Tell, may_r
     loop = Loop(ctx.clients, ctx.reporter, tell_agreement, plan.announced, may_remain=may_remain)
     with anyio.move_on_after(ctx.deadline.remaining):
         # The settings are changed again after each restart: the restarted server has its configured ones.
-        async with fast_gossip(ctx, ctx.clients):
+        async with fast_gossip(ctx, ctx.clients), ctx.failing_early(loop.stalls, ctx.clients.names):
             return await loop.run(goal)
     text = f"the nodes did not agree after {ctx.timeout:g} s"
     raise not_in_time(ctx.cluster.command("doctor"), text, loop, goal)
@@ -97,9 +97,11 @@ async def join(ctx: ManagedContext, names: Collection[str]) -> None:
             joined.cancel()
 
     loop = Loop(clients, reporter, stop_when_joined, plan.announced)
+    # The diagnosis would also blame absent nodes, for which the started ones do not wait.
+    failing_early = nullcontext() if goal.absent else ctx.failing_early(loop.stalls, names)
     with reporter.phase("join", "Joining", "Joined the cluster"):
         with anyio.move_on_after(deadline.remaining):
-            async with fast_gossip(ctx, clients):
+            async with fast_gossip(ctx, clients), failing_early:
                 with joined:
                     await loop.run(goal)
             return
