@@ -6,7 +6,7 @@ servers' replies. Nothing here does I/O or is random.
 No time passes in a simulation. Gossip, and everything else that takes seconds on real servers, has happened when a
 server is asked again, unless a test holds it back.
 
-The simulation contains the trap that the plan's epochs avoid ("Config epochs: the trap" in docs/architecture.md). A
+The simulation contains the trap that the plan's epochs avoid ("Config epochs: the trap" in docs/formation.md). A
 peer ignores what a node says about itself with a lower config epoch than the one that the peer has stored
 (`clusterProcessPacket` in cluster_legacy.c). If two nodes with equal epochs meet, one of them raises its own
 (`clusterHandleConfigEpochCollision`). Real servers fall into the trap only if messages arrive in an unlucky order.

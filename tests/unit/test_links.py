@@ -28,7 +28,8 @@ def test_links(page: Path) -> None:
 
 
 def test_the_architecture_names_existing_files() -> None:
-    named = re.findall(r"`([\w/]+(?:\.py|/))`", (PROJECT / "docs" / "architecture.md").read_text())
+    text = "".join((PROJECT / "docs" / page).read_text() for page in ("architecture.md", "formation.md", "runtimes.md"))
+    named = re.findall(r"`([\w/]+(?:\.py|/))`", text)
     assert len(named) > 30
     files = [f"{path}{'/' * path.is_dir()}" for top in ("bootstrap", "tests") for path in (PROJECT / top).rglob("*")]
     assert [name for name in named if not any(f"/{name}" in file for file in files)] == []

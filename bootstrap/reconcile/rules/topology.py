@@ -132,7 +132,7 @@ def trapped_replicas(nodes: Mapping[str, NodeView]) -> Iterator[TrappedReplica]:
     """Find replicas that another node shows as primaries for ever.
 
     That node has stored a higher config epoch for the replica than the replica's primary has. So it ignores what the
-    replica reports about itself. See "Config epochs: the trap" in docs/architecture.md.
+    replica reports about itself. See "Config epochs: the trap" in docs/formation.md.
     """
     names = {view.id: name for name, view in nodes.items()}
     for replica, own in nodes.items():
