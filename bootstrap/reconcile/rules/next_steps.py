@@ -352,10 +352,10 @@ def _meetings(connected: Sequence[PlannedNode], nodes: Mapping[str, NodeView]) -
     for hub, peer in meeting_pairs(connected):
         # Where only one of the two knows the other, a message was lost, or the meeting is still under way.
         if must_meet(hub, peer):
-            yield _meet(hub, peer, again=ids[hub.name] in settled[peer.name])
+            yield meet_command(hub, peer, again=ids[hub.name] in settled[peer.name])
         # If both have moved, both have to be met: a server learns its own address only from a node that meets it.
         if ids[peer.name] in settled[hub.name] and must_meet(peer, hub):
-            yield _meet(peer, hub, again=True)
+            yield meet_command(peer, hub, again=True)
 
 
 def meeting_pairs(nodes: Sequence[PlannedNode]) -> Iterator[tuple[PlannedNode, PlannedNode]]:
@@ -366,7 +366,7 @@ def meeting_pairs(nodes: Sequence[PlannedNode]) -> Iterator[tuple[PlannedNode, P
             yield hub, peer
 
 
-def _meet(node: PlannedNode, peer: PlannedNode, *, again: bool) -> Meet:
+def meet_command(node: PlannedNode, peer: PlannedNode, *, again: bool = False) -> Meet:
     return Meet(node.name, peer.name, peer.addresses.meet, peer.addresses.bus_port, again=again)
 
 

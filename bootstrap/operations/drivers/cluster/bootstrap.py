@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 from valkey_bootstrap.planning.plan import PlannedNode
 from valkey_bootstrap.reconcile.rules.commands import AddSlots, FirstWrite, Meet, Replicate, SetEpoch, Step
-from valkey_bootstrap.reconcile.rules.next_steps import Goal, meeting_pairs
+from valkey_bootstrap.reconcile.rules.next_steps import Goal, meet_command, meeting_pairs
 from valkey_bootstrap.reconcile.rules.placeholder import follows_placeholder, in_transactions
 from valkey_bootstrap.reconcile.rules.views import NodeView, View, Views, answering_nodes
 
@@ -24,8 +24,8 @@ if TYPE_CHECKING:
     from valkey_bootstrap.reconcile.loop import Loop
 
 
-async def bootstrap_cluster(loop: Loop, goal: Goal, views: Views) -> Views:
-    """Form the cluster, and return the views in which all nodes agree. `views` are from a poll of all servers."""
+async def bootstrap_cluster(loop: Loop, goal: Goal, views: Views) -> None:
+    """Form the cluster, and wait until all nodes agree. `views` are from a poll of all servers."""
     nodes = goal.members
     if _are_new(nodes, views):
         # 1. Epochs and slots.
@@ -45,7 +45,7 @@ async def bootstrap_cluster(loop: Loop, goal: Goal, views: Views) -> Views:
 
     # 4. Convergence: every node shows the same members, slots and roles (`reconcile/rules/agreement.py`).
     # The loop also sends whatever is missing, as after a lost message, an interrupted run or a restart.
-    return await loop.run(goal)
+    await loop.run(goal)
 
 
 def epoch_and_slot_commands(nodes: Sequence[PlannedNode], reset: Collection[str] = ()) -> list[Step]:
@@ -77,10 +77,7 @@ def missing_epochs_and_slots(nodes: Sequence[PlannedNode], views: Views) -> list
 
 def meet_commands(nodes: Sequence[PlannedNode]) -> list[Meet]:
     """Return step 2. A node is met at the address at which other nodes reach it, which may not be that for clients."""
-    return [
-        Meet(node.name, peer.name, peer.addresses.meet, peer.addresses.bus_port)  # CLUSTER MEET 172.28.0.3 6380
-        for node, peer in meeting_pairs(nodes)
-    ]
+    return [meet_command(node, peer) for node, peer in meeting_pairs(nodes)]  # CLUSTER MEET 172.28.0.3 6380
 
 
 def replicate_commands(nodes: Sequence[PlannedNode], node_ids: Mapping[str, str]) -> list[Replicate]:
