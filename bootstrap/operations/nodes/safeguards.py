@@ -38,10 +38,10 @@ async def before_stop(ctx: ManagedContext, names: Collection[str]) -> None:
 
 
 async def _refuse_deleted_files(record: Record, clients: Clients) -> None:
-    """Raise `Conflict` if a server runs without its folder. It saves nothing, and ends when the cluster changes.
+    """Raise `Conflict` if a server runs without its directory. It saves nothing, and exits if the cluster changes.
 
-    The record shows such a server as stopped, since a process is found by its folder. So it is asked for the path of
-    its log, which no other server has. In containers, this cannot happen.
+    The record shows such a server as stopped, since a process is found by its directory. So it is asked for the path
+    of its log, which no other server has. In containers, this cannot happen.
     """
     gone = [node.name for node in record.nodes if record.folder and node.name in record.empty - record.running]
     answers, _ = await run_per_node(

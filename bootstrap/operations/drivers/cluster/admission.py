@@ -102,7 +102,7 @@ _REFUSALS: Mapping[FaultKind, _Refusal] = {
     "clash": _Refusal(code="incompatible-servers", hint="use either Valkey or Redis on all nodes"),
     "copy": _Refusal(
         code="same-node-id",
-        hint="stop these servers, delete the `nodes.conf` in the folder of each, and start them again",
+        hint="stop these servers, delete the `nodes.conf` in the directory of each, and start them again",
     ),
     "twice": _Refusal(code="same-node-twice", hint="give every server once"),
     "loopback": _Refusal(
