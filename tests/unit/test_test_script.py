@@ -1,7 +1,9 @@
 """`scripts/test` succeeds only if pytest has run and passed. The programs that it calls are stand-ins here."""
 
+import re
 import shutil
 import subprocess
+import sys
 
 import pytest
 
@@ -54,3 +56,15 @@ def test_findings_of_the_linters_fail_a_run_whose_tests_pass(run_script):
     assert done.returncode == 1
     assert done.stdout.startswith("pytest ")
     assert "line too long" in done.stderr
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="scripts/engine starts an engine only on Linux")
+@pytest.mark.parametrize(
+    ("pid", "name", "kept"), [("$$", "bash", True), ("$$", "containerd", False), ("0", "bash", False)]
+)
+def test_a_stale_pid_file_does_not_block_the_engine(tmp_path, pid, name, kept):
+    script = (PROJECT / "scripts" / "engine").read_text()
+    [function] = re.findall(r"^remove_stale_pid_file\(\).*?^}$", script, re.MULTILINE | re.DOTALL)
+    lines = f"{function}\nprintf {pid} >engine.pid\nremove_stale_pid_file engine.pid {name}"
+    subprocess.run(["bash", "-euc", lines], cwd=tmp_path, check=True)
+    assert (tmp_path / "engine.pid").exists() == kept
