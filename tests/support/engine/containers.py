@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import itertools
 import json
 import os
@@ -12,6 +13,7 @@ import subprocess
 import sys
 import tempfile
 import time
+import warnings
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -51,12 +53,22 @@ def image_of(version: str) -> str:
 
 
 @cache
+def _connect() -> docker.DockerClient | None:
+    with warnings.catch_warnings():
+        # The SDK does not close a socket that failed to connect. Its warning would fail some later test.
+        warnings.simplefilter("ignore", ResourceWarning)
+        with suppress(DockerException):
+            client = docker.from_env()
+            client.ping()
+            return client
+        gc.collect()
+    return None
+
+
 def ready_engine() -> docker.DockerClient:
     """The machine's container engine."""
-    try:
-        client = docker.from_env()
-        client.ping()
-    except DockerException:
+    client = _connect()
+    if client is None:
         skip_or_fail("docker", "no container engine answers")
     return client
 
