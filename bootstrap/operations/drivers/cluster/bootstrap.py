@@ -30,8 +30,10 @@ async def bootstrap_cluster(loop: Loop, goal: Goal, views: Views) -> None:
     if _are_new(nodes, views):
         # 1. Epochs and slots.
         loop.report(views)
-        await loop.send(missing_epochs_and_slots(nodes, views))
-        views = await loop.poll()
+        steps = missing_epochs_and_slots(nodes, views)
+        if steps:
+            await loop.send(steps)
+            views = await loop.poll()
 
     if _are_ready_to_meet(nodes, views):
         # 2. MEET.
