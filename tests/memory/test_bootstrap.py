@@ -1,5 +1,7 @@
 """New servers get their commands from `bootstrap.py`. The loop would send the same, so it can take over at any time."""
 
+from dataclasses import replace
+
 import pytest
 
 from valkey_bootstrap.operations.drivers.cluster.bootstrap import (
@@ -11,6 +13,7 @@ from valkey_bootstrap.operations.drivers.cluster.bootstrap import (
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.spec import ClusterSpec
+from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.loop import Loop
 from valkey_bootstrap.reconcile.rules.next_steps import MESH_UP_TO, Goal, next_steps, soon
 from valkey_bootstrap.testing.simulation import Simulation
@@ -79,3 +82,34 @@ def test_test_keys_are_written_with_the_configured_settings(command):
     command.ok("--nodes", 3)
     changes = [words[0] for _, words in command.changed()]
     assert "CONFIG" not in changes[changes.index("SET") :]
+
+
+def after_the_test_write(command, monkeypatch, **changes):
+    """From the test write on, polls show every peer with these changes."""
+    poll = Clients.poll
+
+    def changed(view):
+        peers = {key: peer if key == view.id else replace(peer, **changes) for key, peer in view.peers.items()}
+        return replace(view, peers=peers)
+
+    async def changed_poll(clients):
+        views = await poll(clients)
+        if any(words[0] == "SET" for _, words in command.changed()):
+            return {name: changed(view) for name, view in views.items()}
+        return views
+
+    monkeypatch.setattr(Clients, "poll", changed_poll)
+
+
+def test_verification_does_not_wait_for_reopened_links(command, monkeypatch):
+    after_the_test_write(command, monkeypatch, connected=False)
+    created = command.json("--nodes", 3, "--replicas", 0, "--timeout", 5)
+    assert created["health"] == "ok"
+    assert not created["doubts"]
+
+
+def test_verification_does_not_accept_failing_nodes(command, monkeypatch):
+    after_the_test_write(command, monkeypatch, connected=False, flags=frozenset({"master", "fail?"}))
+    result = command("--nodes", 3, "--replicas", 0, "--timeout", 3)
+    assert "as failing" in result.stderr
+    assert "is ready" not in result.stdout + result.stderr

@@ -16,6 +16,7 @@ from valkey_bootstrap.reconcile.loop import Loop
 from valkey_bootstrap.reconcile.proof import check_modules, dial_inside, write_everywhere
 from valkey_bootstrap.reconcile.rules.agreement import (
     Agreement,
+    DoubtKind,
     agree,
     conforms,
     rearranged,
@@ -28,9 +29,16 @@ from valkey_bootstrap.reconcile.rules.next_steps import Goal, Next
 from valkey_bootstrap.reconcile.rules.topology import current_layout
 from valkey_bootstrap.reconcile.rules.views import Views, answering_nodes
 
+_HARMLESS: tuple[DoubtKind, ...] = ("open", "link")
+"""What the last poll may show.
+
+A slot is still open if `form_cluster` could not finish its move. The status reports that. And `form_cluster` has seen
+every link connected, but in a large cluster Valkey reopens some of them when the node timeout is restored.
+"""
+
 
 async def verify_cluster(ctx: OperationContext[D], formed: FormResult) -> Views:
-    """Check that every primary accepts writes, and that all nodes agree. Return the views of the last poll."""
+    """Check that every primary accepts writes, and that all nodes agree. Return the last views in which they did."""
     plan = ctx.plan
     total = len(plan.nodes)
     async with readiness_deadline(ctx) as stalls:
@@ -42,9 +50,11 @@ async def verify_cluster(ctx: OperationContext[D], formed: FormResult) -> Views:
 
             if formed.allows_test_key:
                 await _write_test_keys(ctx, formed.views)
-            # A slot is still open if `form_cluster` could not finish its move. The status reports that.
-            loop = Loop(ctx.clients, ctx.reporter, report_progress, plan.announced, may_remain=["open"], stalls=stalls)
-            views = await loop.run(Goal(plan.nodes))
+            loop = Loop(ctx.clients, ctx.reporter, report_progress, plan.announced, may_remain=_HARMLESS, stalls=stalls)
+            goal = Goal(plan.nodes)
+            views = await loop.run(goal)
+            if loop.agreement(goal).of("link"):
+                views = formed.views
             layout = _agreed(plan, views, exact=formed.new)
             await check_modules(plan, ctx.clients)
         for warning in _layout_warnings(plan, layout, exact=formed.new):
