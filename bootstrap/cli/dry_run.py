@@ -46,7 +46,7 @@ def show_plan(plan: Plan, output: OutputOptions) -> None:
 
 
 def all_commands(plan: Plan) -> list[dict[str, str]]:
-    """Return every command that would create the cluster, in order, each as ``{node, command}``.
+    """Return the commands that would create the cluster, in order, each as ``{node, command}``.
 
     They start the servers, change settings so that the cluster forms faster, form it, restore the settings, and verify
     that it works.
