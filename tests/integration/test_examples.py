@@ -244,7 +244,7 @@ def test_the_python_of_conda_forge_starts_servers(reader: Reader) -> None:
     python = PROGRAMS / "python/bin/python"
     if not python.exists():
         skip_or_fail("further", "no Python of conda-forge")
-    own, lock = reader.folder / "venv/bin", PROJECT / "requirements-run.lock"
+    own, lock = reader.folder / "venv/bin", PROJECT / "scripts/requirements/run.lock"
     for argv in (
         (python, "-m", "venv", own.parent),
         (own / "pip", "install", "--no-compile", "--no-deps", "--require-hashes", "--requirement", lock),
