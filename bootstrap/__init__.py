@@ -121,7 +121,7 @@ def __getattr__(name: str) -> object:
     if name == "blocking":
         return importlib.import_module("valkey_bootstrap.blocking")
     if (module := _MODULE_OF.get(name)) is None:
-        return importlib.import_module("valkey_bootstrap.released").old_name(name)
+        return importlib.import_module("valkey_bootstrap._compat").old_name(name)
     value: object = getattr(importlib.import_module(module), name)
     globals()[name] = value
     return value
@@ -132,7 +132,7 @@ def __dir__() -> list[str]:
 
 
 if __name__ == "bootstrap":
-    from valkey_bootstrap.released import OLD_NAMES, share_modules
+    from valkey_bootstrap._compat import OLD_NAMES, share_modules
 
     share_modules()
     __all__ += OLD_NAMES  # noqa: PLE0605 - only for programs that import the old package

@@ -15,6 +15,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Concatenate, ParamSpec, TypeAlias, TypedDict, Unpack, cast
 
+from valkey_bootstrap._compat import takes_of, takes_old_login
 from valkey_bootstrap.concurrency import to_the_end
 from valkey_bootstrap.errors import Conflict, NodeFailed, RuntimeUnavailable, UsageError
 from valkey_bootstrap.events import Observer, Reporter
@@ -27,7 +28,6 @@ from valkey_bootstrap.planning.slots import merge
 from valkey_bootstrap.planning.spec import SPEC_FLAGS, ClusterSpec, Pull, RuntimeKind, SpecFields
 from valkey_bootstrap.reconcile.deployment import Access, Deployment, managed, resolve_node
 from valkey_bootstrap.reconcile.nodes import Credentials
-from valkey_bootstrap.released import takes_of, takes_old_login
 from valkey_bootstrap.runtimes import list_clusters
 from valkey_bootstrap.runtimes.base import with_listed_nodes
 
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
     from valkey_bootstrap.exports.clients import Client
     from valkey_bootstrap.operations.advice.doctor import Diagnosis
-    from valkey_bootstrap.operations.lifecycle.created import Created
+    from valkey_bootstrap.operations.lifecycle.create_result import Created
     from valkey_bootstrap.operations.lookup.call import Answer, Which
     from valkey_bootstrap.operations.maintain.configure import Settings
     from valkey_bootstrap.operations.maintain.faults import Fault
@@ -244,7 +244,7 @@ class Cluster(Handle):
         if not self._has_taken_ports:
             return
         from valkey_bootstrap.loop_threads import run
-        from valkey_bootstrap.operations.nodes.taken_ports import find_taken_host_ports, taken_ports_error
+        from valkey_bootstrap.operations.nodes.port_conflicts import find_taken_host_ports, taken_ports_error
 
         taken = run(lambda: find_taken_host_ports(self._deployment))
         if taken:
@@ -575,7 +575,7 @@ class Cluster(Handle):
 
     def _first_sources(self, login: Credentials | str | None) -> Sources | None:
         if self._resets_to_record and not (self._sources and self._sources.was_loaded):
-            from valkey_bootstrap.operations.lifecycle.first_data import recorded_sources
+            from valkey_bootstrap.operations.lifecycle.seed_data import recorded_sources
 
             self._sources = sources_of(recorded_sources(managed(self._deployment).record), login)
         return self._sources
@@ -1073,9 +1073,9 @@ async def form(
         timeout: seconds until the cluster must be ready.
 
     Raises:
-        BootstrapError: see `operations.lifecycle.form.form`.
+        BootstrapError: see `operations.lifecycle.form_external.form`.
     """
-    from valkey_bootstrap.operations.lifecycle.form import form as run
+    from valkey_bootstrap.operations.lifecycle.form_external import form as run
     from valkey_bootstrap.operations.lookup.server_addresses import parse_servers
 
     targets = parse_servers(servers, shards, replicas)
@@ -1108,7 +1108,7 @@ async def attach(
     """
     from valkey_bootstrap.operations.lookup.cluster_query import ClusterQuery, is_address
     from valkey_bootstrap.operations.lookup.find import find_any, open_found
-    from valkey_bootstrap.operations.nodes.taken_ports import find_taken_host_ports
+    from valkey_bootstrap.operations.nodes.port_conflicts import find_taken_host_ports
 
     if len(where) > 1 and not all(map(is_address, where)):
         raise UsageError("give one name, or the addresses of some nodes", code="bad-address")

@@ -23,7 +23,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, ClassVar
 
-from valkey_bootstrap.guard import guarded
+from valkey_bootstrap.redaction import guarded
 
 
 def see_log(node: str) -> str:

@@ -33,7 +33,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from valkey_bootstrap.errors import UsageError
-from valkey_bootstrap.guard import guarded
+from valkey_bootstrap.redaction import guarded
 
 FLOOR = {"floor": None}
 """A field of ``cluster.ready`` in 6cdf782: the earliest time at which a cluster could be ready. There is none now."""

@@ -13,21 +13,21 @@ from typing import TYPE_CHECKING
 
 import click
 
-from valkey_bootstrap.cli import mistakes, options, signals, streams
+from valkey_bootstrap._compat import OLD_FLAGS, old_flags
+from valkey_bootstrap.cli import options, signals, streams, suggestions
+from valkey_bootstrap.cli.context import PROGRAM, Exit, print_lines
+from valkey_bootstrap.cli.env_typos import mistyped
 from valkey_bootstrap.cli.help_format import HelpContext
 from valkey_bootstrap.cli.output import OutputOptions
 from valkey_bootstrap.cli.progress import show_warning
-from valkey_bootstrap.cli.variables import mistyped
-from valkey_bootstrap.cli.verb import PROGRAM, Exit, print_lines
 from valkey_bootstrap.errors import BootstrapError, UsageError
-from valkey_bootstrap.guard import guarded
-from valkey_bootstrap.released import OLD_FLAGS, old_flags
+from valkey_bootstrap.redaction import guarded
 
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
 
 HEADINGS: Mapping[str, Mapping[str, str]] = {
-    # Heading in `--help` -> command -> its module and function in `valkey_bootstrap.cli.verbs`.
+    # Heading in `--help` -> command -> its module and function in `valkey_bootstrap.cli.commands`.
     "Create": {
         "create": "create.create",
         "run": "run.run",
@@ -117,7 +117,7 @@ class Verbs(click.Group):
         if place is None:
             return None
         module, _, function = place.partition(".")
-        found: click.Command = getattr(import_module(f"valkey_bootstrap.cli.verbs.{module}"), function)
+        found: click.Command = getattr(import_module(f"valkey_bootstrap.cli.commands.{module}"), function)
         found.context_class = HelpContext
         return found
 
@@ -141,7 +141,7 @@ class Verbs(click.Group):
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
         if self.get_command(ctx, args[0]) is None and not ctx.resilient_parsing:
-            raise mistakes.unknown_verb(args, VERBS)
+            raise suggestions.unknown_verb(args, VERBS)
         return super().resolve_command(ctx, args)
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
@@ -198,7 +198,7 @@ def run_program(argv: Sequence[str] | None) -> int:
     except BootstrapError as error:
         return _report(error, args)
     except click.ClickException as error:
-        return _report(mistakes.explain(error, args, COMMANDS), args)
+        return _report(suggestions.explain(error, args, COMMANDS), args)
     except (signals.Interrupted, Exit) as ending:
         return ending.code
     except (KeyboardInterrupt, click.Abort):
@@ -213,7 +213,7 @@ def run_program(argv: Sequence[str] | None) -> int:
 def _report(error: BootstrapError, argv: Sequence[str]) -> int:
     if isinstance(error, UsageError):
         # Only a line that was refused may be meant for valkey-cli. So a wrong guess takes no valid line away.
-        error = mistakes.from_valkey_cli(argv, VERBS) or error
+        error = suggestions.from_valkey_cli(argv, VERBS) or error
     return signals.report(error, _early_output(argv))
 
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from valkey_bootstrap.cli.given_files import read_config
+from valkey_bootstrap.cli.input_files import read_config
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.planning.spec import SPEC_FLAGS, ClusterSpec
 from valkey_bootstrap.planning.spec_parsing import parse_spec

@@ -6,9 +6,9 @@ from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from valkey_bootstrap.cli import render, style
+from valkey_bootstrap.cli.context import print_json, print_lines
 from valkey_bootstrap.cli.environment import environment, environment_text, hosts_line
 from valkey_bootstrap.cli.output import OutputOptions
-from valkey_bootstrap.cli.verb import print_json, print_lines
 from valkey_bootstrap.planning.configuration import program_arguments
 from valkey_bootstrap.planning.plan import Plan, PlannedNode
 from valkey_bootstrap.planning.sentinel_file import primary_address
@@ -84,7 +84,7 @@ def all_commands(plan: Plan) -> list[dict[str, str]]:
 def _replicated_commands(plan: Plan) -> list[dict[str, str]]:
     """Do what `all_commands` does, without cluster mode. The primary is named in the files of the nodes."""
     from valkey_bootstrap.operations.drivers.replication.sentinels import EAGER, STEADY
-    from valkey_bootstrap.reconcile.proof import proof_commands
+    from valkey_bootstrap.reconcile.readiness import proof_commands
 
     [primary] = plan.primaries
     address = primary_address(plan, primary.name)
@@ -107,7 +107,7 @@ def _step_command(step: Step) -> _NodeCommand:
 
 
 def _proof_commands(plan: Plan) -> Iterator[_NodeCommand]:
-    from valkey_bootstrap.reconcile.proof import PROOF_KEY, dial_commands, inside_dials, proof_commands
+    from valkey_bootstrap.reconcile.readiness import PROOF_KEY, dial_commands, inside_dials, proof_commands
 
     for node in plan.primaries:
         for command in proof_commands(node.slots):

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, get_args
 import click
 
 from valkey_bootstrap.cli.config_file import ConfigFile
-from valkey_bootstrap.cli.given_files import read_first_line, read_text
+from valkey_bootstrap.cli.input_files import read_first_line, read_text
 from valkey_bootstrap.cli.output import OutputOptions
 from valkey_bootstrap.cli.progress import show_warning
 from valkey_bootstrap.errors import BootstrapError, Problem, SpecError, UsageError

@@ -14,9 +14,9 @@ from valkey_bootstrap.cli.output import OutputOptions
 from valkey_bootstrap.cli.progress import Progress
 from valkey_bootstrap.cli.style import Style, in_this_program, stderr
 from valkey_bootstrap.errors import BootstrapError, Problem, SpecError
-from valkey_bootstrap.guard import guarded
 from valkey_bootstrap.planning.spec import SPEC_FLAGS
 from valkey_bootstrap.planning.text import listing
+from valkey_bootstrap.redaction import guarded
 
 T = TypeVar("T")
 

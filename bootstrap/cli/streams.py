@@ -9,7 +9,7 @@ import sys
 from collections.abc import Callable
 from typing import TYPE_CHECKING, TextIO
 
-from valkey_bootstrap.cli.verb import Exit
+from valkey_bootstrap.cli.context import Exit
 from valkey_bootstrap.errors import BootstrapError
 from valkey_bootstrap.planning.text import mid_sentence
 

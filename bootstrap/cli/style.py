@@ -15,7 +15,7 @@ from typing import TextIO
 
 import click
 
-from valkey_bootstrap.guard import guarded, guarded_result
+from valkey_bootstrap.redaction import guarded, guarded_result
 
 _PAINT = r"\x1b\[(?:[012]|3[1-6])m"
 """The codes for plain, bold and dim text, and for the colours that show on every background."""

@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import IO
 
-from valkey_bootstrap.data.files import APPEND_ONLY_ADVICE, PIECE, MappedFile
-from valkey_bootstrap.data.script_mistakes import doubts_about, misplaced_quote, wrong_command
+from valkey_bootstrap.data.mapped_file import APPEND_ONLY_ADVICE, PIECE, MappedFile
+from valkey_bootstrap.data.script_errors import doubts_about, misplaced_quote, wrong_command
 from valkey_bootstrap.planning.quoting import split_words
 
 ANY_TYPE = b""

@@ -15,7 +15,7 @@ from typing import IO
 
 import anycrc  # type: ignore[import-untyped]
 
-from valkey_bootstrap.data.files import APPEND_ONLY_ADVICE, MappedFile
+from valkey_bootstrap.data.mapped_file import APPEND_ONLY_ADVICE, MappedFile
 from valkey_bootstrap.data.rdb_format import (
     ARRAY_ELEMENTS,
     ARRAY_VALUES,

@@ -10,19 +10,26 @@ from dataclasses import replace
 from functools import partial
 
 from valkey_bootstrap.doctor.evidence import Evidence, Finding
-from valkey_bootstrap.doctor.needs import Complete
 from valkey_bootstrap.doctor.planner import with_advice
-from valkey_bootstrap.doctor.replicated_evidence import ReplicatedEvidence
-from valkey_bootstrap.doctor.rules import full_copies, refusals, replication
-from valkey_bootstrap.doctor.rules.cluster import copies, membership, reachability, settings, shape, slot_owners
+from valkey_bootstrap.doctor.repair_actions import Complete
+from valkey_bootstrap.doctor.replication_evidence import ReplicatedEvidence
+from valkey_bootstrap.doctor.rules import error_replies, full_sync, server_health
+from valkey_bootstrap.doctor.rules.cluster import (
+    membership,
+    reachability,
+    redundancy,
+    replica_sync,
+    settings,
+    slot_owners,
+)
 from valkey_bootstrap.doctor.rules.cluster import processes as cluster_processes
 from valkey_bootstrap.doctor.rules.cluster.unexplained import unexplained
 from valkey_bootstrap.doctor.rules.not_running import not_running, unusable_binary
-from valkey_bootstrap.doctor.rules.replicated import addresses, logins, permissions, roles, sentinels
-from valkey_bootstrap.doctor.rules.replicated import copies as replicated_copies
-from valkey_bootstrap.doctor.rules.replicated import processes as replicated_processes
+from valkey_bootstrap.doctor.rules.replication import addresses, authentication, permissions, roles, sentinels
+from valkey_bootstrap.doctor.rules.replication import data_loss as replicated_copies
+from valkey_bootstrap.doctor.rules.replication import processes as replicated_processes
 from valkey_bootstrap.doctor.rules.users import differing_users
-from valkey_bootstrap.reconcile.rules.placeholder import never_met
+from valkey_bootstrap.reconcile.rules.placeholder_primary import never_met
 
 EVIDENCE_LINES = 3
 """How many lines of evidence a finding shows. The others are only counted."""
@@ -38,9 +45,9 @@ def diagnose(evidence: Evidence) -> tuple[Finding, ...]:
 def _shared_findings(evidence: Evidence, found: Sequence[Finding]) -> Iterator[Finding]:
     """Apply the rules that need nothing from a mode. `found` are the findings so far."""
     yield from unusable_binary(evidence)
-    yield from replication.early_timeouts(evidence)
-    yield from replication.saving(evidence)
-    yield from replication.versions(evidence)
+    yield from server_health.early_timeouts(evidence)
+    yield from server_health.saving(evidence)
+    yield from server_health.versions(evidence)
     if not any(finding.setting == "ACL" for finding in found):
         # Otherwise the difference is known to do harm, and has its own repair.
         yield from differing_users(evidence)
@@ -75,23 +82,23 @@ def _cluster_findings(evidence: Evidence) -> list[Finding]:
     found += slot_owners.without_identity(evidence)
     apart = _blamed(found)
     explained = {finding.node for finding in found if finding.cause not in ("silent", "no-answer")}
-    failing = list(full_copies.failing_copies(evidence))
+    failing = list(full_sync.failing_copies(evidence))
     stuck = {finding.node for finding in failing}
     found = [finding for finding in found if not (finding.cause == "loading" and finding.node in stuck)]
     found += [
         *failing,
-        *copies.differing_copies(evidence),
-        *copies.last_copies(evidence, agreement),
-        *refusals.refused_writes(evidence),
+        *replica_sync.differing_copies(evidence),
+        *replica_sync.last_copies(evidence, agreement),
+        *error_replies.refused_writes(evidence),
         *membership.strangers(evidence),
         *slot_owners.slots(evidence, agreement, explained),
         *membership.epochs(evidence),
-        *copies.unlinked_replicas(evidence, agreement, stuck),
+        *replica_sync.unlinked_replicas(evidence, agreement, stuck),
         *settings.host_names(evidence),
         *settings.settings(evidence),
         *settings.no_failover(evidence),
-        *shape.topology(evidence, agreement),
-        *shape.redundancy(evidence, agreement, stuck),
+        *redundancy.topology(evidence, agreement),
+        *redundancy.redundancy(evidence, agreement, stuck),
         *membership.unknown(evidence, agreement, apart),
     ]
     found = [*found, *_shared_findings(evidence, found)]
@@ -107,21 +114,21 @@ def _replicated_findings(evidence: ReplicatedEvidence) -> list[Finding]:
         *not_running(evidence, partial(replicated_processes.bring_back, evidence)),
         *replicated_processes.silence(evidence, explained={finding.node for finding in found}),
         *replicated_processes.deleted_files(evidence),
-        *logins.refused_logins(evidence),
+        *authentication.refused_logins(evidence),
     ]
     if any(finding.cause == "leads-elsewhere" for finding in found):
         # What the servers at these addresses report says nothing about the deployment.
         return found
 
     # 2. What is wrong with the roles of the servers, with their copies, and with writes.
-    found += [*roles.wrong_roles(evidence), *full_copies.failing_copies(evidence)]
+    found += [*roles.wrong_roles(evidence), *full_sync.failing_copies(evidence)]
     found += roles.unlinked_replicas(evidence, _blamed(found))
     found += roles.later_logins(evidence, _blamed(found))
     found += [*roles.refused_writes(evidence), *replicated_copies.last_copies(evidence)]
 
     # 3. What keeps the Sentinels from a failover. What they report about a node with a fault follows from that fault.
     found += [*addresses.other_announcements(evidence), *addresses.unreachable_announcements(evidence)]
-    found += logins.refused_sentinels(evidence)
+    found += authentication.refused_sentinels(evidence)
     found += [*sentinels.same_ids(evidence), *permissions.forbidden_sentinels(evidence)]
     found += permissions.renamed_commands(evidence)
     found += sentinels.faulty_sentinels(evidence, _blamed(found))

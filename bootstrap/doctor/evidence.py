@@ -7,19 +7,19 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar, Literal, NamedTuple, TypeVar
 
-from valkey_bootstrap.doctor.needs import Complete, Direct, Need, Restart, Turn
+from valkey_bootstrap._compat_arguments import takes_old
+from valkey_bootstrap.doctor.repair_actions import Complete, Direct, Need, Restart, Turn
 from valkey_bootstrap.errors import BootstrapError
-from valkey_bootstrap.guard import guarded
-from valkey_bootstrap.old_arguments import takes_old
 from valkey_bootstrap.planning.addressing import Address, NodeAddresses
 from valkey_bootstrap.planning.placement import Place
 from valkey_bootstrap.planning.spec import DEFAULT_USER
 from valkey_bootstrap.reconcile.nodes import Credentials
-from valkey_bootstrap.reconcile.rules.agreement import Agreement, agree
+from valkey_bootstrap.reconcile.rules.cluster_health import judge
+from valkey_bootstrap.reconcile.rules.convergence import Agreement, agree
 from valkey_bootstrap.reconcile.rules.topology import is_at
 from valkey_bootstrap.reconcile.rules.users import Users
-from valkey_bootstrap.reconcile.rules.verdict import judge
 from valkey_bootstrap.reconcile.rules.views import Peer, Views, answering_members, answering_nodes
+from valkey_bootstrap.redaction import guarded
 from valkey_bootstrap.runtimes.servers import OUTCOME_WORDS, Contact, Outcome, Server
 
 Port = Literal["data", "bus"]

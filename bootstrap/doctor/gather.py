@@ -7,16 +7,16 @@ from dataclasses import replace
 
 import anyio
 
-from valkey_bootstrap.doctor.ask import read_barred, read_node_details, read_wrong_logins
-from valkey_bootstrap.doctor.dial import DialTarget, choose_dials, dial_all, targets
+from valkey_bootstrap.doctor.connectivity import DialTarget, choose_dials, dial_all, targets
 from valkey_bootstrap.doctor.evidence import AnyEvidence, Evidence, NodeDetails
-from valkey_bootstrap.doctor.replicated_evidence import ReplicatedEvidence, watched_by
-from valkey_bootstrap.doctor.rules.cluster.copies import differences
+from valkey_bootstrap.doctor.query_nodes import read_barred, read_node_details, read_wrong_logins
+from valkey_bootstrap.doctor.replication_evidence import ReplicatedEvidence, watched_by
+from valkey_bootstrap.doctor.rules.cluster.replica_sync import differences
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.probe import check_health, read_holders
-from valkey_bootstrap.reconcile.rules.agreement import Agreement, DoubtKind
+from valkey_bootstrap.reconcile.rules.convergence import Agreement, DoubtKind
 from valkey_bootstrap.reconcile.rules.views import answering_nodes
 from valkey_bootstrap.runtimes.base import Vantage
 

@@ -13,7 +13,7 @@ from dataclasses import replace
 from typing import Generic
 
 from valkey_bootstrap.doctor.evidence import AnyEvidence, Evidence, Finding
-from valkey_bootstrap.doctor.needs import (
+from valkey_bootstrap.doctor.repair_actions import (
     Change,
     Complete,
     Configure,

@@ -9,7 +9,7 @@ from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.doctor.evidence import Evidence
 from valkey_bootstrap.planning.slots import expand, gaps
 from valkey_bootstrap.reconcile.clients import Clients
-from valkey_bootstrap.reconcile.rules.agreement import agree
+from valkey_bootstrap.reconcile.rules.convergence import agree
 from valkey_bootstrap.reconcile.rules.views import NodeView, answering_nodes
 
 

@@ -10,8 +10,8 @@ from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.planning.addressing import Address, Audience, NodeAddresses
 from valkey_bootstrap.planning.modes import Discovery, contacts_of
 from valkey_bootstrap.planning.plan import Plan
+from valkey_bootstrap.reconcile._compat_credentials import LoginFields, takes_login_fields
 from valkey_bootstrap.reconcile.deployment import Deployment
-from valkey_bootstrap.reconcile.login_fields import LoginFields, takes_login_fields
 from valkey_bootstrap.reconcile.nodes import Credentials
 
 Remap = Mapping[Address, Address]

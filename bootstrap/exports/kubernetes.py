@@ -20,11 +20,11 @@ from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.exports.text import quoted, yaml_scalar
 from valkey_bootstrap.planning.configuration import DEFAULT_SETTINGS
 from valkey_bootstrap.planning.field_values import memory_bytes, module_words
-from valkey_bootstrap.planning.server_facts import BUS_PROTECTION
+from valkey_bootstrap.planning.server_versions import BUS_PROTECTION
 from valkey_bootstrap.planning.spec import DEFAULT_IMAGE, TOOL_IMAGE, ClusterSpec, replica_counts
 from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.runtimes.binaries import MODULES
-from valkey_bootstrap.runtimes.trial_runs import ACCEPTED
+from valkey_bootstrap.runtimes.binary_probes import ACCEPTED
 
 _SETTINGS = {
     "dir": "/data",

@@ -27,8 +27,8 @@ from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.observe.polling import Tell, poll_until, raise_if_refused
 from valkey_bootstrap.operations.security.protection import checked_secrets, load_secrets
 from valkey_bootstrap.operations.state.cluster_state import ClusterState, describe_state, read_state
+from valkey_bootstrap.operations.state.data_loss_check import KeyProof
 from valkey_bootstrap.operations.state.fault_kinds import KINDS
-from valkey_bootstrap.operations.state.key_proof import KeyProof
 from valkey_bootstrap.operations.state.locking import claim_in_turn
 from valkey_bootstrap.operations.state.table import (
     WITHOUT_KEY_PROOF,
@@ -168,7 +168,7 @@ class OperationContext(Generic[D]):
 
     async def plan_with(self: ManagedContext, **changes: Unpack[SpecFields]) -> Plan:
         """Plan the cluster with other values. Except in a dry run, this also creates what its nodes lack."""
-        from valkey_bootstrap.operations.plans import prepared, survey
+        from valkey_bootstrap.operations.plan_inputs import prepared, survey
         from valkey_bootstrap.planning.build import build_plan
 
         cluster = self.cluster

@@ -21,18 +21,18 @@ from valkey_bootstrap.operations.context import (
 )
 from valkey_bootstrap.operations.drivers.dispatch import start_if_stopped, stop_nodes
 from valkey_bootstrap.operations.lifecycle.create import CreateOptions, create
-from valkey_bootstrap.operations.lifecycle.created import Created
+from valkey_bootstrap.operations.lifecycle.create_result import Created
 from valkey_bootstrap.operations.lifecycle.start import start
-from valkey_bootstrap.operations.maintain.costly_settings import NewSettings, weigh
+from valkey_bootstrap.operations.maintain.config_checks import NewSettings, weigh
 from valkey_bootstrap.operations.nodes.unsaved_users import warn_of_lost_users
-from valkey_bootstrap.operations.plans import plan_with, prepared, refuse_differences
+from valkey_bootstrap.operations.plan_inputs import plan_with, prepared, refuse_differences
 from valkey_bootstrap.operations.security.protection import open_deployment, with_stored_login
 from valkey_bootstrap.operations.state.cluster_state import read_state
 from valkey_bootstrap.operations.state.table import Condition, Intent
 from valkey_bootstrap.planning.build import build_plan
+from valkey_bootstrap.planning.config_risks import as_flags, costs_of_start
 from valkey_bootstrap.planning.plan import Node
 from valkey_bootstrap.planning.secret_values import SecretValues
-from valkey_bootstrap.planning.setting_costs import as_flags, costs_of_start
 from valkey_bootstrap.planning.settings import FILE_SETTINGS, as_servers_read, refuse_unwritable, usual_name
 from valkey_bootstrap.planning.spec import SPEC_FLAGS, ClusterSpec
 from valkey_bootstrap.planning.text import plural

@@ -17,7 +17,7 @@ strategy            announced to clients         published ports               c
 
 The host is this machine. With ``--expose ADDRESS`` the last strategy uses that address instead of 127.0.0.1.
 
-`planning.strategy` chooses the strategy. `reach` returns what one node gets with it.
+`planning.announce_strategy` chooses the strategy. `reach` returns what one node gets with it.
 """
 
 from __future__ import annotations
@@ -27,9 +27,9 @@ from dataclasses import dataclass
 from ipaddress import ip_address
 from typing import Literal
 
-from valkey_bootstrap.guard import guarded
 from valkey_bootstrap.planning.ports import PortUse
 from valkey_bootstrap.planning.spec import BUS_OFFSET, MAX_PORT
+from valkey_bootstrap.redaction import guarded
 
 LOOPBACK = "127.0.0.1"
 EVERYWHERE = "0.0.0.0"  # noqa: S104 - the container's network, or `--bind`, limits who can connect

@@ -8,7 +8,12 @@ from typing import NamedTuple
 
 from valkey_bootstrap.planning import slots as slot_math
 from valkey_bootstrap.planning.addressing import NodeAddresses, ports_used
-from valkey_bootstrap.planning.build_parts import (
+from valkey_bootstrap.planning.announce_strategy import (
+    announcement_notes,
+    announcement_warnings,
+    choose_announcement,
+)
+from valkey_bootstrap.planning.build_common import (
     container_of,
     creations,
     demand_password_for_bind,
@@ -18,20 +23,15 @@ from valkey_bootstrap.planning.build_parts import (
     setting_warnings,
     weigh_settings,
 )
+from valkey_bootstrap.planning.build_replication import replicated_plan
 from valkey_bootstrap.planning.configuration import server_modules, server_settings
 from valkey_bootstrap.planning.layout import FAILOVER_PRIMARIES, failover_needs
 from valkey_bootstrap.planning.members import check_members, deal, new_node, with_epochs
 from valkey_bootstrap.planning.placement import Place, as_given, describe, place
 from valkey_bootstrap.planning.plan import Kept, Plan, PlannedNode
 from valkey_bootstrap.planning.ports import choose_block
-from valkey_bootstrap.planning.replicated import replicated_plan
 from valkey_bootstrap.planning.site import ServerInfo, Site
 from valkey_bootstrap.planning.spec import ClusterSpec, replica_counts
-from valkey_bootstrap.planning.strategy import (
-    announcement_notes,
-    announcement_warnings,
-    choose_announcement,
-)
 from valkey_bootstrap.planning.subnets import choose_network
 from valkey_bootstrap.planning.text import plural
 

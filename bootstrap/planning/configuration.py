@@ -10,7 +10,7 @@ from valkey_bootstrap.planning.field_values import looks_like_an_address, module
 from valkey_bootstrap.planning.modes import Mode
 from valkey_bootstrap.planning.plan import Node, PlannedNode
 from valkey_bootstrap.planning.quoting import quoted
-from valkey_bootstrap.planning.server_facts import BUS_PROTECTION
+from valkey_bootstrap.planning.server_versions import BUS_PROTECTION
 from valkey_bootstrap.planning.settings import as_servers_read
 from valkey_bootstrap.planning.site import ServerInfo
 from valkey_bootstrap.planning.spec import ClusterSpec

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
-from valkey_bootstrap.old_arguments import takes_old
+from valkey_bootstrap._compat_arguments import takes_old
 from valkey_bootstrap.planning.addressing import Address, Announcement, NodeAddresses
 from valkey_bootstrap.planning.layout import Layout, Shard, make_layout
 from valkey_bootstrap.planning.reserved_settings import RESERVED_SETTINGS

@@ -14,10 +14,10 @@ from itertools import pairwise
 from typing import Any
 
 from valkey_bootstrap.errors import UsageError
-from valkey_bootstrap.guard import URL_LOGIN, is_secret_name
 from valkey_bootstrap.planning.field_values import module_words
 from valkey_bootstrap.planning.plan import PlannedNode
 from valkey_bootstrap.planning.spec import ClusterSpec
+from valkey_bootstrap.redaction import URL_LOGIN, is_secret_name
 
 VALUES_FILE = "values.json"
 _MARK = r"<secret-([1-9]\d{0,5})>"

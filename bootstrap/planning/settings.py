@@ -8,10 +8,10 @@ from collections.abc import Collection, Mapping
 from contextlib import suppress
 
 from valkey_bootstrap.errors import Problem, SpecError
-from valkey_bootstrap.guard import HIDDEN, is_secret_name
 from valkey_bootstrap.planning.quoting import split_words
 from valkey_bootstrap.planning.reserved_settings import RESERVED_SETTINGS
-from valkey_bootstrap.planning.server_facts import BUS_PROTECTION
+from valkey_bootstrap.planning.server_versions import BUS_PROTECTION
+from valkey_bootstrap.redaction import HIDDEN, is_secret_name
 
 FILE_SETTINGS = frozenset({"appendfilename", "appenddirname", "dbfilename"})
 """Settings that name the files with the keys. With other values, servers would start without them."""

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Literal
 
-from valkey_bootstrap.planning.server_facts import Version, brings_modules, is_optional, listed_settings
+from valkey_bootstrap.planning.server_versions import Version, brings_modules, is_optional, listed_settings
 from valkey_bootstrap.planning.spec import DEFAULT_IMAGE, ClusterSpec
 
 ASSUMED_SERVER: Version = (9, 1, 0)

@@ -23,7 +23,6 @@ from typing import TYPE_CHECKING, Any, Literal
 import anyio
 import hiredis
 
-from valkey_bootstrap.guard import harmless
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.text import mid_sentence
 from valkey_bootstrap.reconcile.nodes import (
@@ -40,6 +39,7 @@ from valkey_bootstrap.reconcile.nodes import (
 )
 from valkey_bootstrap.reconcile.rules.commands import Command
 from valkey_bootstrap.reconcile.rules.views import parse_info
+from valkey_bootstrap.redaction import harmless
 
 if TYPE_CHECKING:
     from redis.asyncio.cluster import RedisCluster

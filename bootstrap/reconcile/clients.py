@@ -9,7 +9,6 @@ import anyio
 
 from valkey_bootstrap.concurrency import run_per_node, together
 from valkey_bootstrap.errors import BootstrapError, NodeFailed, see_log
-from valkey_bootstrap.guard import shown_command
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.reconcile.nodes import (
     Connect,
@@ -22,6 +21,7 @@ from valkey_bootstrap.reconcile.nodes import (
 )
 from valkey_bootstrap.reconcile.rules.commands import Command
 from valkey_bootstrap.reconcile.rules.views import LATE, Silent, View, Views, answering_nodes
+from valkey_bootstrap.redaction import shown_command
 
 POLLED_AT_ONCE = 32
 """How many nodes are polled at the same time.

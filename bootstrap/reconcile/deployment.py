@@ -17,13 +17,13 @@ from valkey_bootstrap.planning.modes import Discovery
 from valkey_bootstrap.planning.plan import Node, PlannedNode
 from valkey_bootstrap.planning.spec import DEFAULT_USER, ClusterSpec
 from valkey_bootstrap.planning.text import listing
+from valkey_bootstrap.reconcile._compat_credentials import LoginFields
 from valkey_bootstrap.reconcile.clients import Clients, open_clients
+from valkey_bootstrap.reconcile.health_checkers.base import Topology
+from valkey_bootstrap.reconcile.health_checkers.cluster import ClusterTopology
 from valkey_bootstrap.reconcile.journal import left_by, read_entries
-from valkey_bootstrap.reconcile.login_fields import LoginFields
 from valkey_bootstrap.reconcile.nodes import Connect, Connector, Credentials
 from valkey_bootstrap.reconcile.ownership import verifying_connect
-from valkey_bootstrap.reconcile.topologies.base import Topology
-from valkey_bootstrap.reconcile.topologies.cluster import ClusterTopology
 from valkey_bootstrap.reconcile.tuning import DEFAULTS, run_ids
 from valkey_bootstrap.runtimes.base import Record, Runtime
 from valkey_bootstrap.runtimes.records import spec_of
@@ -144,7 +144,7 @@ class Deployment(LoginFields):
     def topology(self) -> Topology:
         if self.discovery.has_slots:
             return ClusterTopology(self.nodes, self.announced)
-        from valkey_bootstrap.reconcile.topologies.replicated import ReplicatedTopology
+        from valkey_bootstrap.reconcile.health_checkers.replication import ReplicatedTopology
 
         return ReplicatedTopology(self.nodes, self.discovery.primary_name)
 

@@ -16,7 +16,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from valkey_bootstrap.runtimes.claims import default_root, make_root, state_error
+from valkey_bootstrap.runtimes.file_locks import default_root, make_root, state_error
 
 PATTERN = ".changed-*.json"
 

@@ -13,8 +13,8 @@ from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.nodes import ServerError
-from valkey_bootstrap.reconcile.rules.agreement import Agreement, DoubtKind, agree
 from valkey_bootstrap.reconcile.rules.commands import AddSlots, Command, Failover, Meet, Replicate, SetEpoch, Step
+from valkey_bootstrap.reconcile.rules.convergence import Agreement, DoubtKind, agree
 from valkey_bootstrap.reconcile.rules.next_steps import (
     Goal,
     Next,

@@ -11,7 +11,7 @@ import anyio
 
 from valkey_bootstrap.concurrency import together
 from valkey_bootstrap.planning.addressing import Address
-from valkey_bootstrap.planning.server_facts import holds_setslot
+from valkey_bootstrap.planning.server_versions import holds_setslot
 from valkey_bootstrap.reconcile.clients import CLOSE_SECONDS
 from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.nodes import Credentials, NodeClient, RawCommand, Reply, ServerError, Unreachable

@@ -19,15 +19,15 @@ from valkey_bootstrap.events import PhaseReporter
 from valkey_bootstrap.planning.moves import SlotMove, split
 from valkey_bootstrap.planning.plan import PlannedNode
 from valkey_bootstrap.planning.slots import SlotRange, common, count, expand
-from valkey_bootstrap.reconcile.abilities import moving_ranges, with_formats
-from valkey_bootstrap.reconcile.census import take_census
+from valkey_bootstrap.reconcile.capabilities import moving_ranges, with_formats
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment
+from valkey_bootstrap.reconcile.keyspace_stats import take_census
 from valkey_bootstrap.reconcile.move_by_job import JobMoves, wait_for_jobs
 from valkey_bootstrap.reconcile.nodes import Unreachable
 from valkey_bootstrap.reconcile.rules.batches import slots_in_job
+from valkey_bootstrap.reconcile.rules.capacity import may_evict
 from valkey_bootstrap.reconcile.rules.migrations import Migration, lost_keys, modules_allow_jobs
-from valkey_bootstrap.reconcile.rules.room import may_evict
 from valkey_bootstrap.reconcile.rules.topology import without
 from valkey_bootstrap.reconcile.rules.views import NodeView, Silent, View, Views, answering_nodes, parse_info
 

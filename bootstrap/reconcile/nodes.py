@@ -8,7 +8,6 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Protocol, get_args
 
 from valkey_bootstrap.errors import NodeFailed, UsageError
-from valkey_bootstrap.guard import harmless
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.spec import DEFAULT_USER, PASSWORD_VARIABLE
 from valkey_bootstrap.reconcile.rules.commands import Command
@@ -25,6 +24,7 @@ from valkey_bootstrap.reconcile.rules.views import (
     parse_info,
     version_of,
 )
+from valkey_bootstrap.redaction import harmless
 
 if TYPE_CHECKING:
     import ssl

@@ -11,8 +11,8 @@ from valkey_bootstrap.events import PhaseReporter, Reporter
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.reconcile.loop import Tell
-from valkey_bootstrap.reconcile.rules.agreement import Agreement, DoubtKind, summarize
 from valkey_bootstrap.reconcile.rules.commands import Failover, Meet, Replicate, SetEpoch, Step
+from valkey_bootstrap.reconcile.rules.convergence import Agreement, DoubtKind, summarize
 from valkey_bootstrap.reconcile.rules.next_steps import Goal, Next
 
 

@@ -9,7 +9,7 @@ import math
 
 import anyio
 
-from valkey_bootstrap.reconcile.rules.convergence import Convergence, measure_convergence
+from valkey_bootstrap.reconcile.rules.convergence_progress import Convergence, measure_convergence
 from valkey_bootstrap.reconcile.rules.views import Views
 
 SMALL_UP_TO = 16

@@ -19,14 +19,14 @@ from valkey_bootstrap.concurrency import in_thread, run_per_node, to_the_end, to
 from valkey_bootstrap.errors import BootstrapError, Conflict, NodeFailed, RuntimeUnavailable
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.planning.plan import Plan
-from valkey_bootstrap.planning.server_facts import moves_ranges
+from valkey_bootstrap.planning.server_versions import moves_ranges
 from valkey_bootstrap.planning.settings import as_servers_read
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.clients import Clients, error_text, several_failed
 from valkey_bootstrap.reconcile.journal import Entry, Journal, Values, left_by, read_entries
 from valkey_bootstrap.reconcile.nodes import Reply, ServerError, Unreachable
-from valkey_bootstrap.reconcile.rules.agreement import Agreement
-from valkey_bootstrap.reconcile.rules.pace import (
+from valkey_bootstrap.reconcile.rules.convergence import Agreement
+from valkey_bootstrap.reconcile.rules.ping_interval import (
     BRISK,
     CALM,
     MOVING_TIMEOUT,

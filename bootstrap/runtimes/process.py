@@ -50,9 +50,10 @@ from valkey_bootstrap.runtimes.base import (
     no_network,
 )
 from valkey_bootstrap.runtimes.binaries import find_server, server_environment
-from valkey_bootstrap.runtimes.claims import claimed, deleted_meanwhile, root_of, state_error, state_errors
-from valkey_bootstrap.runtimes.ending import await_end
-from valkey_bootstrap.runtimes.nodes_file import for_another_program, with_equal_shards
+from valkey_bootstrap.runtimes.binary_probes import written_format
+from valkey_bootstrap.runtimes.exit_wait import await_end
+from valkey_bootstrap.runtimes.file_locks import claimed, deleted_meanwhile, root_of, state_error, state_errors
+from valkey_bootstrap.runtimes.nodes_conf import for_another_program, with_equal_shards
 from valkey_bootstrap.runtimes.records import (
     amended_record,
     dump_record,
@@ -67,7 +68,6 @@ from valkey_bootstrap.runtimes.records import (
 from valkey_bootstrap.runtimes.secret_files import FOLDER, store_files, stored_files
 from valkey_bootstrap.runtimes.servers import Server, ServerState
 from valkey_bootstrap.runtimes.stored_state import StoredState
-from valkey_bootstrap.runtimes.trial_runs import written_format
 
 RECORD_FILE = "cluster.json"
 PROGRAM_FILE = "program.json"
@@ -351,7 +351,7 @@ class ProcessRuntime:
         return {node: _server(folder, alive.get(folder)) for node, folder in folders.items()}
 
     def vantages(self, record: Record) -> Sequence[Vantage]:
-        from valkey_bootstrap.runtimes.dialling import LocalVantage
+        from valkey_bootstrap.runtimes.port_probes import LocalVantage
 
         del record
         return (LocalVantage(),)

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from valkey_bootstrap.runtimes import daemons
 from valkey_bootstrap.runtimes.base import Secrets
-from valkey_bootstrap.runtimes.claims import make_root, state_error, state_errors
+from valkey_bootstrap.runtimes.file_locks import make_root, state_error, state_errors
 
 FOLDER = "secrets"
 

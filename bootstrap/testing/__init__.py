@@ -30,7 +30,7 @@ from __future__ import annotations
 
 from valkey_bootstrap.operations.lifecycle.create import create
 from valkey_bootstrap.reconcile.deployment import Access
-from valkey_bootstrap.testing.answers import FAKE_SERVER, FakeServer
+from valkey_bootstrap.testing.command_handlers import FAKE_SERVER, FakeServer
 from valkey_bootstrap.testing.runtime import FakeRuntime, FakeVantage
 from valkey_bootstrap.testing.servers import FakeClient, FakeServers
 

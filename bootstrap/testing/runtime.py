@@ -18,11 +18,11 @@ from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.configuration import ACL_FILE, CONFIG_FILE, NODES_FILE, append_only_index, saves_nothing
 from valkey_bootstrap.planning.plan import Facts, Plan, PlannedNode
 from valkey_bootstrap.planning.ports import taken_error
-from valkey_bootstrap.planning.server_facts import key_format
+from valkey_bootstrap.planning.server_versions import key_format
 from valkey_bootstrap.planning.site import Host, ServerInfo, Site
 from valkey_bootstrap.runtimes import daemons
 from valkey_bootstrap.runtimes.base import NOTHING, STOP_SECONDS, Action, Ask, Record, Secrets, Vantage, no_network
-from valkey_bootstrap.runtimes.claims import deleted_meanwhile
+from valkey_bootstrap.runtimes.file_locks import deleted_meanwhile
 from valkey_bootstrap.runtimes.records import (
     amended_record,
     dump_record,
@@ -33,7 +33,7 @@ from valkey_bootstrap.runtimes.records import (
 )
 from valkey_bootstrap.runtimes.servers import Contact, Server
 from valkey_bootstrap.runtimes.stored_state import StoredState
-from valkey_bootstrap.testing.answers import FakeServer, nodes_file
+from valkey_bootstrap.testing.command_handlers import FakeServer, nodes_file
 from valkey_bootstrap.testing.servers import FakeServers
 
 INDEX = append_only_index({})

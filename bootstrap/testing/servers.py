@@ -8,9 +8,8 @@ from dataclasses import replace
 
 import anyio.lowlevel
 
-from valkey_bootstrap.guard import harmless
 from valkey_bootstrap.planning.addressing import Address
-from valkey_bootstrap.planning.server_facts import holds_setslot
+from valkey_bootstrap.planning.server_versions import holds_setslot
 from valkey_bootstrap.planning.site import ServerInfo
 from valkey_bootstrap.planning.spec import BUS_OFFSET
 from valkey_bootstrap.reconcile.nodes import (
@@ -24,7 +23,8 @@ from valkey_bootstrap.reconcile.nodes import (
     harmless_reply,
 )
 from valkey_bootstrap.reconcile.rules.commands import Command
-from valkey_bootstrap.testing.answers import FAKE_SERVER, FakeServer, answer
+from valkey_bootstrap.redaction import harmless
+from valkey_bootstrap.testing.command_handlers import FAKE_SERVER, FakeServer, answer
 from valkey_bootstrap.testing.simulation import Refused, Simulation
 from valkey_bootstrap.testing.users import lets_in
 

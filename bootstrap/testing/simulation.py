@@ -1,7 +1,7 @@
 """Simulates the servers of a cluster: their commands, the conditions for these, and gossip.
 
-Tests run the steps of `next_steps` on a simulation, from every state that a cluster can be in. `answers.py` adds the
-servers' replies. Nothing here does I/O or is random.
+Tests run the steps of `next_steps` on a simulation, from every state that a cluster can be in. `command_handlers.py`
+adds the servers' replies. Nothing here does I/O or is random.
 
 No time passes in a simulation. Gossip, and everything else that takes seconds on real servers, has happened when a
 server is asked again, unless a test holds it back.
@@ -29,10 +29,10 @@ from valkey_bootstrap.planning.plan import Plan, PlannedNode
 from valkey_bootstrap.planning.site import ServerInfo
 from valkey_bootstrap.planning.slots import SLOTS, SlotRange, key_slot
 from valkey_bootstrap.planning.spec import BUS_OFFSET
-from valkey_bootstrap.reconcile.rules.agreement import Agreement, DoubtKind, agree, conforms, rearranged
 from valkey_bootstrap.reconcile.rules.commands import Step
+from valkey_bootstrap.reconcile.rules.convergence import Agreement, DoubtKind, agree, conforms, rearranged
 from valkey_bootstrap.reconcile.rules.next_steps import Goal, next_steps
-from valkey_bootstrap.reconcile.rules.placeholder import PLACEHOLDER
+from valkey_bootstrap.reconcile.rules.placeholder_primary import PLACEHOLDER
 from valkey_bootstrap.reconcile.rules.views import NodeView, Peer, Silent, View, Views
 
 ROUNDS = 20

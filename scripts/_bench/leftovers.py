@@ -11,8 +11,8 @@ from typing import Self
 import psutil
 
 from scripts._bench.cold import Kind
-from valkey_bootstrap.runtimes.claims import default_root
 from valkey_bootstrap.runtimes.engine.labels import CLUSTER
+from valkey_bootstrap.runtimes.file_locks import default_root
 
 BUS = 10000
 SETTLE_SECONDS = 1.0

@@ -17,8 +17,8 @@ from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.plan import PlannedNode
 from valkey_bootstrap.planning.slots import covering_key, key_slot
 from valkey_bootstrap.reconcile.nodes import ServerError, Unreachable
-from valkey_bootstrap.reconcile.proof import module_paths
-from valkey_bootstrap.reconcile.rules.census import CENSUS_COMMANDS, Stock, read_stock
+from valkey_bootstrap.reconcile.readiness import module_paths
+from valkey_bootstrap.reconcile.rules.keyspace_stats import CENSUS_COMMANDS, Stock, read_stock
 from valkey_bootstrap.reconcile.rules.migrations import modules_allow_jobs
 from valkey_bootstrap.reconcile.rules.users import digest
 from valkey_bootstrap.reconcile.rules.views import NodeView, Peer, Silent, View

@@ -6,13 +6,13 @@ import anyio
 import pytest
 
 from tests.support.contract_world import World, answers, eventually, view_of
-from valkey_bootstrap.operations.drivers.cluster.placeholder import first_files
+from valkey_bootstrap.operations.drivers.cluster.startup_delay import first_files
 from valkey_bootstrap.planning.configuration import CONFIG_FILE, render_config
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.slots import covering_key
 from valkey_bootstrap.reconcile.nodes import ServerError
 from valkey_bootstrap.reconcile.rules.next_steps import Goal, next_steps
-from valkey_bootstrap.reconcile.rules.placeholder import follows_placeholder, hide_state, show_state
+from valkey_bootstrap.reconcile.rules.placeholder_primary import follows_placeholder, hide_state, show_state
 from valkey_bootstrap.reconcile.rules.views import HIDDEN
 
 pytestmark = pytest.mark.sampled("fake", "process", "is_ok_at_once")

@@ -30,7 +30,7 @@ from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.reconcile.client import connector
 from valkey_bootstrap.reconcile.clients import TRIES, open_clients
 from valkey_bootstrap.reconcile.nodes import Unreachable
-from valkey_bootstrap.reconcile.proof import run_patiently
+from valkey_bootstrap.reconcile.readiness import run_patiently
 from valkey_bootstrap.reconcile.rules.views import NodeView, Silent
 
 pytestmark = [pytest.mark.servers, pytest.mark.slow, pytest.mark.timeout(300)]

@@ -300,7 +300,7 @@ def assert_on_all_primaries(made, prefix):
     assert min(counts) > KEYS / 5, counts
 
 
-# In CI, test_login.py and test_image.py try the other libraries.
+# In CI, test_authentication.py and test_image.py try the other libraries.
 @pytest.mark.sampled("valkey-9.1")
 @pytest.mark.sampled("redis-py")
 @pytest.mark.parametrize("library", LIBRARIES)

@@ -16,9 +16,9 @@ from tests.support.asking import ask
 from tests.support.commands.rigs import opened
 from tests.support.needs import ALL_VERSIONS, find_server
 from tests.support.paths import PROJECT
-from valkey_bootstrap.planning import server_facts
+from valkey_bootstrap.planning import server_versions
 from valkey_bootstrap.runtimes.binaries import find_server as read_server
-from valkey_bootstrap.runtimes.trial_runs import starts_with, written_format
+from valkey_bootstrap.runtimes.binary_probes import starts_with, written_format
 
 pytestmark = pytest.mark.servers
 
@@ -53,12 +53,12 @@ NEWER_VALUES = [
 @pytest.mark.parametrize("version", ALL_VERSIONS)
 def test_the_tables_say_what_the_server_answers(version):
     server = read_server(find_server(version))
-    assert not server_facts.is_untested(server)
-    assert written_format(server.path, os.environ) == server_facts.listed_format(server)
+    assert not server_versions.is_untested(server)
+    assert written_format(server.path, os.environ) == server_versions.listed_format(server)
     # A server that seems to be the newest of its kind is asked for every setting.
     newest = replace(server, version=(99, 0, 0))
-    asked = server_facts.ask_for_settings(newest, partial(starts_with, server.path, os.environ))
-    assert asked == server_facts.listed_settings(server)
+    asked = server_versions.ask_for_settings(newest, partial(starts_with, server.path, os.environ))
+    assert asked == server_versions.listed_settings(server)
 
 
 def write_all_types(port):

@@ -29,7 +29,7 @@ from valkey_bootstrap.planning.slots import expand, key_slot
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.move_slots import move_slots, settle
-from valkey_bootstrap.reconcile.rules.agreement import agree
+from valkey_bootstrap.reconcile.rules.convergence import agree
 from valkey_bootstrap.reconcile.rules.views import answering_nodes
 
 pytestmark = pytest.mark.servers

@@ -47,4 +47,4 @@ def no_pause(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let the doctor ask unhealthy servers again at once. In memory, everything that ends by itself has ended."""
     monkeypatch.setattr("valkey_bootstrap.doctor.gather.SETTLE_SECONDS", 0)
     monkeypatch.setattr("valkey_bootstrap.doctor.gather.GOSSIP_SECONDS", {"unknown": 0, "belief": 0})
-    monkeypatch.setattr("valkey_bootstrap.doctor.watch_copies.LOOK_SECONDS", 0)
+    monkeypatch.setattr("valkey_bootstrap.doctor.watch_full_sync.LOOK_SECONDS", 0)

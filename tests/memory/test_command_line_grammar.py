@@ -11,11 +11,11 @@ from pathlib import Path
 import pytest
 
 from tests.support.commands.in_memory import Memory
-from valkey_bootstrap.cli.verbs.serve import serve
+from valkey_bootstrap.cli.commands.serve import serve
 from valkey_bootstrap.errors import Conflict, RuntimeUnavailable
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.runtimes.base import Record
-from valkey_bootstrap.runtimes.dialling import LocalVantage
+from valkey_bootstrap.runtimes.port_probes import LocalVantage
 from valkey_bootstrap.runtimes.servers import Contact, Outcome
 
 THEIRS = [f"10.0.0.{number}:7001" for number in (1, 2, 3)]

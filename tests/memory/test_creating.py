@@ -18,7 +18,7 @@ import pytest
 from tests.support.commands.in_memory import Memory
 from valkey_bootstrap.errors import PortTaken
 from valkey_bootstrap.operations.context import Deadline
-from valkey_bootstrap.operations.drivers.cluster.form import form_cluster
+from valkey_bootstrap.operations.drivers.cluster.bootstrap_setup import form_cluster
 from valkey_bootstrap.planning.plan import Facts, Plan, PlannedNode
 from valkey_bootstrap.planning.ports import ENDED, taken_error
 from valkey_bootstrap.testing import FakeRuntime

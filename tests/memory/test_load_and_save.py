@@ -91,7 +91,7 @@ def test_all_sources_that_cannot_be_read_are_named(command, tmp_path):
 
 def test_a_full_temporary_folder_is_named(command, seed, monkeypatch):
     command.ok("--nodes", 1)
-    monkeypatch.setattr("valkey_bootstrap.data.opening.TemporaryFile", partial(open, "/dev/full", "wb"))
+    monkeypatch.setattr("valkey_bootstrap.data.file_types.TemporaryFile", partial(open, "/dev/full", "wb"))
     told = command.fails(2, "load", seed)
     assert "No space left on device" in told
     assert "TMPDIR" in told

@@ -2,7 +2,7 @@
 
 import pytest
 
-from valkey_bootstrap.planning.server_facts import BUS_PROTECTION, ask_for_settings, can_share_a_bus
+from valkey_bootstrap.planning.server_versions import BUS_PROTECTION, ask_for_settings, can_share_a_bus
 from valkey_bootstrap.planning.site import ServerInfo
 
 

@@ -14,8 +14,8 @@ import valkey_bootstrap
 from tests.support.commands.in_memory import Memory
 from valkey_bootstrap import ClusterSpec, Conflict, NodeFailed
 from valkey_bootstrap.api import access_with
+from valkey_bootstrap.cli.commands.serve import HealthyFile, _Foreground
 from valkey_bootstrap.cli.output import OutputOptions
-from valkey_bootstrap.cli.verbs.serve import HealthyFile, _Foreground
 from valkey_bootstrap.events import Event, Observer, Timeline
 from valkey_bootstrap.operations.lifecycle.create import Created, CreateOptions
 from valkey_bootstrap.operations.serve import Poll, served, watch

@@ -11,8 +11,8 @@ from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.site import Host, Site
 from valkey_bootstrap.planning.spec import ClusterSpec
-from valkey_bootstrap.reconcile.rules.agreement import agree, rearranged
 from valkey_bootstrap.reconcile.rules.commands import AddSlots, Forget, Meet, Replicate, SetEpoch, Step
+from valkey_bootstrap.reconcile.rules.convergence import agree, rearranged
 from valkey_bootstrap.reconcile.rules.next_steps import Goal, next_steps
 from valkey_bootstrap.testing.simulation import Refused, Simulation, play, settle
 

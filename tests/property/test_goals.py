@@ -21,8 +21,8 @@ from valkey_bootstrap.planning.scaling import PlacedLayout, moved, scaled, with_
 from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.slots import SLOTS, covering_key, expand
 from valkey_bootstrap.planning.spec import ClusterSpec, replica_counts
-from valkey_bootstrap.reconcile.rules.agreement import agree
 from valkey_bootstrap.reconcile.rules.commands import AddSlots, Failover, Forget, Meet, Replicate, Reset, SetEpoch, Step
+from valkey_bootstrap.reconcile.rules.convergence import agree
 from valkey_bootstrap.reconcile.rules.next_steps import Goal, Next, confirmed, may_move_slots, may_part, next_steps
 from valkey_bootstrap.reconcile.rules.topology import current_layout, lost_nodes, members_of, not_joined
 from valkey_bootstrap.reconcile.rules.views import Silent, Views, answering_nodes

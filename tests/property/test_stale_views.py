@@ -13,10 +13,10 @@ from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.spec import ClusterSpec
-from valkey_bootstrap.reconcile.rules.agreement import agree, conforms, summarize
 from valkey_bootstrap.reconcile.rules.commands import FirstWrite, Nudge, Step
+from valkey_bootstrap.reconcile.rules.convergence import agree, conforms, summarize
 from valkey_bootstrap.reconcile.rules.next_steps import Goal, next_steps
-from valkey_bootstrap.reconcile.rules.pace import ready_to_settle, speakers, strained
+from valkey_bootstrap.reconcile.rules.ping_interval import ready_to_settle, speakers, strained
 from valkey_bootstrap.reconcile.rules.views import NodeView, Peer, Silent, View, Views
 from valkey_bootstrap.testing.simulation import Refused, Simulation, settle
 

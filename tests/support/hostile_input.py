@@ -12,20 +12,20 @@ from tempfile import TemporaryFile
 from typing import Any
 from unittest.mock import patch
 
-from valkey_bootstrap.data.opening import open_stream
-from valkey_bootstrap.doctor.ask import make_node_details
+from valkey_bootstrap.data.file_types import open_stream
 from valkey_bootstrap.doctor.diagnose import diagnose
 from valkey_bootstrap.doctor.evidence import Evidence
-from valkey_bootstrap.doctor.rules.deaths import cause_in_log
+from valkey_bootstrap.doctor.query_nodes import make_node_details
+from valkey_bootstrap.doctor.rules.exit_causes import cause_in_log
 from valkey_bootstrap.errors import SpecError, UsageError
 from valkey_bootstrap.operations.transfer.batches import BatchReader
-from valkey_bootstrap.operations.transfer.survey import survey
+from valkey_bootstrap.operations.transfer.source_summary import survey
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.site import server_of_tag
 from valkey_bootstrap.planning.slots import SLOTS
 from valkey_bootstrap.planning.spec_parsing import parse_spec
 from valkey_bootstrap.reconcile.nodes import read_poll
-from valkey_bootstrap.reconcile.rules.agreement import agree, conforms
+from valkey_bootstrap.reconcile.rules.convergence import agree, conforms
 from valkey_bootstrap.reconcile.rules.views import NodeView, make_view
 from valkey_bootstrap.runtimes.addresses import in_hosts_file
 from valkey_bootstrap.runtimes.engine.labels import GENERATION, MEMBER, RECORD, read_record

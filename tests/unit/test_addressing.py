@@ -22,16 +22,16 @@ from valkey_bootstrap.planning.addressing import (
     reach,
     serves,
 )
-from valkey_bootstrap.planning.reserved_settings import RESERVED_SETTINGS
-from valkey_bootstrap.planning.server_facts import Version
-from valkey_bootstrap.planning.site import Engine, EnginePlace, Host, Resolved, ServerInfo, Site
-from valkey_bootstrap.planning.spec import ClusterSpec
-from valkey_bootstrap.planning.strategy import (
+from valkey_bootstrap.planning.announce_strategy import (
     announcement_notes,
     announcement_warnings,
     choose_announcement,
     neighbours_needed,
 )
+from valkey_bootstrap.planning.reserved_settings import RESERVED_SETTINGS
+from valkey_bootstrap.planning.server_versions import Version
+from valkey_bootstrap.planning.site import Engine, EnginePlace, Host, Resolved, ServerInfo, Site
+from valkey_bootstrap.planning.spec import ClusterSpec
 
 PLACES: tuple[EnginePlace, ...] = ("local", "desktop", "rootless", "nested", "remote", "dind")
 STRATEGIES: tuple[Strategy, ...] = ("fixed-address", "gateway", "host-name", "client-address")

@@ -2,10 +2,10 @@
 
 import pytest
 
-from valkey_bootstrap.data.snapshot_head import UNKNOWN_MOMENT, SnapshotHead, read_head
+from valkey_bootstrap.data.rdb_header import UNKNOWN_MOMENT, SnapshotHead, read_head
 from valkey_bootstrap.reconcile.rules.choose_primary import DataFiles, ShardState, choose_primary, files_to_keep
-from valkey_bootstrap.reconcile.rules.replicated_views import ServerView
-from valkey_bootstrap.reconcile.rules.returning import Claim, cluster_shards
+from valkey_bootstrap.reconcile.rules.replication_views import ServerView
+from valkey_bootstrap.reconcile.rules.slot_claims import Claim, cluster_shards
 
 RDB = {"appendonly": "no"}
 SLOTS = ((0, 100),)

@@ -18,8 +18,8 @@ from valkey_bootstrap.events import Event, Reporter
 from valkey_bootstrap.operations.lifecycle.create import Created, CreateOptions, create
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.reconcile.deployment import Access
-from valkey_bootstrap.reconcile.rules.agreement import agree
 from valkey_bootstrap.reconcile.rules.commands import Command
+from valkey_bootstrap.reconcile.rules.convergence import agree
 from valkey_bootstrap.runtimes.base import Runtime
 from valkey_bootstrap.testing import FakeRuntime, FakeServers
 

@@ -11,14 +11,14 @@ from hypothesis import strategies as st
 
 from tests.support.hostile_input import read_data
 from tests.support.snapshots import Entry, snapshot
-from valkey_bootstrap.cli.given_files import read_config
-from valkey_bootstrap.data.contents import survey_snapshot
-from valkey_bootstrap.data.opening import open_file
+from valkey_bootstrap.cli.input_files import read_config
+from valkey_bootstrap.data.file_types import open_file
 from valkey_bootstrap.data.rdb_format import module_type_name
+from valkey_bootstrap.data.snapshot_summary import survey_snapshot
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.operations.transfer.batches import BatchReader
-from valkey_bootstrap.operations.transfer.places import full_name, server_at
-from valkey_bootstrap.operations.transfer.survey import missing_shards, survey
+from valkey_bootstrap.operations.transfer.source_summary import missing_shards, survey
+from valkey_bootstrap.operations.transfer.source_urls import full_name, server_at
 from valkey_bootstrap.planning.quoting import split_words
 from valkey_bootstrap.planning.slots import SLOTS, key_slots
 from valkey_bootstrap.reconcile.nodes import Credentials

@@ -9,13 +9,13 @@ from hashlib import sha256
 
 import pytest
 
-from valkey_bootstrap.doctor.ask import judge_login
 from valkey_bootstrap.doctor.diagnose import diagnose
 from valkey_bootstrap.doctor.evidence import Dial, Evidence, NodeDetails, WrongLogin
-from valkey_bootstrap.doctor.rules.deaths import cause_in_log, last_words
-from valkey_bootstrap.doctor.rules.lasting import lasting
+from valkey_bootstrap.doctor.query_nodes import judge_login
+from valkey_bootstrap.doctor.rules.exit_causes import cause_in_log, last_words
+from valkey_bootstrap.doctor.rules.permanent_failures import lasting
 from valkey_bootstrap.operations.advice.doctor import plan_repairs
-from valkey_bootstrap.operations.advice.rehearsal import Rehearsal
+from valkey_bootstrap.operations.advice.preflight import Rehearsal
 from valkey_bootstrap.planning.addressing import Address, external_addresses
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.placement import Place

@@ -14,11 +14,10 @@ from docker import APIClient
 
 from valkey_bootstrap.errors import RuntimeUnavailable
 from valkey_bootstrap.planning.addressing import Address
-from valkey_bootstrap.planning.server_facts import Version
+from valkey_bootstrap.planning.server_versions import Version
 from valkey_bootstrap.planning.site import Engine, EnginePlace, ServerInfo, server_of_tag
 from valkey_bootstrap.planning.subnets import choose_network
 from valkey_bootstrap.runtimes import addresses
-from valkey_bootstrap.runtimes.dialling import LocalVantage
 from valkey_bootstrap.runtimes.engine import facts, inventory
 from valkey_bootstrap.runtimes.engine.archives import pack, unpack_one
 from valkey_bootstrap.runtimes.engine.facts import (
@@ -32,6 +31,7 @@ from valkey_bootstrap.runtimes.engine.images import Images, _note_layer
 from valkey_bootstrap.runtimes.engine.inventory import survey_engine
 from valkey_bootstrap.runtimes.engine.netns import NamespaceVantage
 from valkey_bootstrap.runtimes.engine.sidecar import read_sign
+from valkey_bootstrap.runtimes.port_probes import LocalVantage
 from valkey_bootstrap.runtimes.servers import Contact
 
 SOCKET = "unix:///var/run/docker.sock"

@@ -27,7 +27,7 @@ from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.site import Engine as EngineFacts
 from valkey_bootstrap.planning.site import Host, ServerInfo, Site
 from valkey_bootstrap.planning.spec import ClusterSpec
-from valkey_bootstrap.runtimes import ending
+from valkey_bootstrap.runtimes import exit_wait
 from valkey_bootstrap.runtimes.engine import images, locks, runtime
 from valkey_bootstrap.runtimes.engine.archives import pack
 from valkey_bootstrap.runtimes.engine.containers import start_node
@@ -102,7 +102,7 @@ async def test_a_server_that_cannot_stop_yet_is_told_again_and_never_killed(
     engine: Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(EngineRuntime, "_api", engine)
-    monkeypatch.setattr(ending, "REPEAT_SECONDS", 0)
+    monkeypatch.setattr(exit_wait, "REPEAT_SECONDS", 0)
     await EngineRuntime().control("t", "t0", "stop")
     assert engine.signals == ["SIGTERM", "SIGTERM"]
 

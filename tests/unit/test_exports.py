@@ -14,8 +14,8 @@ from tree_sitter import Language, Parser
 import valkey_bootstrap
 from tests.support.paths import PROJECT
 from valkey_bootstrap import ClusterSpec, Plan, Site, UsageError
+from valkey_bootstrap.cli.connection_hints import command_lines
 from valkey_bootstrap.cli.environment import environment_text
-from valkey_bootstrap.cli.first_commands import command_lines
 from valkey_bootstrap.exports.client_access import FIRST_NODES, ClientAccess, make_client_access
 from valkey_bootstrap.exports.clients import CLIENTS, Client, snippet, snippet_lines
 from valkey_bootstrap.exports.compose import compose_file

@@ -24,8 +24,8 @@ from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.ports import ENDED, lasting_holders
 from valkey_bootstrap.planning.site import Host, ServerInfo, Site
 from valkey_bootstrap.planning.spec import ClusterSpec
-from valkey_bootstrap.runtimes import daemons, ending, listening, process
-from valkey_bootstrap.runtimes.claims import state_error
+from valkey_bootstrap.runtimes import daemons, exit_wait, listening, process
+from valkey_bootstrap.runtimes.file_locks import state_error
 from valkey_bootstrap.runtimes.process import ProcessRuntime
 
 
@@ -132,7 +132,7 @@ async def test_a_server_that_still_saves_its_data_is_not_killed(
 
 
 async def test_a_server_that_cannot_stop_yet_is_told_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ending, "REPEAT_SECONDS", 0.01)
+    monkeypatch.setattr(exit_wait, "REPEAT_SECONDS", 0.01)
     runtime = await prepared(tmp_path)
     folder = tmp_path / "t/t0"
     with running(folder, REFUSING) as server:

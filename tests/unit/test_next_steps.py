@@ -13,7 +13,6 @@ from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.site import ServerInfo, Site
 from valkey_bootstrap.planning.slots import SlotRange
 from valkey_bootstrap.planning.spec import ClusterSpec
-from valkey_bootstrap.reconcile.rules.agreement import agree
 from valkey_bootstrap.reconcile.rules.commands import (
     AddSlots,
     BumpEpoch,
@@ -26,6 +25,7 @@ from valkey_bootstrap.reconcile.rules.commands import (
     Step,
     TakeSlot,
 )
+from valkey_bootstrap.reconcile.rules.convergence import agree
 from valkey_bootstrap.reconcile.rules.next_steps import HUBS, MESH_UP_TO, Goal, confirmed, next_steps, successors
 from valkey_bootstrap.reconcile.rules.topology import best_copy
 from valkey_bootstrap.reconcile.rules.views import NodeView, Silent, View, answering_nodes

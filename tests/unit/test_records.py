@@ -12,7 +12,7 @@ import pytest
 
 from tests.support.planned_nodes import LINUX, PROCESSES, identity_of_nodes, member
 from valkey_bootstrap.errors import Conflict
-from valkey_bootstrap.operations.plans import refuse_differences
+from valkey_bootstrap.operations.plan_inputs import refuse_differences
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.members import counted_spec
 from valkey_bootstrap.planning.plan import Kept, Plan

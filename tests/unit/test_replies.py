@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from valkey_bootstrap.cli.verbs.call import reply_lines
+from valkey_bootstrap.cli.commands.call import reply_lines
 
 
 @pytest.mark.parametrize(

@@ -10,8 +10,8 @@ from valkey_bootstrap import ClusterSpec, Site
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.layout import Shard, make_layout
 from valkey_bootstrap.planning.plan import Plan
-from valkey_bootstrap.reconcile.rules.agreement import agree
 from valkey_bootstrap.reconcile.rules.commands import Failover, Replicate, Step, TakeOver
+from valkey_bootstrap.reconcile.rules.convergence import agree
 from valkey_bootstrap.reconcile.rules.next_steps import Goal, Next, may_part, next_steps
 from valkey_bootstrap.reconcile.rules.views import NodeView, Silent, View, Views
 from valkey_bootstrap.testing.simulation import Simulation, settle

@@ -8,7 +8,7 @@ import valkey_bootstrap
 from valkey_bootstrap.cli.screen_layout import Canvas, screen_lines
 from valkey_bootstrap.operations.observe.status import NodeStatus, Status
 from valkey_bootstrap.operations.observe.watch import Load, Sample
-from valkey_bootstrap.reconcile.rules.agreement import Agreement
+from valkey_bootstrap.reconcile.rules.convergence import Agreement
 from valkey_bootstrap.reconcile.rules.history import Incident
 
 SMALL = Canvas(79, 23)

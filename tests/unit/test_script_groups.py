@@ -3,7 +3,7 @@
 import pytest
 
 from valkey_bootstrap.data.script import Line
-from valkey_bootstrap.operations.transfer.groups import careful_groups, large_groups
+from valkey_bootstrap.operations.transfer.script_groups import careful_groups, large_groups
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,7 @@ import os
 
 import pytest
 
-from valkey_bootstrap.data.opening import may_have_commands
+from valkey_bootstrap.data.file_types import may_have_commands
 
 
 @pytest.mark.parametrize("packed", [False, True])

@@ -6,7 +6,7 @@ import pytest
 
 from valkey_bootstrap import ClusterSpec, plan
 from valkey_bootstrap.planning.addressing import Announcement
-from valkey_bootstrap.planning.open_sentinels import describe_open_sentinels
+from valkey_bootstrap.planning.sentinel_exposure import describe_open_sentinels
 
 OPEN = ClusterSpec(name="queue", mode="sentinel", runtime="process", bind="192.0.2.1", user="default")
 

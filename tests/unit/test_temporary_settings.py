@@ -23,9 +23,9 @@ from valkey_bootstrap.reconcile.clients import Clients, open_clients
 from valkey_bootstrap.reconcile.deployment import Access, Deployment, interrupted
 from valkey_bootstrap.reconcile.journal import Journal, read_entries
 from valkey_bootstrap.reconcile.nodes import Credentials, Reply, Unreachable
-from valkey_bootstrap.reconcile.rules.agreement import agree
 from valkey_bootstrap.reconcile.rules.commands import Command
-from valkey_bootstrap.reconcile.rules.pace import BRISK, CALM
+from valkey_bootstrap.reconcile.rules.convergence import agree
+from valkey_bootstrap.reconcile.rules.ping_interval import BRISK, CALM
 from valkey_bootstrap.reconcile.rules.views import NodeView, Views
 from valkey_bootstrap.reconcile.tuning import Tempo, fast_window, foreign_window, in_use, own_window, restore
 from valkey_bootstrap.testing import FakeServers
@@ -263,7 +263,7 @@ async def test_a_strained_machine_gets_the_calm_pace_once() -> None:
 
 
 async def test_only_a_few_nodes_ping_all_others_concurrently(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("valkey_bootstrap.reconcile.rules.pace.SPEAKERS_AT_ONCE", 2)
+    monkeypatch.setattr("valkey_bootstrap.reconcile.rules.ping_interval.SPEAKERS_AT_ONCE", 2)
     monkeypatch.setattr("valkey_bootstrap.reconcile.tuning.speakers", lambda views, _: tuple(views))
     async with formed() as (servers, clients):
         tempo = Tempo(replace(own_window(PLAN), pace=CALM), clients, Reporter("test"))

@@ -7,7 +7,7 @@ import shlex
 import pytest
 
 from valkey_bootstrap.cli.app import VERBS
-from valkey_bootstrap.cli.mistakes import from_valkey_cli
+from valkey_bootstrap.cli.suggestions import from_valkey_cli
 
 HERE = {
     "create A:1 B:2 C:3": "form A:1 B:2 C:3",

@@ -6,7 +6,7 @@ import click
 import pytest
 
 from valkey_bootstrap.cli.app import VERBS, cli
-from valkey_bootstrap.cli.variables import PREFIX, VARIABLES, mistyped
+from valkey_bootstrap.cli.env_typos import PREFIX, VARIABLES, mistyped
 
 
 def test_the_variables_of_all_commands_are_known() -> None:

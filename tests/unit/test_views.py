@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from tests.support.hostile_input import judged
 from tests.support.hypothesis_examples import examples
 from valkey_bootstrap.planning.addressing import Address
-from valkey_bootstrap.planning.server_facts import Version
+from valkey_bootstrap.planning.server_versions import Version
 from valkey_bootstrap.planning.site import parse_version
 from valkey_bootstrap.reconcile.nodes import ServerError, read_poll
 from valkey_bootstrap.reconcile.rules.views import (

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterator
 
 from valkey_bootstrap.doctor.evidence import Evidence, Finding
-from valkey_bootstrap.doctor.needs import Direct, Need, Turn
+from valkey_bootstrap.doctor.repair_actions import Direct, Need, Turn
 from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.reconcile.rules.views import answering_nodes
 

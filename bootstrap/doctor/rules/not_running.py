@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 
 from valkey_bootstrap.doctor.evidence import Evidence, Finding, LostFiles
-from valkey_bootstrap.doctor.needs import Direct, Need, Resume
-from valkey_bootstrap.doctor.rules.deaths import UNREADABLE_DATA, cause_in_log, last_words
-from valkey_bootstrap.doctor.rules.refusals import REPAIR_DISK
+from valkey_bootstrap.doctor.repair_actions import Direct, Need, Resume
+from valkey_bootstrap.doctor.rules.error_replies import REPAIR_DISK
+from valkey_bootstrap.doctor.rules.exit_causes import UNREADABLE_DATA, cause_in_log, last_words
 from valkey_bootstrap.errors import see_log
 from valkey_bootstrap.planning.text import MEGABYTE
 from valkey_bootstrap.reconcile.rules.topology import unclaimed_slots

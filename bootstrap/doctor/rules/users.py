@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 
 from valkey_bootstrap.doctor.evidence import Evidence, Finding
-from valkey_bootstrap.doctor.needs import Change, Direct, Need
+from valkey_bootstrap.doctor.repair_actions import Change, Direct, Need
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.rules.users import Rules, Users, disputed_names, typical_node
 

@@ -5,19 +5,19 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from valkey_bootstrap.doctor.evidence import Evidence, Finding
-from valkey_bootstrap.doctor.needs import Complete, Configure, Refill, Regroup, ReplaceDead, Turn
 from valkey_bootstrap.doctor.planner import Obstacle, Planner
-from valkey_bootstrap.doctor.rules.cluster.shape import hosts_of
+from valkey_bootstrap.doctor.repair_actions import Complete, Configure, Refill, Regroup, ReplaceDead, Turn
+from valkey_bootstrap.doctor.rules.cluster.redundancy import hosts_of
 from valkey_bootstrap.doctor.steps import Asked, grouped
 from valkey_bootstrap.operations.advice.dead_nodes import Replacement
-from valkey_bootstrap.operations.advice.forecast import after_forgetting
 from valkey_bootstrap.operations.advice.goal import DeadNode, completed_layout, find_dead
-from valkey_bootstrap.operations.advice.rehearsal import Rehearsal
+from valkey_bootstrap.operations.advice.predicted_views import after_forgetting
+from valkey_bootstrap.operations.advice.preflight import Rehearsal
 from valkey_bootstrap.planning.layout import Layout
-from valkey_bootstrap.planning.regrouping import regroup
+from valkey_bootstrap.planning.replica_reassignment import regroup
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.deployment import Managed
-from valkey_bootstrap.reconcile.rules.agreement import claimed_twice
+from valkey_bootstrap.reconcile.rules.convergence import claimed_twice
 from valkey_bootstrap.reconcile.rules.topology import kept_layout
 from valkey_bootstrap.reconcile.rules.views import answering_nodes
 

@@ -8,9 +8,14 @@ from dataclasses import dataclass, field
 from valkey_bootstrap.doctor.evidence import Evidence
 from valkey_bootstrap.doctor.rules.cluster.processes import repair_of_files
 from valkey_bootstrap.doctor.rules.cluster.slot_owners import former_ids
-from valkey_bootstrap.operations.advice.forecast import after_forgetting, after_meeting, after_reset, after_takeover
 from valkey_bootstrap.operations.advice.goal import DeadNode
-from valkey_bootstrap.operations.advice.rehearsal import Rehearsal
+from valkey_bootstrap.operations.advice.predicted_views import (
+    after_forgetting,
+    after_meeting,
+    after_reset,
+    after_takeover,
+)
+from valkey_bootstrap.operations.advice.preflight import Rehearsal
 from valkey_bootstrap.operations.reshape.requests import RemoveNodes
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.slots import common, expand, slots_text

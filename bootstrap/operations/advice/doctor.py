@@ -8,23 +8,23 @@ from typing import Any
 
 from valkey_bootstrap.doctor.diagnose import diagnose
 from valkey_bootstrap.doctor.evidence import Evidence, Finding
-from valkey_bootstrap.doctor.needs import Complete, Direct, Turn
 from valkey_bootstrap.doctor.planner import THEN
-from valkey_bootstrap.doctor.replicated_evidence import ReplicatedEvidence
+from valkey_bootstrap.doctor.repair_actions import Complete, Direct, Turn
+from valkey_bootstrap.doctor.replication_evidence import ReplicatedEvidence
 from valkey_bootstrap.doctor.steps import RepairStep
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.advice.cluster_plan import ClusterPlanner
-from valkey_bootstrap.operations.advice.facts import collect_evidence
-from valkey_bootstrap.operations.advice.rehearsal import Rehearsal
-from valkey_bootstrap.operations.advice.replicated_plan import ReplicatedPlanner
+from valkey_bootstrap.operations.advice.collect_evidence import collect_evidence
+from valkey_bootstrap.operations.advice.preflight import Rehearsal
+from valkey_bootstrap.operations.advice.replication_plan import ReplicatedPlanner
 from valkey_bootstrap.operations.observe.status import Status, make_status, observed_state, with_stopped
-from valkey_bootstrap.operations.security.open_nodes import closing_advice, find_open_nodes, open_text, open_warning
+from valkey_bootstrap.operations.security.auth_check import closing_advice, find_open_nodes, open_text, open_warning
 from valkey_bootstrap.operations.state.cluster_state import ClusterState
 from valkey_bootstrap.operations.state.fault_kinds import effect_of
 from valkey_bootstrap.operations.state.table import Condition
 from valkey_bootstrap.planning.addressing import EVERYWHERE, LOOPBACK, Address
-from valkey_bootstrap.planning.open_sentinels import describe_open_sentinels, sentinel_auth_command
 from valkey_bootstrap.planning.plan import FORMAT_VERSION, Node
+from valkey_bootstrap.planning.sentinel_exposure import describe_open_sentinels, sentinel_auth_command
 from valkey_bootstrap.reconcile.deployment import Deployment, Managed
 from valkey_bootstrap.reconcile.rules.views import answering_nodes
 from valkey_bootstrap.runtimes.stored_state import InjectedFault

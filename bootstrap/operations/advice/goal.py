@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from valkey_bootstrap.doctor.evidence import Evidence
 from valkey_bootstrap.doctor.rules.cluster.processes import had_only_copy
-from valkey_bootstrap.doctor.rules.cluster.shape import hosts_of
+from valkey_bootstrap.doctor.rules.cluster.redundancy import hosts_of
 from valkey_bootstrap.doctor.rules.cluster.slot_owners import former_ids, lines_of_silent
 from valkey_bootstrap.planning.layout import Layout, Shard, make_layout
 from valkey_bootstrap.planning.slots import SLOTS, SlotRange, common, count, divide, gaps, union

@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import replace
 
+from valkey_bootstrap.doctor.aof_repair import file_repair_command
 from valkey_bootstrap.doctor.evidence import Evidence, LostFiles
-from valkey_bootstrap.doctor.file_repair import file_repair_command
-from valkey_bootstrap.doctor.rules.deaths import UNREADABLE_DATA, cause_in_log
+from valkey_bootstrap.doctor.rules.exit_causes import UNREADABLE_DATA, cause_in_log
 from valkey_bootstrap.operations.drivers.cluster.nodes_conf import new_nodes_files, read_claims
 from valkey_bootstrap.operations.nodes.data_files import inspect_data, read_files, without_aof
 from valkey_bootstrap.planning.configuration import NODES_FILE, saves_every_write
 from valkey_bootstrap.reconcile.deployment import Managed
-from valkey_bootstrap.reconcile.rules.replicated_views import servers_of
-from valkey_bootstrap.reconcile.rules.returning import cluster_shards
+from valkey_bootstrap.reconcile.rules.replication_views import servers_of
+from valkey_bootstrap.reconcile.rules.slot_claims import cluster_shards
 from valkey_bootstrap.reconcile.rules.views import answering_nodes
 
 

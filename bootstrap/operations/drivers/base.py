@@ -13,7 +13,7 @@ from valkey_bootstrap.operations.state.fault_kinds import FaultKind, Victims
 from valkey_bootstrap.planning.layout import Layout
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment
-from valkey_bootstrap.reconcile.rules.agreement import DoubtKind
+from valkey_bootstrap.reconcile.rules.convergence import DoubtKind
 from valkey_bootstrap.reconcile.rules.views import Views
 
 

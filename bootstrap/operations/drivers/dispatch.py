@@ -10,7 +10,7 @@ from valkey_bootstrap.operations.nodes.safeguards import before_start, before_st
 from valkey_bootstrap.operations.observe.polling import Tell, tell_nothing
 from valkey_bootstrap.planning.layout import Layout
 from valkey_bootstrap.reconcile.deployment import Deployment
-from valkey_bootstrap.reconcile.rules.agreement import DoubtKind
+from valkey_bootstrap.reconcile.rules.convergence import DoubtKind
 from valkey_bootstrap.reconcile.rules.views import Views
 
 

@@ -9,7 +9,7 @@ from functools import partial
 from valkey_bootstrap.errors import Conflict
 from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.drivers.dispatch import driver_for, start_if_stopped, stop_if_running
-from valkey_bootstrap.operations.nodes.long_waits import finish_anyway
+from valkey_bootstrap.operations.nodes.wait_progress import finish_anyway
 from valkey_bootstrap.operations.observe.polling import poll_until
 from valkey_bootstrap.planning.configuration import relies_on_snapshots
 from valkey_bootstrap.planning.text import listing

@@ -8,10 +8,10 @@ from dataclasses import replace
 from valkey_bootstrap.errors import NotConverged, UsageError
 from valkey_bootstrap.events import Observer, Reporter
 from valkey_bootstrap.operations.context import ManagedContext, begin_operation
-from valkey_bootstrap.operations.lifecycle.created import Created
-from valkey_bootstrap.operations.nodes.new_certificates import renew
+from valkey_bootstrap.operations.lifecycle.create_result import Created
+from valkey_bootstrap.operations.nodes.certificate_reload import renew
 from valkey_bootstrap.operations.observe.polling import poll_until
-from valkey_bootstrap.operations.plans import prepared
+from valkey_bootstrap.operations.plan_inputs import prepared
 from valkey_bootstrap.operations.security.protection import certify
 from valkey_bootstrap.operations.state.table import Intent
 from valkey_bootstrap.planning.addressing import LOOPBACK, Address, local_addresses
@@ -25,8 +25,8 @@ from valkey_bootstrap.reconcile.deployment import (
     Deployment,
     managed,
 )
-from valkey_bootstrap.reconcile.rules.agreement import Agreement, agree
 from valkey_bootstrap.reconcile.rules.commands import config_set
+from valkey_bootstrap.reconcile.rules.convergence import Agreement, agree
 from valkey_bootstrap.reconcile.rules.views import Views, answering_nodes
 from valkey_bootstrap.reconcile.tuning import fast_window, in_use, own_window
 from valkey_bootstrap.runtimes.base import Record

@@ -18,13 +18,13 @@ from valkey_bootstrap.errors import Conflict, PortTaken, Taken
 from valkey_bootstrap.events import FLOOR, Observer, Reporter
 from valkey_bootstrap.operations.context import DEFAULT_TIMEOUT, Deadline, ManagedContext, OperationContext
 from valkey_bootstrap.operations.drivers.dispatch import driver_for, start_nodes
-from valkey_bootstrap.operations.lifecycle.created import Created, announce_plan
+from valkey_bootstrap.operations.lifecycle.create_result import Created, announce_plan
 from valkey_bootstrap.operations.lifecycle.delete import delete_claimed, delete_temporary
 from valkey_bootstrap.operations.lifecycle.rollback import Rollback, rollback
-from valkey_bootstrap.operations.nodes.new_certificates import renew
+from valkey_bootstrap.operations.nodes.certificate_reload import renew
 from valkey_bootstrap.operations.observe.liveness import watching
-from valkey_bootstrap.operations.plans import plan_here, prepared
-from valkey_bootstrap.operations.security.open_nodes import warn_if_open
+from valkey_bootstrap.operations.plan_inputs import plan_here, prepared
+from valkey_bootstrap.operations.security.auth_check import warn_if_open
 from valkey_bootstrap.operations.security.protection import (
     Certificates,
     Login,
@@ -49,8 +49,8 @@ from valkey_bootstrap.runtimes import choose_runtime
 from valkey_bootstrap.runtimes.base import Record, Runtime, Secrets
 
 if TYPE_CHECKING:
+    from valkey_bootstrap.operations.transfer.source_summary import Data
     from valkey_bootstrap.operations.transfer.sources import Sources
-    from valkey_bootstrap.operations.transfer.survey import Data
 
 PORT_TRIES = 5
 """How many times a creation is tried if another program takes a planned port or the planned subnet first."""
@@ -280,7 +280,7 @@ class _Creation:
             message = f"the cluster exists, and keeps its data; to add some: {more}"
             self.reporter.emit("note.made", message=message, important=True)
             return None
-        from valkey_bootstrap.operations.lifecycle.first_data import read_for_plan
+        from valkey_bootstrap.operations.lifecycle.seed_data import read_for_plan
 
         data = await read_for_plan(sources, plan, self.runtime, self.reporter, self.options.timeout)
         if data.scripts and not fresh:

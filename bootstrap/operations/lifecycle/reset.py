@@ -18,9 +18,9 @@ from valkey_bootstrap.operations.context import ManagedContext, begin_operation
 from valkey_bootstrap.operations.drivers.dispatch import driver_for
 from valkey_bootstrap.operations.drivers.temporary_start import temporarily_started, trial_server
 from valkey_bootstrap.operations.lifecycle.unblock import end_write_pauses, recover_servers
-from valkey_bootstrap.operations.nodes.stopping import delete_nodes
-from valkey_bootstrap.operations.nodes.taken_ports import find_taken_host_ports
-from valkey_bootstrap.operations.plans import plan_with, prepared
+from valkey_bootstrap.operations.nodes.port_conflicts import find_taken_host_ports
+from valkey_bootstrap.operations.nodes.shutdown import delete_nodes
+from valkey_bootstrap.operations.plan_inputs import plan_with, prepared
 from valkey_bootstrap.operations.state.preview import Preview, Step
 from valkey_bootstrap.operations.state.table import Intent
 from valkey_bootstrap.planning.plan import Plan, PlannedNode
@@ -33,8 +33,8 @@ from valkey_bootstrap.reconcile.deployment import (
     managed,
 )
 from valkey_bootstrap.reconcile.nodes import ServerError, Unreachable
-from valkey_bootstrap.reconcile.rules.agreement import Agreement
 from valkey_bootstrap.reconcile.rules.commands import CLEAR_ANY_SERVER, CLEAR_PRIMARY, Command
+from valkey_bootstrap.reconcile.rules.convergence import Agreement
 from valkey_bootstrap.reconcile.rules.views import NodeView, View, Views, answering_nodes
 from valkey_bootstrap.runtimes.base import Record, Runtime
 
@@ -118,7 +118,7 @@ async def _deleting_steps(ctx: ManagedContext) -> list[Step]:
 
 async def _check_sources(ctx: ManagedContext, sources: Sources) -> list[Step]:
     """Raise an error for seed data that the cluster could not take. Return the steps that load it."""
-    from valkey_bootstrap.operations.lifecycle.first_data import read_for_plan
+    from valkey_bootstrap.operations.lifecycle.seed_data import read_for_plan
     from valkey_bootstrap.operations.transfer.load import LoadOptions, check_commands, loading_steps
 
     cluster = ctx.cluster

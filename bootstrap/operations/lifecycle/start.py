@@ -9,7 +9,7 @@ from valkey_bootstrap.events import Observer, Reporter
 from valkey_bootstrap.operations.context import begin_operation
 from valkey_bootstrap.operations.drivers.dispatch import driver_for, start_if_stopped
 from valkey_bootstrap.operations.lifecycle.create import CreateOptions, create_claimed
-from valkey_bootstrap.operations.lifecycle.created import Created
+from valkey_bootstrap.operations.lifecycle.create_result import Created
 from valkey_bootstrap.operations.lookup.find import find_node
 from valkey_bootstrap.operations.observe.status import Status, make_status, with_stopped
 from valkey_bootstrap.operations.security.protection import open_deployment, own_login

@@ -11,9 +11,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from valkey_bootstrap.errors import UsageError
-from valkey_bootstrap.guard import HIDDEN, shown_command_line
 from valkey_bootstrap.planning.spec import node_name
 from valkey_bootstrap.planning.text import listing
+from valkey_bootstrap.redaction import HIDDEN, shown_command_line
 
 FOR_ALL_NODES = {"call", "logs", "restart", "start", "stop"}
 """The commands that work on all nodes of a cluster if the command line names none."""

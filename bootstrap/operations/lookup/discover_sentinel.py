@@ -18,11 +18,11 @@ from valkey_bootstrap.planning.spec import DEFAULT_USER
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.clients import TRIES, open_clients
 from valkey_bootstrap.reconcile.deployment import Access, Deployment, deployment_of_others
+from valkey_bootstrap.reconcile.health_checkers.base import Topology
+from valkey_bootstrap.reconcile.health_checkers.replication import ReplicatedTopology
 from valkey_bootstrap.reconcile.nodes import Credentials, Reply, ServerError, Unreachable
 from valkey_bootstrap.reconcile.rules.commands import Command
 from valkey_bootstrap.reconcile.rules.views import as_map, mode_of, parse_info
-from valkey_bootstrap.reconcile.topologies.base import Topology
-from valkey_bootstrap.reconcile.topologies.replicated import ReplicatedTopology
 
 _WHO: tuple[Command, ...] = (("INFO", "server"), ("INFO", "replication"))
 

@@ -121,7 +121,7 @@ async def _are_foreign(addresses: Sequence[str], found: Found) -> bool:
 
 
 async def _any_accepts(addresses: Sequence[str]) -> bool:
-    from valkey_bootstrap.runtimes.dialling import LocalVantage
+    from valkey_bootstrap.runtimes.port_probes import LocalVantage
 
     for address in map(Address.parse, addresses):
         dial = await LocalVantage().dial(address.host, address.port, timeout=DIAL_SECONDS)

@@ -55,7 +55,7 @@ async def _nodes_at(cluster: Deployment, place: str) -> list[str]:
 
 async def addresses_of(host: str) -> list[str]:
     """Return the IP addresses of a host. A name that cannot be resolved has none."""
-    from valkey_bootstrap.runtimes.dialling import resolve
+    from valkey_bootstrap.runtimes.port_probes import resolve
 
     try:
         return await resolve(host)

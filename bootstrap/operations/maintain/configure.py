@@ -12,15 +12,14 @@ from typing import Any, NamedTuple
 from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.errors import BootstrapError, Conflict, UsageError
 from valkey_bootstrap.events import Reporter
-from valkey_bootstrap.guard import HIDDEN, harmless, is_secret_name, without_secrets
 from valkey_bootstrap.operations.context import ManagedContext, begin_operation
 from valkey_bootstrap.operations.drivers.dispatch import converge
 from valkey_bootstrap.operations.drivers.temporary_start import temporarily_started, trial_server
-from valkey_bootstrap.operations.maintain.costly_settings import NewSettings, weigh
-from valkey_bootstrap.operations.maintain.put_back import OldSettings
+from valkey_bootstrap.operations.maintain.config_checks import NewSettings, weigh
+from valkey_bootstrap.operations.maintain.config_rollback import OldSettings
 from valkey_bootstrap.operations.maintain.restart import RollingRestart, lone_primaries, refuse_unhealthy, restart_steps
 from valkey_bootstrap.operations.maintain.user_listing import User, list_users
-from valkey_bootstrap.operations.nodes.saving import SNAPSHOT, switch_on_appending, write_anew
+from valkey_bootstrap.operations.nodes.persistence import SNAPSHOT, switch_on_appending, write_anew
 from valkey_bootstrap.operations.nodes.unsaved_settings import outdated_nodes, set_by_hand, warn_of_losses
 from valkey_bootstrap.operations.observe.status import require_answers
 from valkey_bootstrap.operations.security.protection import write_configuration
@@ -50,6 +49,7 @@ from valkey_bootstrap.reconcile.nodes import ServerError
 from valkey_bootstrap.reconcile.rules.commands import config_set
 from valkey_bootstrap.reconcile.rules.views import NodeView, Silent, answering_nodes
 from valkey_bootstrap.reconcile.tuning import read_settings
+from valkey_bootstrap.redaction import HIDDEN, harmless, is_secret_name, without_secrets
 from valkey_bootstrap.runtimes.stored_state import UnfinishedSet
 
 _PASSWORD_SETTINGS = ("requirepass", "masterauth", "primaryauth")

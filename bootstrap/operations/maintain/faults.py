@@ -17,7 +17,7 @@ from valkey_bootstrap.events import PhaseReporter, Reporter
 from valkey_bootstrap.operations.context import ManagedContext, begin_operation
 from valkey_bootstrap.operations.drivers.dispatch import driver_for
 from valkey_bootstrap.operations.lookup.find import find_node
-from valkey_bootstrap.operations.nodes.broken_promises import (
+from valkey_bootstrap.operations.nodes.availability_warnings import (
     replicas_left,
     warn_of_no_takeover,
     warn_of_refused_writes,
@@ -30,7 +30,7 @@ from valkey_bootstrap.planning.slots import key_slot
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment, Managed, managed
-from valkey_bootstrap.reconcile.rules.promotion import owner_of
+from valkey_bootstrap.reconcile.rules.manual_failover import owner_of
 from valkey_bootstrap.reconcile.rules.topology import current_layout
 from valkey_bootstrap.reconcile.rules.views import Views, answering_members, answering_nodes
 from valkey_bootstrap.runtimes.stored_state import BeforeFaults, FaultName, InjectedFault, StoredState

@@ -5,7 +5,7 @@ from __future__ import annotations
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.deployment import Managed
-from valkey_bootstrap.reconcile.proof import PROOF_KEY
+from valkey_bootstrap.reconcile.readiness import PROOF_KEY
 from valkey_bootstrap.reconcile.rules.commands import Command
 from valkey_bootstrap.reconcile.rules.users import ALL_PERMISSIONS, Rules
 from valkey_bootstrap.reconcile.sentinel_commands import MANAGED_SENTINEL_COMMANDS

@@ -33,7 +33,7 @@ from valkey_bootstrap.operations.security.protection import (
 from valkey_bootstrap.operations.state.preview import Preview, Step
 from valkey_bootstrap.operations.state.table import Intent
 from valkey_bootstrap.planning.configuration import ACL_FILE
-from valkey_bootstrap.planning.open_sentinels import open_sentinel_warnings
+from valkey_bootstrap.planning.sentinel_exposure import open_sentinel_warnings
 from valkey_bootstrap.planning.spec import DEFAULT_USER
 from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.clients import Clients

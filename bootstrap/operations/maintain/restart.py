@@ -14,12 +14,12 @@ from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.context import ManagedContext, begin_operation
 from valkey_bootstrap.operations.drivers.dispatch import converge, driver_for, start_if_stopped, stop_if_running
 from valkey_bootstrap.operations.lookup.find import find_node
-from valkey_bootstrap.operations.maintain.going_back import drop_newer_files, end_without_saving
-from valkey_bootstrap.operations.nodes.broken_promises import replicas_left, warn_of_refused_writes
-from valkey_bootstrap.operations.nodes.long_waits import finish_anyway
-from valkey_bootstrap.operations.nodes.programs import check_program
+from valkey_bootstrap.operations.maintain.upgrade_rollback import drop_newer_files, end_without_saving
+from valkey_bootstrap.operations.nodes.availability_warnings import replicas_left, warn_of_refused_writes
+from valkey_bootstrap.operations.nodes.binary_compat import check_program
 from valkey_bootstrap.operations.nodes.safeguards import save_again
 from valkey_bootstrap.operations.nodes.unsaved_settings import warn_of_losses
+from valkey_bootstrap.operations.nodes.wait_progress import finish_anyway
 from valkey_bootstrap.operations.observe.polling import Tell
 from valkey_bootstrap.operations.observe.status import Status, make_status, not_healthy
 from valkey_bootstrap.operations.state.preview import Preview, Step
@@ -29,8 +29,8 @@ from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment, Managed, managed
-from valkey_bootstrap.reconcile.rules.agreement import DoubtKind
-from valkey_bootstrap.reconcile.rules.promotion import best_replica, promoted
+from valkey_bootstrap.reconcile.rules.convergence import DoubtKind
+from valkey_bootstrap.reconcile.rules.manual_failover import best_replica, promoted
 from valkey_bootstrap.reconcile.rules.topology import current_layout, lost_nodes
 from valkey_bootstrap.reconcile.rules.views import Silent, View, Views, answering_members, answering_nodes
 

@@ -10,7 +10,7 @@ from typing import Any
 
 from valkey_bootstrap.errors import BootstrapError, Conflict, RuntimeUnavailable, UsageError
 from valkey_bootstrap.events import Reporter
-from valkey_bootstrap.operations import plans
+from valkey_bootstrap.operations import plan_inputs
 from valkey_bootstrap.operations.context import ManagedContext, begin_operation
 from valkey_bootstrap.operations.drivers.dispatch import converge
 from valkey_bootstrap.operations.maintain.restart import (
@@ -18,16 +18,16 @@ from valkey_bootstrap.operations.maintain.restart import (
     refuse_unhealthy,
     restart_steps,
 )
-from valkey_bootstrap.operations.nodes.programs import Succession
+from valkey_bootstrap.operations.nodes.binary_compat import Succession
 from valkey_bootstrap.operations.nodes.unsaved_settings import warn_of_losses
 from valkey_bootstrap.operations.observe.status import Status, make_status
-from valkey_bootstrap.operations.plans import plan_with, prepared
+from valkey_bootstrap.operations.plan_inputs import plan_with, prepared
 from valkey_bootstrap.operations.security.protection import write_configuration
 from valkey_bootstrap.operations.state.table import Condition, Intent
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.configuration import ANNOUNCE_HOSTNAME, ENDPOINT_TYPE
 from valkey_bootstrap.planning.plan import FORMAT_VERSION, Plan, PlannedNode, UnfinishedChange
-from valkey_bootstrap.planning.server_facts import reads_format, reads_keys_of
+from valkey_bootstrap.planning.server_versions import reads_format, reads_keys_of
 from valkey_bootstrap.planning.site import ServerInfo
 from valkey_bootstrap.planning.spec import Pull
 from valkey_bootstrap.planning.text import listing
@@ -224,7 +224,7 @@ async def _with_old_server(cluster: Managed) -> Managed | None:
     recorded = cluster.record.program
     old = replace(cluster, runtime=cluster.runtime.with_server(recorded.path))
     try:
-        found = (await plans.survey(cluster.spec, old.runtime, cluster.record)).server
+        found = (await plan_inputs.survey(cluster.spec, old.runtime, cluster.record)).server
     except RuntimeUnavailable as error:
         if error.code != "no-server":
             raise
@@ -234,7 +234,7 @@ async def _with_old_server(cluster: Managed) -> Managed | None:
 
 async def _plan_as_recorded(cluster: Managed, record: Record) -> Plan:
     """Return the plan with the recorded server, also if the runtime of `cluster` has another one."""
-    site = await plans.survey(cluster.spec, cluster.runtime, record)
+    site = await plan_inputs.survey(cluster.spec, cluster.runtime, record)
     if not site.server.is_same(record.program):
         site = replace(site, server=record.program)
     return build_plan(cluster.spec, site, kept=record.kept)

@@ -29,7 +29,7 @@ from valkey_bootstrap.operations.nodes.unsaved_users import (
 )
 from valkey_bootstrap.operations.observe.status import require_answers
 from valkey_bootstrap.operations.security.acl_file import bad_line, file_with, line_numbers, missing_users, named_users
-from valkey_bootstrap.operations.security.open_nodes import warn_if_open
+from valkey_bootstrap.operations.security.auth_check import warn_if_open
 from valkey_bootstrap.operations.security.protection import (
     Login,
     given_acl_mark,

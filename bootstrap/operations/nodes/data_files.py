@@ -11,7 +11,7 @@ from typing import NamedTuple, TypeVar
 
 from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.data.rdb_format import format_of
-from valkey_bootstrap.data.snapshot_head import HEAD_BYTES, read_head
+from valkey_bootstrap.data.rdb_header import HEAD_BYTES, read_head
 from valkey_bootstrap.planning.configuration import append_only_index, saves_every_write, snapshot_file
 from valkey_bootstrap.planning.quoting import split_words
 from valkey_bootstrap.reconcile.rules.choose_primary import DataFiles

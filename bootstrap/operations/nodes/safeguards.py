@@ -12,7 +12,7 @@ from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.errors import Conflict, NodeFailed
 from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.nodes.data_files import inspect_data, without_aof
-from valkey_bootstrap.operations.nodes.saving import APPEND_ONLY, write_anew
+from valkey_bootstrap.operations.nodes.persistence import APPEND_ONLY, write_anew
 from valkey_bootstrap.planning.configuration import relies_on_snapshots
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.clients import Clients

@@ -6,9 +6,8 @@ from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 
 from valkey_bootstrap.concurrency import run_per_node
-from valkey_bootstrap.guard import is_secret_name
 from valkey_bootstrap.operations.context import ManagedContext
-from valkey_bootstrap.operations.nodes.saving import cannot_save, shows_full_disk, switch_on_appending
+from valkey_bootstrap.operations.nodes.persistence import cannot_save, shows_full_disk, switch_on_appending
 from valkey_bootstrap.operations.nodes.unsaved_users import warn_of_lost_users
 from valkey_bootstrap.operations.state.cluster_state import ClusterState
 from valkey_bootstrap.planning.configuration import (
@@ -23,9 +22,10 @@ from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Managed
 from valkey_bootstrap.reconcile.nodes import ServerError, Unreachable
 from valkey_bootstrap.reconcile.rules.commands import COVERAGE, config_set
-from valkey_bootstrap.reconcile.rules.pace import left_by_command
+from valkey_bootstrap.reconcile.rules.ping_interval import left_by_command
 from valkey_bootstrap.reconcile.rules.views import HIDDEN, answering_nodes
 from valkey_bootstrap.reconcile.tuning import read_settings
+from valkey_bootstrap.redaction import is_secret_name
 
 _ACTS_AT_ONCE = ("appendonly", "maxmemory", "repl-backlog-size")
 """Settings that a server must not have even for a moment: it would begin to write files, or to free memory."""

@@ -16,7 +16,7 @@ from valkey_bootstrap.planning.spec import DEFAULT_USER
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Managed
-from valkey_bootstrap.reconcile.rules.placeholder import hides_state
+from valkey_bootstrap.reconcile.rules.placeholder_primary import hides_state
 from valkey_bootstrap.reconcile.rules.users import Rules, Users, differing_names
 from valkey_bootstrap.reconcile.users import try_rules, users_of
 

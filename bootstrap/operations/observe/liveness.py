@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 import anyio
 
 from valkey_bootstrap.concurrency import beside
-from valkey_bootstrap.doctor.rules.deaths import Cause, cause_in_log, last_words
+from valkey_bootstrap.doctor.rules.exit_causes import Cause, cause_in_log, last_words
 from valkey_bootstrap.errors import NodeFailed, PortTaken
 from valkey_bootstrap.planning.addressing import lost_address_hint
 from valkey_bootstrap.planning.plan import Plan, PlannedNode

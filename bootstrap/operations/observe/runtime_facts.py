@@ -6,12 +6,12 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from valkey_bootstrap.doctor.evidence import Evidence
-from valkey_bootstrap.doctor.replicated_evidence import ReplicatedEvidence
+from valkey_bootstrap.doctor.replication_evidence import ReplicatedEvidence
 from valkey_bootstrap.errors import RuntimeUnavailable
 from valkey_bootstrap.planning.placement import Place
 from valkey_bootstrap.reconcile.deployment import Deployment, Managed
 from valkey_bootstrap.runtimes.base import Vantage
-from valkey_bootstrap.runtimes.dialling import LocalVantage
+from valkey_bootstrap.runtimes.port_probes import LocalVantage
 
 
 def known_of(deployment: Deployment) -> Evidence:

@@ -11,7 +11,7 @@ import anyio
 
 from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.errors import Conflict, NotConverged, RuntimeUnavailable
-from valkey_bootstrap.operations.security.open_nodes import find_open_nodes, open_warning
+from valkey_bootstrap.operations.security.auth_check import find_open_nodes, open_warning
 from valkey_bootstrap.operations.state.cluster_state import ClusterState, read_state
 from valkey_bootstrap.operations.state.fault_kinds import describe_fault
 from valkey_bootstrap.operations.state.table import Condition
@@ -20,15 +20,16 @@ from valkey_bootstrap.planning.modes import Discovery
 from valkey_bootstrap.planning.plan import FORMAT_VERSION, Node, Role
 from valkey_bootstrap.planning.slots import SlotRange, common
 from valkey_bootstrap.planning.text import listing
+from valkey_bootstrap.reconcile._compat_credentials import LoginFields, takes_login_fields
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment, Managed, interrupted
-from valkey_bootstrap.reconcile.login_fields import LoginFields, takes_login_fields
+from valkey_bootstrap.reconcile.health_checkers.base import Part
 from valkey_bootstrap.reconcile.nodes import Credentials
 from valkey_bootstrap.reconcile.probe import check_health
-from valkey_bootstrap.reconcile.rules.agreement import Agreement, Doubt, summarize
-from valkey_bootstrap.reconcile.rules.pace import left_by_command
-from valkey_bootstrap.reconcile.rules.placeholder import never_met
-from valkey_bootstrap.reconcile.rules.verdict import Gap
+from valkey_bootstrap.reconcile.rules.cluster_health import Gap
+from valkey_bootstrap.reconcile.rules.convergence import Agreement, Doubt, summarize
+from valkey_bootstrap.reconcile.rules.ping_interval import left_by_command
+from valkey_bootstrap.reconcile.rules.placeholder_primary import never_met
 from valkey_bootstrap.reconcile.rules.views import (
     STOPPED,
     NodeView,
@@ -38,7 +39,6 @@ from valkey_bootstrap.reconcile.rules.views import (
     answering_members,
     answering_nodes,
 )
-from valkey_bootstrap.reconcile.topologies.base import Part
 from valkey_bootstrap.reconcile.tuning import DEFAULTS, read_settings
 
 if TYPE_CHECKING:

@@ -14,7 +14,7 @@ import anyio
 from valkey_bootstrap.doctor.diagnose import diagnose
 from valkey_bootstrap.doctor.evidence import Evidence, Finding
 from valkey_bootstrap.doctor.gather import SETTLE_SECONDS, gather
-from valkey_bootstrap.doctor.rules.lasting import lasting
+from valkey_bootstrap.doctor.rules.permanent_failures import lasting
 from valkey_bootstrap.errors import NotConverged
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.observe.runtime_facts import known_of, with_engine_facts, with_runtime_facts
@@ -24,8 +24,8 @@ from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.loop import look_seconds
 from valkey_bootstrap.reconcile.nodes import Credentials
-from valkey_bootstrap.reconcile.rules.agreement import agree, summarize
-from valkey_bootstrap.reconcile.rules.placeholder import never_met
+from valkey_bootstrap.reconcile.rules.convergence import agree, summarize
+from valkey_bootstrap.reconcile.rules.placeholder_primary import never_met
 from valkey_bootstrap.reconcile.rules.views import Silent, Views
 from valkey_bootstrap.reconcile.stalls import StallDetector
 from valkey_bootstrap.runtimes.base import Vantage

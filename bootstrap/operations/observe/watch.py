@@ -17,7 +17,7 @@ from valkey_bootstrap.concurrency import beside, run_per_node
 from valkey_bootstrap.errors import NodeFailed, RuntimeUnavailable
 from valkey_bootstrap.operations.observe.status import Status, make_status, with_stopped
 from valkey_bootstrap.operations.state.cluster_state import ClusterState, read_state
-from valkey_bootstrap.planning.server_facts import moves_ranges
+from valkey_bootstrap.planning.server_versions import moves_ranges
 from valkey_bootstrap.planning.slots import expand
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment

@@ -16,9 +16,10 @@ from valkey_bootstrap.errors import NodeFailed, UsageError
 from valkey_bootstrap.events import PhaseReporter, Reporter
 from valkey_bootstrap.operations.context import D, OperationContext, begin_operation
 from valkey_bootstrap.operations.drivers.cluster.new_nodes import copy_users
-from valkey_bootstrap.operations.nodes.broken_promises import warn_of_refused_writes
+from valkey_bootstrap.operations.nodes.availability_warnings import warn_of_refused_writes
 from valkey_bootstrap.operations.observe.polling import poll_until
 from valkey_bootstrap.operations.observe.status import Status, make_status
+from valkey_bootstrap.operations.reshape.capacity import raise_limit_command, refuse_lockout, refuse_overflow
 from valkey_bootstrap.operations.reshape.decision import (
     Decision,
     Situation,
@@ -30,14 +31,13 @@ from valkey_bootstrap.operations.reshape.decision import (
 )
 from valkey_bootstrap.operations.reshape.loop import reach_goal
 from valkey_bootstrap.operations.reshape.requests import RemoveNodes, Request, Scale, check, counts_slots
-from valkey_bootstrap.operations.reshape.room import raise_limit_command, refuse_lockout, refuse_overflow
 from valkey_bootstrap.operations.reshape.servers import ChangeOptions, ClusterServers, external_servers
 from valkey_bootstrap.operations.state.fault_kinds import describe_fault
 from valkey_bootstrap.operations.state.table import Intent
 from valkey_bootstrap.planning.moves import SlotMove
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
 from valkey_bootstrap.planning.scaling import Change
-from valkey_bootstrap.reconcile.abilities import with_formats
+from valkey_bootstrap.reconcile.capabilities import with_formats
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment, Managed
 from valkey_bootstrap.reconcile.move_slots import AGAIN, MoveFailed, refuse_moves, settle
@@ -269,7 +269,7 @@ async def _await_calm(
 async def _outrank(goal: Goal, clients: Clients, views: Views, reporter: Reporter) -> None:
     """Give the new owners of given up slots the highest config epochs, since the old owner may come back."""
     from valkey_bootstrap.operations.drivers.cluster.config_epochs import outrank
-    from valkey_bootstrap.reconcile.rules.returning import Claim
+    from valkey_bootstrap.reconcile.rules.slot_claims import Claim
 
     # While it was alone, the old owner may have raised its own epoch to the next one after the highest.
     highest = max(peer.epoch for view in answering_nodes(views).values() for peer in view.peers.values())

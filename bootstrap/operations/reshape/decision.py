@@ -13,13 +13,13 @@ from valkey_bootstrap.planning.moves import SlotMove
 from valkey_bootstrap.planning.placement import Place
 from valkey_bootstrap.planning.plan import PlannedNode, UnfinishedChange
 from valkey_bootstrap.planning.scaling import Change, PlacedLayout, changes, moves_between
-from valkey_bootstrap.planning.server_facts import Release, can_follow, release_text
+from valkey_bootstrap.planning.server_versions import Release, can_follow, release_text
 from valkey_bootstrap.planning.site import ServerInfo
 from valkey_bootstrap.planning.slots import expand, gaps, is_partition, slots_text
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.deployment import Deployment, resolve_node
 from valkey_bootstrap.reconcile.move_slots import same_server_hint
-from valkey_bootstrap.reconcile.rules.agreement import Agreement, Doubt, DoubtKind, agree
+from valkey_bootstrap.reconcile.rules.convergence import Agreement, Doubt, DoubtKind, agree
 from valkey_bootstrap.reconcile.rules.next_steps import Goal
 from valkey_bootstrap.reconcile.rules.topology import (
     Lost,

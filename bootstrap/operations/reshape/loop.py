@@ -12,7 +12,7 @@ from valkey_bootstrap.concurrency import beside
 from valkey_bootstrap.errors import Conflict, NodeFailed, RuntimeUnavailable
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.drivers.cluster.new_nodes import copy_functions
-from valkey_bootstrap.operations.nodes.saving import SNAPSHOT, write_anew
+from valkey_bootstrap.operations.nodes.persistence import SNAPSHOT, write_anew
 from valkey_bootstrap.operations.observe.status import not_in_time
 from valkey_bootstrap.operations.reshape.servers import ChangeOptions
 from valkey_bootstrap.planning.configuration import relies_on_snapshots

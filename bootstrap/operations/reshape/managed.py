@@ -16,9 +16,9 @@ import anyio
 from valkey_bootstrap.concurrency import to_the_end
 from valkey_bootstrap.errors import NodeFailed, UsageError
 from valkey_bootstrap.operations.context import ManagedContext
-from valkey_bootstrap.operations.nodes.programs import check_program
+from valkey_bootstrap.operations.nodes.binary_compat import check_program
 from valkey_bootstrap.operations.observe.liveness import watching
-from valkey_bootstrap.operations.plans import prepared, survey
+from valkey_bootstrap.operations.plan_inputs import prepared, survey
 from valkey_bootstrap.operations.reshape.decision import Decision, Situation, given_up, missed_nodes
 from valkey_bootstrap.operations.reshape.requests import AddNodes, RemoveNodes, Request, Scale
 from valkey_bootstrap.operations.reshape.servers import REMOVE_SECONDS, ChangeOptions
@@ -173,7 +173,7 @@ class ManagedServers:
 
     async def remove(self, names: Sequence[str]) -> None:
         """The servers are deleted with their data."""
-        from valkey_bootstrap.operations.nodes.stopping import delete_nodes
+        from valkey_bootstrap.operations.nodes.shutdown import delete_nodes
 
         await delete_nodes(self._runtime, self._plan.name, names)
 

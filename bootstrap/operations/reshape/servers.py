@@ -250,6 +250,6 @@ async def _resolved(hosts: Mapping[str, str]) -> dict[str, str]:
 async def _ip_of(host: str) -> str:
     with suppress(ValueError):
         return str(ip_address(host))
-    from valkey_bootstrap.runtimes.dialling import resolve
+    from valkey_bootstrap.runtimes.port_probes import resolve
 
     return (await resolve(host))[0]

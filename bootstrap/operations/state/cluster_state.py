@@ -83,7 +83,7 @@ async def read_state(cluster: Deployment) -> ClusterState:
 
 
 def _have_commands(sources: Sequence[str]) -> bool:
-    from valkey_bootstrap.data.opening import may_have_commands
+    from valkey_bootstrap.data.file_types import may_have_commands
 
     return any(map(may_have_commands, sources))
 

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from itertools import chain, groupby
 from operator import attrgetter
 
-from valkey_bootstrap.data.files import PIECE
+from valkey_bootstrap.data.mapped_file import PIECE
 from valkey_bootstrap.data.rdb_format import ValueType
 from valkey_bootstrap.data.rdb_reader import COMPRESSED, FOURTEEN_BITS
 from valkey_bootstrap.data.small_keys import LONGEST_TEXT, SmallKeys, Stored, plain_string

@@ -11,7 +11,7 @@ from valkey_bootstrap.data.script import Line, next_lines
 from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.operations.transfer.command_table import CommandTable
 from valkey_bootstrap.operations.transfer.permissions import lacking, not_permitted
-from valkey_bootstrap.operations.transfer.survey import Commands
+from valkey_bootstrap.operations.transfer.source_summary import Commands
 from valkey_bootstrap.planning.slots import key_slot
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.clients import open_clients

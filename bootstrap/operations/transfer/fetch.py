@@ -7,7 +7,7 @@ from contextlib import ExitStack
 from typing import IO
 
 from valkey_bootstrap.concurrency import in_thread, together
-from valkey_bootstrap.data.opening import temporary_file, write_piece
+from valkey_bootstrap.data.file_types import temporary_file, write_piece
 from valkey_bootstrap.data.snapshot import Snapshot
 from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.events import PhaseReporter, Reporter
@@ -18,9 +18,9 @@ from valkey_bootstrap.operations.transfer.permissions import (
     missing_permissions,
     not_permitted,
 )
-from valkey_bootstrap.operations.transfer.places import ServerPlace
 from valkey_bootstrap.operations.transfer.save import refuse_moved, slot_owners, take_snapshots
 from valkey_bootstrap.operations.transfer.scan import Scan
+from valkey_bootstrap.operations.transfer.source_urls import ServerPlace
 from valkey_bootstrap.reconcile.clients import Clients, open_clients
 from valkey_bootstrap.reconcile.deployment import Access
 from valkey_bootstrap.reconcile.nodes import SnapshotRefused, Unreachable

@@ -6,10 +6,10 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 from valkey_bootstrap.events import Reporter
-from valkey_bootstrap.operations.transfer.survey import Data
+from valkey_bootstrap.operations.transfer.source_summary import Data
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment
-from valkey_bootstrap.reconcile.rules.pace import CALM, MOVING_TIMEOUT
+from valkey_bootstrap.reconcile.rules.ping_interval import CALM, MOVING_TIMEOUT
 from valkey_bootstrap.reconcile.rules.views import answering_nodes
 from valkey_bootstrap.reconcile.tuning import NODE_TIMEOUT, PING_INTERVAL, fast_window, foreign_window
 

@@ -21,11 +21,10 @@ from valkey_bootstrap.operations.context import D, OperationContext, begin_opera
 from valkey_bootstrap.operations.state.cluster_state import loading_subject
 from valkey_bootstrap.operations.state.preview import Preview, Step
 from valkey_bootstrap.operations.state.table import Intent
+from valkey_bootstrap.operations.transfer.broadcast import NodeLines
 from valkey_bootstrap.operations.transfer.check_script import check_permissions, check_script
 from valkey_bootstrap.operations.transfer.command_table import CommandTable
-from valkey_bootstrap.operations.transfer.fit import LIMITS, Target, refuse_unfit
 from valkey_bootstrap.operations.transfer.large_values import has_large_values, without_failovers
-from valkey_bootstrap.operations.transfer.node_lines import NodeLines
 from valkey_bootstrap.operations.transfer.permissions import (
     TO_LOAD_FUNCTIONS,
     TO_LOOK_AT_A_CLUSTER,
@@ -34,19 +33,20 @@ from valkey_bootstrap.operations.transfer.permissions import (
     not_permitted,
 )
 from valkey_bootstrap.operations.transfer.primaries import Primaries
-from valkey_bootstrap.operations.transfer.proof import Evictions, describe_evictions
 from valkey_bootstrap.operations.transfer.restore import load_functions, restore_keys
+from valkey_bootstrap.operations.transfer.resume_hint import ANY_REMEDY, Sequel
 from valkey_bootstrap.operations.transfer.run_script import ScriptRun, spans_text
 from valkey_bootstrap.operations.transfer.save import slot_owners
-from valkey_bootstrap.operations.transfer.sequel import ANY_REMEDY, Sequel
+from valkey_bootstrap.operations.transfer.source_summary import Commands, Data, Snapshots
 from valkey_bootstrap.operations.transfer.sources import Sources
-from valkey_bootstrap.operations.transfer.survey import Commands, Data, Snapshots
+from valkey_bootstrap.operations.transfer.target_checks import LIMITS, Target, refuse_unfit
+from valkey_bootstrap.operations.transfer.verify_keys import Evictions, describe_evictions
 from valkey_bootstrap.planning.layout import Layout
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
 from valkey_bootstrap.planning.site import ServerInfo
 from valkey_bootstrap.planning.slots import SlotRange, gaps
 from valkey_bootstrap.planning.text import plural
-from valkey_bootstrap.reconcile.abilities import with_formats
+from valkey_bootstrap.reconcile.capabilities import with_formats
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.rules.views import NodeView, Silent, Views, answering_nodes

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.nodes import RawCommand, Reply, ServerError
-from valkey_bootstrap.reconcile.proof import PROOF_KEY
+from valkey_bootstrap.reconcile.readiness import PROOF_KEY
 
 # These commands change nothing. A server checks the permissions before it looks at the slot or at a value.
 TO_LOOK: Sequence[RawCommand] = (("INFO", "server"),)

@@ -9,13 +9,13 @@ from functools import partial
 import anyio
 
 from valkey_bootstrap.concurrency import in_thread, run_per_node, together
-from valkey_bootstrap.data.contents import Contents
 from valkey_bootstrap.data.snapshot import Snapshot
+from valkey_bootstrap.data.snapshot_summary import Contents
 from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.events import PhaseReporter
 from valkey_bootstrap.operations.transfer.batches import Batch, BatchReader, Sent, StringBatch
 from valkey_bootstrap.operations.transfer.primaries import Primaries
-from valkey_bootstrap.operations.transfer.proof import Proof, quote_name
+from valkey_bootstrap.operations.transfer.verify_keys import Proof, quote_name
 from valkey_bootstrap.reconcile.nodes import ServerError
 
 _MEGABYTE = 1e6

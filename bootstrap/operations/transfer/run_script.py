@@ -10,11 +10,11 @@ from valkey_bootstrap.concurrency import in_thread
 from valkey_bootstrap.data.script import Line, Script, next_lines, sure_type
 from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.events import PhaseReporter
+from valkey_bootstrap.operations.transfer.broadcast import NodeLines
 from valkey_bootstrap.operations.transfer.command_table import CommandTable, Keys
 from valkey_bootstrap.operations.transfer.dispatch import Dispatcher, Outcome
-from valkey_bootstrap.operations.transfer.groups import careful_groups, large_groups, lines_text
-from valkey_bootstrap.operations.transfer.node_lines import NodeLines
-from valkey_bootstrap.operations.transfer.sequel import ANY_REMEDY
+from valkey_bootstrap.operations.transfer.resume_hint import ANY_REMEDY
+from valkey_bootstrap.operations.transfer.script_groups import careful_groups, large_groups, lines_text
 from valkey_bootstrap.planning.slots import key_slot
 from valkey_bootstrap.reconcile.nodes import Reply
 

@@ -16,9 +16,9 @@ from typing import IO, Any
 import anyio
 
 from valkey_bootstrap.concurrency import in_thread, run_per_node, to_the_end, together
-from valkey_bootstrap.data.contents import survey_snapshot
 from valkey_bootstrap.data.rdb_format import FULLY_KNOWN_FORMATS
 from valkey_bootstrap.data.snapshot import Snapshot, UnknownData
+from valkey_bootstrap.data.snapshot_summary import survey_snapshot
 from valkey_bootstrap.errors import Conflict, NodeFailed, NotConverged, UsageError
 from valkey_bootstrap.events import PhaseReporter, Reporter
 from valkey_bootstrap.operations.context import begin_operation

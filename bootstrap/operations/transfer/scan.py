@@ -8,11 +8,11 @@ from dataclasses import dataclass
 from typing import IO
 
 from valkey_bootstrap.concurrency import in_thread
-from valkey_bootstrap.data import snapshot_writer as writer
-from valkey_bootstrap.data.opening import write_piece
+from valkey_bootstrap.data import rdb_writer as writer
+from valkey_bootstrap.data.file_types import write_piece
 from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.events import PhaseReporter
-from valkey_bootstrap.operations.transfer.proof import quote_name
+from valkey_bootstrap.operations.transfer.verify_keys import quote_name
 from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.nodes import RawCommand, Reply, ServerError

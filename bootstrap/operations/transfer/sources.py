@@ -7,14 +7,14 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from valkey_bootstrap.concurrency import in_thread
-from valkey_bootstrap.data.opening import open_file, open_standard_input
+from valkey_bootstrap.data.file_types import open_file, open_standard_input
 from valkey_bootstrap.data.script import Script
 from valkey_bootstrap.data.snapshot import Snapshot
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.events import Reporter
-from valkey_bootstrap.operations.transfer.folders import read_folder
-from valkey_bootstrap.operations.transfer.places import full_name, is_standard_input, server_at
-from valkey_bootstrap.operations.transfer.survey import Data, survey
+from valkey_bootstrap.operations.transfer.directories import read_folder
+from valkey_bootstrap.operations.transfer.source_summary import Data, survey
+from valkey_bootstrap.operations.transfer.source_urls import full_name, is_standard_input, server_at
 from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.reconcile.deployment import Access
 

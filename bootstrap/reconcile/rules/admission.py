@@ -8,11 +8,11 @@ from typing import Literal
 
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.plan import Plan, PlannedNode
-from valkey_bootstrap.planning.server_facts import OLDEST, can_share_a_bus
+from valkey_bootstrap.planning.server_versions import OLDEST, can_share_a_bus
 from valkey_bootstrap.planning.slots import expand, format_ranges, is_partition, merge
 from valkey_bootstrap.planning.text import listing, plural
-from valkey_bootstrap.reconcile.rules.agreement import FORBIDDEN_STATE, Agreement, agree, same_numbers
-from valkey_bootstrap.reconcile.rules.placeholder import PLACEHOLDER
+from valkey_bootstrap.reconcile.rules.convergence import FORBIDDEN_STATE, Agreement, agree, same_numbers
+from valkey_bootstrap.reconcile.rules.placeholder_primary import PLACEHOLDER
 from valkey_bootstrap.reconcile.rules.shards import regrouped
 from valkey_bootstrap.reconcile.rules.views import HIDDEN, NodeView, Peer, Silent, SilentCode, Views, answering_nodes
 

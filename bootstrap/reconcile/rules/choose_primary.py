@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from valkey_bootstrap.data.snapshot_head import UNKNOWN_MOMENT, SnapshotHead
+from valkey_bootstrap.data.rdb_header import UNKNOWN_MOMENT, SnapshotHead
 from valkey_bootstrap.planning.configuration import saves_every_write, saves_nothing
 from valkey_bootstrap.reconcile.rules.topology import best_copy
 from valkey_bootstrap.reconcile.rules.views import NodeView

@@ -1,37 +1,405 @@
-"""Measures how far a cluster has converged, so that slow progress can be told from a stall."""
+"""Judges whether all nodes describe the same healthy cluster, and whether it is the cluster that was asked for.
+
+`agree` needs no plan: it compares what every node reports about itself with what every other node reports about it.
+
+`conforms` compares the layout that the nodes describe with the planned one. That is only right for a new cluster: later
+replicas move to other primaries, which `rearranged` describes.
+"""
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from collections import Counter
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import Literal, NamedTuple
 
-from valkey_bootstrap.reconcile.rules.views import Views, answering_nodes
+from valkey_bootstrap.planning.addressing import Address
+from valkey_bootstrap.planning.layout import Layout, Shard
+from valkey_bootstrap.planning.slots import SLOTS, expand, format_ranges, is_partition, slots_text
+from valkey_bootstrap.planning.text import listing, plural
+from valkey_bootstrap.reconcile.rules.topology import current_layout
+from valkey_bootstrap.reconcile.rules.views import HIDDEN, NO_NAME, NodeView, Peer, Silent, Views, answering_nodes
+
+DoubtKind = Literal[
+    "silent", "mode", "identity", "unknown", "stranger", "flag", "link", "state",
+    "belief", "coverage", "open", "replication", "hidden", "address", "refusal", "forbidden", "files", "sentinel",
+]  # fmt: skip
+
+FORBIDDEN_STATE = "does not allow the user to run `CLUSTER INFO`"
+
+SUMMARY_PARTS = 3
+"""The most reasons that `summarize` puts into its line."""
 
 
-class Convergence(NamedTuple):
-    """Sums over all nodes. Each one grows while a cluster forms, and has an upper bound."""
+@dataclass(frozen=True, slots=True)
+class Doubt:
+    """One reason why the nodes do not describe the same healthy cluster."""
 
-    answering: int = 0
-    known_peers: int = 0  # whose handshake is complete
-    bus_links: int = 0
-    known_roles: int = 0  # peers that are known to have slots, or to be replicas
-    listed: int = 0  # in CLUSTER SLOTS
-    replication_links: int = 0
-    state_ok: int = 0
+    node: str  # whose view shows the reason, "" for the cluster as a whole
+    kind: DoubtKind
+    text: str  # without the node's name
+    about: str = ""  # the other node that the reason is about, "" if there is none
+    peer: Peer | None = field(default=None, compare=False, repr=False)  # the line that shows a flag or a handshake
+    stopped: bool = field(default=False, compare=False, repr=False)  # see `Silent`, also for the next fields
+    loading: bool = field(default=False, compare=False, repr=False)
+    port_taken: bool = field(default=False, compare=False, repr=False)
 
-    def best_of(self, other: Convergence) -> Convergence:
-        """Return the higher value of each sum. A link that breaks and comes back raises none of these."""
-        return Convergence(*map(max, self, other))
+    @classmethod
+    def silent(cls, node: str, view: Silent) -> Doubt:
+        return cls(node, "silent", view.reason, stopped=view.stopped, loading=view.loading, port_taken=view.port_taken)
+
+    def __str__(self) -> str:
+        return f"{self.node}: {self.text}" if self.node else self.text
 
 
-def measure_convergence(views: Views) -> Convergence:
-    nodes = answering_nodes(views).values()
-    peers = [peer for view in nodes for peer in view.peers.values() if not peer.handshake]
-    return Convergence(
-        answering=len(nodes),
-        known_peers=len(peers),
-        bus_links=sum(peer.connected for peer in peers),
-        known_roles=sum(bool(peer.slots or peer.primary) for peer in peers),
-        listed=sum(len(view.listed) for view in nodes),
-        replication_links=sum(view.link == "up" for view in nodes),
-        state_ok=sum(view.state == "ok" for view in nodes),
+@dataclass(frozen=True, slots=True)
+class Agreement:
+    """What the nodes agree on, and where they do not."""
+
+    layout: Layout | None  # from what every node reports about itself; None if it is incomplete (see `_layout`)
+    doubts: tuple[Doubt, ...]
+
+    @property
+    def healthy(self) -> bool:
+        return not self.doubts
+
+    @property
+    def told(self) -> tuple[Doubt, ...]:
+        """The doubts to show. "X reports Y as failing" is left out if Y itself did not answer."""
+        return tuple(doubt for doubt in self.doubts if doubt.kind != "flag" or doubt.about)
+
+    def by_node(self) -> dict[str, str]:
+        """Node name -> its doubts in one line. The key "cluster" has the doubts about the cluster as a whole."""
+        texts: dict[str, list[str]] = {}
+        for doubt in self.told:
+            texts.setdefault(doubt.node or "cluster", []).append(doubt.text)
+        return {node: "; ".join(lines) for node, lines in texts.items()}
+
+    def of(self, *kinds: DoubtKind) -> tuple[Doubt, ...]:
+        return tuple(doubt for doubt in self.doubts if doubt.kind in kinds)
+
+    def only(self, *kinds: DoubtKind) -> bool:
+        return all(doubt.kind in kinds for doubt in self.doubts)
+
+
+def agree(views: Views, announced: Mapping[str, Address] | None = None) -> Agreement:
+    """Judge whether all nodes describe the same healthy cluster.
+
+    `announced` has the address to which nodes should send clients for each node, where that is known.
+    """
+    nodes = answering_nodes(views)
+    doubts = [*_absent(views), *_identity(nodes)]
+    names = {view.id: name for name, view in nodes.items()}
+    # CLUSTER SLOTS lists the primaries that own slots, and their replicas.
+    serving = {view.id for view in nodes.values() if view.myself.slots}
+    replicas = [view.id for view in nodes.values() if view.myself.primary in serving]
+    # Equal lines about a node are one object in all views (see `parse_nodes`). A line that was found right is not
+    # compared again.
+    right: set[int] = set()
+    for name, view in nodes.items():
+        doubts += _membership(name, view, names, complete=len(nodes) == len(views))
+        doubts += _beliefs(name, view, names, nodes, right)
+        doubts += _own_health(name, view)
+        doubts += _hidden(name, view, names, replicas)
+        doubts += _misled(name, view, names, announced or {})
+    return Agreement(_layout(nodes, names), (*doubts, *coverage(nodes)))
+
+
+def announced_address(name: str, nodes: Mapping[str, NodeView]) -> Address | None:
+    """Return the address to which other nodes redirect clients of this node, or None if they know no host for it."""
+    for other, witness in nodes.items():
+        where = witness.listed.get(nodes[name].id)
+        if other != name and where is not None and where.host not in ("", NO_NAME):
+            return where
+    return None
+
+
+def met_at_loopback(nodes: Mapping[str, NodeView]) -> dict[str, Address]:
+    """Find nodes that send clients to a loopback address for themselves, with the better one that other nodes know.
+
+    A server without `cluster-announce-ip` takes the address at which it is met for its own (`clusterProcessPacket`).
+    ``CLUSTER MEET 127.0.0.1 PORT`` with its own port is enough. `agree` does not object: the nodes work together, and
+    only clients on other machines are misled.
+    """
+    found = {}
+    for name, view in nodes.items():
+        own = view.listed.get(view.id)
+        if own is None or not own.loopback:
+            continue
+        known = announced_address(name, nodes)
+        if known and not known.loopback:
+            found[name] = known
+    return found
+
+
+def conforms(layout: Layout, target: Layout) -> tuple[str, ...]:
+    """Describe the shards that do not consist of their planned nodes and slots, whichever node leads them."""
+    planned = {frozenset(shard.nodes): shard.slots for shard in target.shards}
+    wanted = {shard.primary: shard for shard in target.shards}
+    return tuple(
+        f"{shard.primary} has {_shard_text(shard)}, planned: {_shard_text(wanted.get(shard.primary))}"
+        for shard in layout.shards
+        if planned.get(frozenset(shard.nodes)) != shard.slots
     )
+
+
+def same_numbers(layout: Layout, target: Layout) -> bool:
+    """Return whether two layouts have equally many slots, primaries with slots, and replicas of these."""
+    return _numbers(layout) == _numbers(target)
+
+
+class _Numbers(NamedTuple):
+    slots: int
+    primaries: int
+    replicas: int
+
+
+def _numbers(layout: Layout) -> _Numbers:
+    shape = _shape(layout)
+    return _Numbers(layout.slots, primaries=shape.total(), replicas=sum(shape.elements()))
+
+
+def rearranged(layout: Layout, target: Layout) -> str:
+    """Describe what changed if the primaries have other numbers of replicas than planned, otherwise return "".
+
+    Valkey does this itself: it gives a primary that lost all replicas one of another primary
+    (`cluster-migration-barrier`), and makes a primary that lost all slots a replica. Users do it with
+    `CLUSTER REPLICATE`.
+    """
+    now, planned = _shape(layout), _shape(target)
+    if now == planned:
+        return ""
+    bare = [shard.primary for shard in layout.shards if shard.slots and not shard.replicas]
+    if bare and 0 not in planned:
+        verb = "has" if len(bare) == 1 else "have"
+        return f"{listing(bare)} {verb} no replica"
+    return f"the cluster has {_shape_text(now)} instead of {_shape_text(planned)}"
+
+
+def taken_over(layout: Layout, target: Layout) -> dict[str, str]:
+    """Planned primary -> the replica that took over from it. Primaries that still lead their shard are left out."""
+    leaders = {node: shard.primary for shard in layout.shards for node in shard.nodes}
+    found = {shard.primary: leaders.get(shard.primary, shard.primary) for shard in target.shards}
+    return {planned: leader for planned, leader in found.items() if leader != planned}
+
+
+def summarize(agreement: Agreement, total: int) -> str:
+    """Describe what is still missing, in one short line for users."""
+    parts = [*_membership_summary(agreement, total), *_readiness_summary(agreement, total)]
+    return "; ".join(parts[:SUMMARY_PARTS])
+
+
+def _membership_summary(agreement: Agreement, total: int) -> Iterator[str]:
+    """Describe the nodes that do not answer, or that are wrong about other nodes."""
+    silent = [doubt.node for doubt in agreement.of("silent", "mode")]
+    if silent:
+        yield f"{listing(silent, 3)} not answering"
+
+    unconnected = {doubt.node for doubt in agreement.of("unknown", "link", "identity")}
+    if unconnected:
+        yield f"{total - len(unconnected)}/{total} nodes know all {total}"
+
+    flagged = [doubt for doubt in agreement.told if doubt.kind in ("flag", "stranger")]
+    if flagged:
+        yield str(flagged[0])
+
+    misjudged = {doubt.about for doubt in agreement.of("belief")}
+    if misjudged:
+        yield f"role of {listing(sorted(misjudged), 3)} not yet known to all nodes"
+
+
+def _readiness_summary(agreement: Agreement, total: int) -> Iterator[str]:
+    """Describe what keeps clients from using the cluster."""
+    not_ok = agreement.of("state")
+    if not_ok:
+        yield f"{total - len(not_ok)}/{total} nodes say ok"
+
+    unsynced = [doubt.node for doubt in agreement.of("replication")]
+    if unsynced:
+        yield f"{listing(unsynced, 3)} link down"
+
+    hidden = {doubt.about for doubt in agreement.of("hidden")}
+    if hidden:
+        yield f"{listing(sorted(hidden), 3)} not yet in CLUSTER SLOTS"
+
+    misled = agreement.of("address")
+    if misled:
+        yield str(misled[0])
+
+    others = agreement.of("coverage", "open", "refusal", "forbidden")
+    if others:
+        yield str(others[0])
+
+
+def _absent(views: Views) -> Iterator[Doubt]:
+    for name, view in views.items():
+        if isinstance(view, Silent):
+            yield Doubt.silent(name, view)
+        elif not view.cluster_mode:
+            yield Doubt(name, "mode", "is not in cluster mode")
+
+
+def _identity(nodes: Mapping[str, NodeView]) -> Iterator[Doubt]:
+    first_with_id: dict[str, str] = {}
+    for name, view in nodes.items():
+        other = first_with_id.setdefault(view.id, name)
+        if other != name:
+            yield Doubt(name, "identity", f"has the same node id as {other}", other)
+
+
+def _membership(name: str, view: NodeView, names: Mapping[str, str], *, complete: bool) -> Iterator[Doubt]:
+    settled = {peer.id for peer in view.peers.values() if not peer.handshake}
+    missing = [other for node_id, other in names.items() if node_id not in settled]
+    if missing:
+        yield Doubt(name, "unknown", f"does not know {listing(missing)}", missing[0])
+    # Two nodes that meet each other at the same time have two entries for one handshake.
+    handshakes = {peer.address: peer for peer in view.peers.values() if peer.handshake}
+    for peer in handshakes.values():
+        yield Doubt(name, "link", f"is in handshake with {peer.address}", peer=peer)
+    for peer in view.peers.values():
+        known_as = names.get(peer.id)
+        if peer.handshake:
+            continue
+        if known_as is None:
+            flags = ",".join(sorted(peer.flags))
+            what = f"{peer.id[:8]} {peer.address} {flags}"
+            if complete:
+                yield Doubt(name, "stranger", f"knows a node that is not part of this cluster: {what}")
+            elif peer.faults:
+                # The unknown id most likely belongs to a node that did not answer.
+                yield Doubt(name, "flag", f"reports {peer.address} as failing ({','.join(peer.faults)})", peer=peer)
+        elif peer.faults:
+            yield Doubt(name, "flag", f"reports {known_as} as failing ({','.join(peer.faults)})", known_as, peer)
+        elif not peer.connected:
+            yield Doubt(name, "link", f"has no link to {known_as}", known_as)
+
+
+def _beliefs(
+    name: str, view: NodeView, names: Mapping[str, str], nodes: Mapping[str, NodeView], right: set[int]
+) -> Iterator[Doubt]:
+    for peer in view.peers.values():
+        if id(peer) in right:
+            continue
+        other = names.get(peer.id)
+        if other is None or other == name or peer.handshake:
+            continue
+        own = nodes[other].myself
+        if (peer.role, peer.primary, peer.slots) == (own.role, own.primary, own.slots):
+            right.add(id(peer))
+        else:
+            text = f"shows {other} as {_role_text(peer, names)}, but it is {_role_text(own, names)}"
+            yield Doubt(name, "belief", text, other)
+
+
+def _own_health(name: str, view: NodeView) -> Iterator[Doubt]:
+    if view.state == HIDDEN:
+        yield Doubt(name, "forbidden", FORBIDDEN_STATE)
+    elif view.state != "ok":
+        yield Doubt(name, "state", f"cluster_state is {view.state}")
+    if view.myself.open_slots:
+        yield Doubt(name, "open", f"has open slots {listing(view.myself.open_slots, 3)}")
+    if view.myself.role == "replica" and view.link != "up":
+        yield Doubt(name, "replication", f"replication link is {view.link or 'down'}")
+
+
+def _hidden(name: str, view: NodeView, names: Mapping[str, str], replicas: Collection[str]) -> Iterator[Doubt]:
+    for node_id in (each for each in replicas if each not in view.listed):
+        peer = view.peers.get(node_id)
+        if peer is not None and peer.role == "replica":
+            other = names[node_id]
+            yield Doubt(name, "hidden", f"does not list replica {other} in CLUSTER SLOTS", other)
+
+
+def _misled(name: str, view: NodeView, names: Mapping[str, str], announced: Mapping[str, Address]) -> Iterator[Doubt]:
+    for node_id, listed in view.listed.items():
+        other = names.get(node_id, "")
+        wanted = announced.get(other)
+        if other and listed.host == NO_NAME:
+            yield Doubt(name, "address", f"knows no host name of {other}, and sends clients to {listed}", other)
+        # No host means that clients stay at the address that they are connected to. A node reports this about itself
+        # until another node has told it its address.
+        elif wanted is not None and listed != wanted and (listed.host or listed.port != wanted.port):
+            yield Doubt(name, "address", f"sends clients for {other} to {listed} instead of {wanted}", other)
+
+
+def coverage(nodes: Mapping[str, NodeView], before: Mapping[str, NodeView] | None = None) -> Iterator[Doubt]:
+    """Find slots that no node has, or more than one. See `unowned` for the arguments."""
+    if is_partition(sorted(pair for view in nodes.values() for pair in view.myself.slots)):
+        return
+    for (one, other), slots in claimed_twice(nodes, before).items():
+        yield Doubt("", "coverage", f"{one} and {other} both claim {slots_text(slots)}")
+    missing = unowned(nodes, before)
+    if missing:
+        yield Doubt("", "coverage", f"no primary has {slots_text(missing)}")
+
+
+def unowned(nodes: Mapping[str, NodeView], before: Mapping[str, NodeView] | None = None) -> frozenset[int]:
+    """Return the slots that no node claims for itself. If no node answered, none are known.
+
+    If there was a poll `before`, slots count only if both polls show them: others are moving.
+    """
+    if not nodes:
+        return frozenset()
+    claimed = expand({pair for view in nodes.values() for pair in view.myself.slots})
+    missing = frozenset(range(SLOTS)) - claimed
+    if before:
+        return missing & unowned(before)
+    return missing
+
+
+def claimed_twice(
+    nodes: Mapping[str, NodeView], before: Mapping[str, NodeView] | None = None
+) -> dict[tuple[str, str], frozenset[int]]:
+    """Return the slots that two nodes claim, by the names of both. See `unowned` for the arguments."""
+    owners: dict[int, str] = {}
+    found: dict[tuple[str, str], set[int]] = {}
+    for name, view in nodes.items():
+        for slot in expand(view.myself.slots):
+            other = owners.setdefault(slot, name)
+            if other != name:
+                found.setdefault((other, name), set()).add(slot)
+    if before:
+        earlier = claimed_twice(before)
+        found = {pair: slots & earlier.get(pair, frozenset()) for pair, slots in found.items()}
+    return {pair: frozenset(slots) for pair, slots in found.items() if slots}
+
+
+def _layout(nodes: Mapping[str, NodeView], names: Mapping[str, str]) -> Layout | None:
+    """Return None if no node answered, if two have the same id, or if a replica follows no known primary."""
+    if not nodes or len(names) != len(nodes):
+        return None
+    found = current_layout(nodes)
+    return found if len(found.nodes) == len(nodes) else None
+
+
+def _role_text(peer: Peer, names: Mapping[str, str]) -> str:
+    if peer.role == "replica":
+        short_id = (peer.primary or "no node")[:8]
+        primary = names.get(peer.primary or "", short_id)
+        return f"a replica of {primary}"
+    if peer.slots:
+        return f"a primary of {format_ranges(peer.slots)}"
+    return "an empty primary"
+
+
+def _shard_text(shard: Shard | None) -> str:
+    if shard is None:
+        return "a replica"
+    slots = f"slots {format_ranges(shard.slots)}" if shard.slots else "no slots"
+    if not shard.replicas:
+        return f"{slots} and no replicas"
+    word = "replica" if len(shard.replicas) == 1 else "replicas"
+    return f"{slots} and {word} {listing(shard.replicas)}"
+
+
+def _shape(layout: Layout) -> Counter[int]:
+    """Return how many primaries with slots have no replica, one replica, and so on."""
+    return Counter(len(shard.replicas) for shard in layout.shards if shard.slots)
+
+
+def _shape_text(shape: Mapping[int, int]) -> str:
+    parts = (
+        f"{plural(count, 'primary', 'primaries')} with {plural(replicas, 'replica')}"
+        for replicas, count in sorted(shape.items())
+    )
+    return " and ".join(parts) or "no primaries"

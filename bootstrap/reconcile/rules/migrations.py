@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from valkey_bootstrap.errors import Conflict, NodeFailed
-from valkey_bootstrap.planning.server_facts import reads_keys_of, release_text
+from valkey_bootstrap.planning.server_versions import reads_keys_of, release_text
 from valkey_bootstrap.planning.slots import SlotRange, union
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.rules.views import NodeView, parse_range

@@ -23,7 +23,6 @@ from valkey_bootstrap.planning.moves import SlotMove
 from valkey_bootstrap.planning.plan import PlannedNode
 from valkey_bootstrap.planning.scaling import moves_between, successor
 from valkey_bootstrap.planning.slots import common, expand, merge
-from valkey_bootstrap.reconcile.rules.agreement import Agreement
 from valkey_bootstrap.reconcile.rules.commands import (
     AddSlots,
     BumpEpoch,
@@ -40,8 +39,13 @@ from valkey_bootstrap.reconcile.rules.commands import (
     TakeOver,
     TakeSlot,
 )
+from valkey_bootstrap.reconcile.rules.convergence import Agreement
 from valkey_bootstrap.reconcile.rules.open_slots import openings
-from valkey_bootstrap.reconcile.rules.placeholder import follows_placeholder, in_transactions, without_placeholder
+from valkey_bootstrap.reconcile.rules.placeholder_primary import (
+    follows_placeholder,
+    in_transactions,
+    without_placeholder,
+)
 from valkey_bootstrap.reconcile.rules.topology import (
     Lost,
     best_copy,

@@ -23,7 +23,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Literal
 
-from valkey_bootstrap.planning.server_facts import reads_keys_of
+from valkey_bootstrap.planning.server_versions import reads_keys_of
 from valkey_bootstrap.planning.slots import SLOTS, expand
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.rules.topology import unowned_slots

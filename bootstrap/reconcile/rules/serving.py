@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from valkey_bootstrap.planning.slots import expand, gaps, slots_text
-from valkey_bootstrap.reconcile.rules.agreement import unowned
+from valkey_bootstrap.reconcile.rules.convergence import unowned
 from valkey_bootstrap.reconcile.rules.views import NO_NAME, NodeView, Views, answering_nodes, nameless
 
 

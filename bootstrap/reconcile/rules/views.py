@@ -14,7 +14,7 @@ from typing import Literal
 
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.plan import Role
-from valkey_bootstrap.planning.server_facts import Version
+from valkey_bootstrap.planning.server_versions import Version
 from valkey_bootstrap.planning.site import parse_version
 from valkey_bootstrap.planning.slots import SLOTS, SlotRange
 
@@ -79,7 +79,7 @@ class NodeView:
     functions: tuple[str, ...] = ()  # names of the function libraries
     zone: str = ""  # ``availability_zone``
     run: str = ""  # ``run_id``; servers with copied files have the same node id, but not this
-    snapshot_format: int = 0  # a poll does not ask for it; see `reconcile.abilities`
+    snapshot_format: int = 0  # a poll does not ask for it; see `reconcile.capabilities`
     repl_id: str = field(default="", compare=False)  # ``master_replid``: offsets are only comparable within one
 
     @property

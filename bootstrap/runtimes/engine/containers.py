@@ -27,12 +27,12 @@ from valkey_bootstrap.planning.configuration import (
 from valkey_bootstrap.planning.plan import Container, PlannedNode
 from valkey_bootstrap.planning.site import ServerInfo
 from valkey_bootstrap.runtimes.base import Action
-from valkey_bootstrap.runtimes.claims import deleted_meanwhile
 from valkey_bootstrap.runtimes.engine import labels
 from valkey_bootstrap.runtimes.engine.archives import SERVER_UID, pack, unpack_beginning, unpack_one
 from valkey_bootstrap.runtimes.engine.failures import control_error, engine_errors, not_running, start_error
 from valkey_bootstrap.runtimes.engine.inventory import UP, find_container, find_network
-from valkey_bootstrap.runtimes.nodes_file import for_another_program, with_equal_shards
+from valkey_bootstrap.runtimes.file_locks import deleted_meanwhile
+from valkey_bootstrap.runtimes.nodes_conf import for_another_program, with_equal_shards
 from valkey_bootstrap.runtimes.records import program_text
 
 LOG_BYTES = "10m"

@@ -17,11 +17,18 @@ from docker.errors import APIError, ImageNotFound, NotFound
 
 from valkey_bootstrap.errors import BootstrapError, RuntimeUnavailable
 from valkey_bootstrap.events import PhaseReporter
-from valkey_bootstrap.planning.server_facts import OLDEST, ask_for_settings
+from valkey_bootstrap.planning.server_versions import OLDEST, ask_for_settings
 from valkey_bootstrap.planning.site import ASSUMED_SERVER, ServerInfo, modules_assumed, parse_version, server_of_tag
 from valkey_bootstrap.planning.spec import DEFAULT_IMAGE, Pull
 from valkey_bootstrap.runtimes.addresses import in_hosts_file
 from valkey_bootstrap.runtimes.binaries import MODULES, MODULES_LOADER, read_version
+from valkey_bootstrap.runtimes.binary_probes import (
+    ACCEPTED,
+    LISTENS_NOWHERE,
+    WRITES_AT_START,
+    WRITTEN_FILE,
+    await_format,
+)
 from valkey_bootstrap.runtimes.engine.archives import unpack_one
 from valkey_bootstrap.runtimes.engine.failures import (
     API_SECONDS,
@@ -34,7 +41,6 @@ from valkey_bootstrap.runtimes.engine.failures import (
     pull_error,
     silent_pull,
 )
-from valkey_bootstrap.runtimes.trial_runs import ACCEPTED, LISTENS_NOWHERE, WRITES_AT_START, WRITTEN_FILE, await_format
 
 SILENT_SECONDS = 60.0
 """Seconds without news after which a pull has failed. A working pull has some several times a second."""

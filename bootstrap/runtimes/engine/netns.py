@@ -17,7 +17,7 @@ from pathlib import Path
 from valkey_bootstrap.concurrency import in_thread
 from valkey_bootstrap.runtimes.addresses import in_hosts_file
 from valkey_bootstrap.runtimes.base import Ask
-from valkey_bootstrap.runtimes.dialling import contact_at, question_for
+from valkey_bootstrap.runtimes.port_probes import contact_at, question_for
 from valkey_bootstrap.runtimes.servers import Contact
 
 _CLONE_NEWNET = 0x40000000

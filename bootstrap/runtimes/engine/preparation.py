@@ -20,12 +20,12 @@ from valkey_bootstrap.planning.ports import taken_error
 from valkey_bootstrap.planning.subnets import Network
 from valkey_bootstrap.runtimes import daemons
 from valkey_bootstrap.runtimes.base import Record
-from valkey_bootstrap.runtimes.claims import deleted_meanwhile
 from valkey_bootstrap.runtimes.engine import labels
 from valkey_bootstrap.runtimes.engine.facts import find_place, taken_ports
 from valkey_bootstrap.runtimes.engine.failures import engine_errors, name_taken, said_by
 from valkey_bootstrap.runtimes.engine.images import Images
 from valkey_bootstrap.runtimes.engine.inventory import find_network, list_records
+from valkey_bootstrap.runtimes.file_locks import deleted_meanwhile
 from valkey_bootstrap.runtimes.records import amended_record, newcomers, record_text
 from valkey_bootstrap.runtimes.stored_state import StoredState
 

@@ -29,9 +29,6 @@ from valkey_bootstrap.planning.ports import lasting_holders
 from valkey_bootstrap.planning.site import EnginePlace, ServerInfo, Site
 from valkey_bootstrap.planning.spec import DEFAULT_IMAGE, Pull
 from valkey_bootstrap.runtimes.base import NOTHING, STOP_SECONDS, Action, Record, Secrets, Vantage
-from valkey_bootstrap.runtimes.claims import claimed, root_of
-from valkey_bootstrap.runtimes.dialling import LocalVantage
-from valkey_bootstrap.runtimes.ending import await_end
 from valkey_bootstrap.runtimes.engine import locks
 from valkey_bootstrap.runtimes.engine.connection import CONTACT_SECONDS, connect, endpoint, knock
 from valkey_bootstrap.runtimes.engine.containers import (
@@ -59,12 +56,15 @@ from valkey_bootstrap.runtimes.engine.inventory import (
     servers_at,
     survey_engine,
 )
-from valkey_bootstrap.runtimes.engine.links import no_partitions, set_blocked, set_connected
 from valkey_bootstrap.runtimes.engine.logs import log_after, log_of
 from valkey_bootstrap.runtimes.engine.netns import NamespaceVantage, can_enter
+from valkey_bootstrap.runtimes.engine.network_faults import no_partitions, set_blocked, set_connected
 from valkey_bootstrap.runtimes.engine.preparation import prepare_network, replace_record, replace_state
 from valkey_bootstrap.runtimes.engine.removal import Owned, owned_by, remove_owned
 from valkey_bootstrap.runtimes.engine.sidecar import SidecarVantage
+from valkey_bootstrap.runtimes.exit_wait import await_end
+from valkey_bootstrap.runtimes.file_locks import claimed, root_of
+from valkey_bootstrap.runtimes.port_probes import LocalVantage
 from valkey_bootstrap.runtimes.secret_files import FOLDER, remove_files, store_files, stored_files
 from valkey_bootstrap.runtimes.servers import Server
 from valkey_bootstrap.runtimes.stored_state import StoredState

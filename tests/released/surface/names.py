@@ -38,8 +38,10 @@ def describe() -> Iterator[Item]:
 
 def kept_forms() -> ModuleType | None:
     """Return the module that keeps the forms of earlier versions. The first versions have none."""
-    name = f"{PACKAGE}.released"
-    return import_module(name) if find_spec(name) else None
+    for name in (f"{PACKAGE}._compat", f"{PACKAGE}.released"):  # the second one until a099fa3
+        if find_spec(name):
+            return import_module(name)
+    return None
 
 
 def public_names(module: ModuleType) -> list[str]:

@@ -21,7 +21,7 @@ from valkey_bootstrap.api import access_with
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.lifecycle.create import CreateOptions
 from valkey_bootstrap.operations.lifecycle.reset import reset
-from valkey_bootstrap.operations.plans import plan_with, prepared
+from valkey_bootstrap.operations.plan_inputs import plan_with, prepared
 from valkey_bootstrap.operations.serve import served
 from valkey_bootstrap.planning.site import parse_version
 from valkey_bootstrap.testing.simulation import slot_of

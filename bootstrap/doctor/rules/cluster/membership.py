@@ -6,14 +6,14 @@ import shlex
 from collections.abc import Collection, Iterator, Sequence
 
 from valkey_bootstrap.doctor.evidence import Evidence, Finding
-from valkey_bootstrap.doctor.needs import (
+from valkey_bootstrap.doctor.repair_actions import (
     Complete,
     ReplaceDead,
     Turn,
 )
 from valkey_bootstrap.planning.slots import SLOTS, expand, slots_text
 from valkey_bootstrap.planning.text import listing, plural, short_id
-from valkey_bootstrap.reconcile.rules.agreement import Agreement
+from valkey_bootstrap.reconcile.rules.convergence import Agreement
 from valkey_bootstrap.reconcile.rules.topology import trapped_replicas, unowned_slots
 from valkey_bootstrap.reconcile.rules.views import Peer, answering_nodes
 

@@ -8,13 +8,13 @@ from dataclasses import replace
 from functools import partial
 
 from valkey_bootstrap.doctor.evidence import Evidence, Finding
-from valkey_bootstrap.doctor.needs import Complete, Direct, Need, ReplaceDead, Turn
-from valkey_bootstrap.doctor.rules.not_answering import CREDENTIALS_ADVICE, all_refuse, explain_silence, forbidden
+from valkey_bootstrap.doctor.repair_actions import Complete, Direct, Need, ReplaceDead, Turn
 from valkey_bootstrap.doctor.rules.not_running import NOT_CONNECTED, port_taken
-from valkey_bootstrap.doctor.rules.replication import NEEDLESS_LOGIN
+from valkey_bootstrap.doctor.rules.server_health import NEEDLESS_LOGIN
+from valkey_bootstrap.doctor.rules.unresponsive import CREDENTIALS_ADVICE, all_refuse, explain_silence, forbidden
 from valkey_bootstrap.planning.slots import common
 from valkey_bootstrap.planning.text import listing, plural
-from valkey_bootstrap.reconcile.rules.agreement import FORBIDDEN_STATE
+from valkey_bootstrap.reconcile.rules.convergence import FORBIDDEN_STATE
 from valkey_bootstrap.reconcile.rules.topology import unclaimed_slots
 from valkey_bootstrap.reconcile.rules.views import HIDDEN, NodeView, Silent, answering_nodes
 

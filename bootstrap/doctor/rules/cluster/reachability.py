@@ -10,16 +10,16 @@ from functools import partial
 from typing import NamedTuple
 
 from valkey_bootstrap.doctor.evidence import Dial, Evidence, Finding
-from valkey_bootstrap.doctor.needs import (
+from valkey_bootstrap.doctor.repair_actions import (
     Complete,
 )
-from valkey_bootstrap.doctor.rules.not_answering import certificate, protected
+from valkey_bootstrap.doctor.rules.unresponsive import certificate, protected
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.configuration import ANNOUNCE_HOSTNAME
 from valkey_bootstrap.planning.spec import BUS_OFFSET
 from valkey_bootstrap.planning.text import listing, mid_sentence, short_id
-from valkey_bootstrap.reconcile.rules.agreement import Agreement, Doubt, met_at_loopback
 from valkey_bootstrap.reconcile.rules.commands import Meet
+from valkey_bootstrap.reconcile.rules.convergence import Agreement, Doubt, met_at_loopback
 from valkey_bootstrap.reconcile.rules.views import NodeView, answering_nodes
 from valkey_bootstrap.runtimes.servers import OUTCOME_WORDS, Server
 

@@ -7,11 +7,11 @@ from collections.abc import Iterator, Mapping
 from dataclasses import replace
 
 from valkey_bootstrap.doctor.evidence import Evidence, Finding, Level
-from valkey_bootstrap.doctor.needs import Complete, Configure
+from valkey_bootstrap.doctor.repair_actions import Complete, Configure
 from valkey_bootstrap.planning.configuration import ANNOUNCE_HOSTNAME, ENDPOINT_TYPE
 from valkey_bootstrap.planning.field_values import looks_like_an_address
 from valkey_bootstrap.planning.text import listing, short_id
-from valkey_bootstrap.reconcile.rules.pace import left_by_command
+from valkey_bootstrap.reconcile.rules.ping_interval import left_by_command
 from valkey_bootstrap.reconcile.rules.views import answering_nodes, nameless
 
 

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from valkey_bootstrap.doctor.evidence import Evidence, Finding
-from valkey_bootstrap.doctor.needs import (
+from valkey_bootstrap.doctor.repair_actions import (
     Complete,
     ReplaceDead,
 )
 from valkey_bootstrap.planning.slots import SlotRange, common, expand, merge, slots_text, union
 from valkey_bootstrap.planning.text import listing, plural, short_id
-from valkey_bootstrap.reconcile.rules.agreement import Agreement, claimed_twice, unowned
+from valkey_bootstrap.reconcile.rules.convergence import Agreement, claimed_twice, unowned
 from valkey_bootstrap.reconcile.rules.open_slots import Opening, read_opening
 from valkey_bootstrap.reconcile.rules.topology import unowned_slots
 from valkey_bootstrap.reconcile.rules.views import NodeView, Peer, answering_nodes

@@ -6,10 +6,10 @@ from collections.abc import Collection, Iterator, Mapping
 from typing import NamedTuple
 
 from valkey_bootstrap.doctor.evidence import Evidence, Finding
-from valkey_bootstrap.doctor.needs import Complete, Direct, Need
+from valkey_bootstrap.doctor.repair_actions import Complete, Direct, Need
 from valkey_bootstrap.doctor.rules.cluster.reachability import lacking_more, one_way
 from valkey_bootstrap.errors import see_log
-from valkey_bootstrap.reconcile.rules.agreement import Agreement, Doubt, DoubtKind
+from valkey_bootstrap.reconcile.rules.convergence import Agreement, Doubt, DoubtKind
 from valkey_bootstrap.reconcile.rules.views import Silent, answering_nodes
 
 

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 from valkey_bootstrap.planning.plan import PlannedNode
 from valkey_bootstrap.reconcile.rules.commands import AddSlots, FirstWrite, Meet, Replicate, SetEpoch, Step
 from valkey_bootstrap.reconcile.rules.next_steps import Goal, meet_command, meeting_pairs
-from valkey_bootstrap.reconcile.rules.placeholder import follows_placeholder, in_transactions
+from valkey_bootstrap.reconcile.rules.placeholder_primary import follows_placeholder, in_transactions
 from valkey_bootstrap.reconcile.rules.views import NodeView, View, Views, answering_nodes
 
 if TYPE_CHECKING:
@@ -45,7 +45,7 @@ async def bootstrap_cluster(loop: Loop, goal: Goal, views: Views) -> None:
         await loop.send_when_known(replicate_commands(nodes, node_ids))
         await loop.pause(goal, agreement, met=True)
 
-    # 4. Convergence: every node shows the same members, slots and roles (`reconcile/rules/agreement.py`).
+    # 4. Convergence: every node shows the same members, slots and roles (`reconcile/rules/convergence.py`).
     # The loop also sends whatever is missing, as after a lost message, an interrupted run or a restart.
     await loop.run(goal)
 
@@ -69,7 +69,7 @@ def missing_epochs_and_slots(nodes: Sequence[PlannedNode], views: Views) -> list
     """Return step 1 for the servers that have not had it.
 
     `create` sends it to each server as soon as that answers. Its primaries need the reset: they start as replicas of a
-    placeholder, which saves two seconds (`placeholder.py`).
+    placeholder, which saves two seconds (`startup_delay.py`).
     """
     answers = answering_nodes(views)
     unused = [node for node in nodes if node.name in answers and _is_unused(answers[node.name])]

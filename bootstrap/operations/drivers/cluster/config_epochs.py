@@ -12,7 +12,7 @@ from valkey_bootstrap.planning.layout import Layout
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.loop import poll_seconds, run_steps
 from valkey_bootstrap.reconcile.rules.commands import BumpEpoch
-from valkey_bootstrap.reconcile.rules.returning import Claim, outranking
+from valkey_bootstrap.reconcile.rules.slot_claims import Claim, outranking
 from valkey_bootstrap.reconcile.rules.topology import current_layout
 from valkey_bootstrap.reconcile.rules.views import answering_nodes
 

@@ -17,13 +17,13 @@ from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Managed
 from valkey_bootstrap.reconcile.loop import Loop
-from valkey_bootstrap.reconcile.rules.agreement import Agreement, DoubtKind, summarize
 from valkey_bootstrap.reconcile.rules.commands import Step
+from valkey_bootstrap.reconcile.rules.convergence import Agreement, DoubtKind, summarize
 from valkey_bootstrap.reconcile.rules.next_steps import Goal, Next
 from valkey_bootstrap.reconcile.rules.views import Views, answering_nodes
 from valkey_bootstrap.reconcile.stalls import StallDetector
 from valkey_bootstrap.reconcile.tuning import fast_window, in_use, own_window
-from valkey_bootstrap.runtimes.dialling import LocalVantage
+from valkey_bootstrap.runtimes.port_probes import LocalVantage
 
 if TYPE_CHECKING:
     from valkey_bootstrap.operations.observe.timeout_causes import Inquiry

@@ -7,8 +7,8 @@ from contextlib import AbstractAsyncContextManager
 
 from valkey_bootstrap.operations.context import ManagedContext, OperationContext
 from valkey_bootstrap.operations.drivers.base import FormResult, ModeDriver
+from valkey_bootstrap.operations.drivers.cluster.bootstrap_setup import form_cluster
 from valkey_bootstrap.operations.drivers.cluster.convergence import converge, fast_gossip, join
-from valkey_bootstrap.operations.drivers.cluster.form import form_cluster
 from valkey_bootstrap.operations.drivers.cluster.nodes_conf import read_claims
 from valkey_bootstrap.operations.drivers.cluster.start import start_cluster
 from valkey_bootstrap.operations.drivers.cluster.verify import verify_cluster
@@ -18,7 +18,7 @@ from valkey_bootstrap.operations.state.fault_kinds import FaultKind, Victims
 from valkey_bootstrap.planning.layout import Layout
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment
-from valkey_bootstrap.reconcile.rules.agreement import DoubtKind
+from valkey_bootstrap.reconcile.rules.convergence import DoubtKind
 from valkey_bootstrap.reconcile.rules.views import Views
 
 
@@ -38,7 +38,7 @@ class ClusterDriver(ModeDriver):
         await join(ctx, names)
 
     async def stop(self, ctx: ManagedContext, names: Sequence[str]) -> None:
-        from valkey_bootstrap.operations.nodes.stopping import stop_servers
+        from valkey_bootstrap.operations.nodes.shutdown import stop_servers
 
         await stop_servers(ctx.cluster, names, ctx.reporter)
 

@@ -15,10 +15,10 @@ from valkey_bootstrap.operations.observe.status import Status, make_status, not_
 from valkey_bootstrap.planning.slots import is_partition
 from valkey_bootstrap.reconcile.deployment import Deployment, as_member
 from valkey_bootstrap.reconcile.loop import Loop
-from valkey_bootstrap.reconcile.rules.agreement import Agreement, agree, summarize
 from valkey_bootstrap.reconcile.rules.commands import Step
+from valkey_bootstrap.reconcile.rules.convergence import Agreement, agree, summarize
+from valkey_bootstrap.reconcile.rules.manual_failover import best_replica, promoted
 from valkey_bootstrap.reconcile.rules.next_steps import Goal, Next
-from valkey_bootstrap.reconcile.rules.promotion import best_replica, promoted
 from valkey_bootstrap.reconcile.rules.topology import Lost, current_layout, lost_nodes, without
 from valkey_bootstrap.reconcile.rules.views import LATE, Silent, Views, answering_nodes
 

@@ -9,7 +9,7 @@ from valkey_bootstrap.errors import Conflict, NotConverged
 from valkey_bootstrap.operations.observe.polling import Tell, poll_until
 from valkey_bootstrap.operations.state.fault_kinds import FaultKind, Victims
 from valkey_bootstrap.planning.text import listing
-from valkey_bootstrap.reconcile.rules.promotion import owner_of
+from valkey_bootstrap.reconcile.rules.manual_failover import owner_of
 from valkey_bootstrap.reconcile.rules.views import NodeView, Views, answering_nodes
 
 

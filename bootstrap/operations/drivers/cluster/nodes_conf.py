@@ -6,8 +6,8 @@ from collections.abc import Iterable, Mapping
 
 from valkey_bootstrap.operations.nodes.data_files import inspect_data, read_files
 from valkey_bootstrap.planning.configuration import NODES_FILE
-from valkey_bootstrap.reconcile.rules.lost_identity import is_whole, rebuilt
-from valkey_bootstrap.reconcile.rules.returning import Claim, read_claim
+from valkey_bootstrap.reconcile.rules.rebuild_nodes_conf import is_whole, rebuilt
+from valkey_bootstrap.reconcile.rules.slot_claims import Claim, read_claim
 from valkey_bootstrap.runtimes.base import Record, Runtime
 
 

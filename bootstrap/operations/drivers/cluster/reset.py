@@ -11,14 +11,14 @@ from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.drivers.cluster.bootstrap import epoch_and_slot_commands
-from valkey_bootstrap.operations.drivers.cluster.form import form_cluster
-from valkey_bootstrap.operations.drivers.cluster.placeholder import hide_cluster_state
+from valkey_bootstrap.operations.drivers.cluster.bootstrap_setup import form_cluster
+from valkey_bootstrap.operations.drivers.cluster.startup_delay import hide_cluster_state
 from valkey_bootstrap.operations.drivers.cluster.verify import verify_cluster
 from valkey_bootstrap.planning.moves import SlotMove
 from valkey_bootstrap.planning.scaling import moves_between
 from valkey_bootstrap.reconcile.loop import FAILOVER_SECONDS, Loop, run_steps
-from valkey_bootstrap.reconcile.rules.agreement import agree
 from valkey_bootstrap.reconcile.rules.commands import CLEAR_PRIMARY
+from valkey_bootstrap.reconcile.rules.convergence import agree
 from valkey_bootstrap.reconcile.rules.next_steps import Goal
 from valkey_bootstrap.reconcile.rules.topology import current_layout
 from valkey_bootstrap.reconcile.rules.views import Views, answering_nodes

@@ -10,24 +10,24 @@ from typing import NamedTuple
 
 import anyio
 
-from valkey_bootstrap.doctor.file_repair import file_repair_command
+from valkey_bootstrap.doctor.aof_repair import file_repair_command
 from valkey_bootstrap.errors import Conflict, NodeFailed
 from valkey_bootstrap.events import PhaseReporter, Reporter
 from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.drivers.cluster.bootstrap import missing_epochs_and_slots
 from valkey_bootstrap.operations.drivers.cluster.config_epochs import outrank
 from valkey_bootstrap.operations.drivers.cluster.nodes_conf import parse_claims, read_claims, restore_identities
-from valkey_bootstrap.operations.drivers.cluster.placeholder import first_files, hide_cluster_state
+from valkey_bootstrap.operations.drivers.cluster.startup_delay import first_files, hide_cluster_state
+from valkey_bootstrap.operations.nodes.binary_compat import check_program, refuse_intact_files
 from valkey_bootstrap.operations.nodes.data_files import inspect_data, read_files
-from valkey_bootstrap.operations.nodes.launching import await_listening, launch
-from valkey_bootstrap.operations.nodes.programs import check_program, refuse_intact_files
-from valkey_bootstrap.operations.nodes.recovery import (
+from valkey_bootstrap.operations.nodes.file_recovery import (
     give_empty_files,
     keep_endangered_files,
     start_readable,
     with_data_files,
 )
-from valkey_bootstrap.operations.nodes.taken_ports import find_taken_ports, taken_ports_error
+from valkey_bootstrap.operations.nodes.launch import await_listening, launch
+from valkey_bootstrap.operations.nodes.port_conflicts import find_taken_ports, taken_ports_error
 from valkey_bootstrap.operations.security.protection import server_files
 from valkey_bootstrap.planning.configuration import NODES_FILE, saves_every_write
 from valkey_bootstrap.planning.plan import Plan, PlannedNode
@@ -36,7 +36,7 @@ from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.loop import poll_seconds, run_steps
 from valkey_bootstrap.reconcile.rules.choose_primary import DataFiles, ShardState, choose_primary
 from valkey_bootstrap.reconcile.rules.next_steps import silent_copies, successors
-from valkey_bootstrap.reconcile.rules.returning import Claim, claim_in, cluster_shards, kept_elsewhere
+from valkey_bootstrap.reconcile.rules.slot_claims import Claim, claim_in, cluster_shards, kept_elsewhere
 from valkey_bootstrap.reconcile.rules.views import NodeView, Views, answering_nodes
 from valkey_bootstrap.runtimes.base import Record, Runtime
 

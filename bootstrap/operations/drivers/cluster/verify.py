@@ -13,8 +13,9 @@ from valkey_bootstrap.planning.layout import Layout
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.spec import replica_counts
 from valkey_bootstrap.reconcile.loop import Loop
-from valkey_bootstrap.reconcile.proof import check_modules, dial_inside, write_everywhere
-from valkey_bootstrap.reconcile.rules.agreement import (
+from valkey_bootstrap.reconcile.readiness import check_modules, dial_inside, write_everywhere
+from valkey_bootstrap.reconcile.rules.commands import Step
+from valkey_bootstrap.reconcile.rules.convergence import (
     Agreement,
     DoubtKind,
     agree,
@@ -24,7 +25,6 @@ from valkey_bootstrap.reconcile.rules.agreement import (
     summarize,
     taken_over,
 )
-from valkey_bootstrap.reconcile.rules.commands import Step
 from valkey_bootstrap.reconcile.rules.next_steps import Goal, Next
 from valkey_bootstrap.reconcile.rules.topology import current_layout
 from valkey_bootstrap.reconcile.rules.views import Views, answering_nodes

@@ -9,8 +9,8 @@ from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.drivers.replication.roles import unlinked_replicas
 from valkey_bootstrap.operations.observe.polling import Tell
 from valkey_bootstrap.planning.text import listing
-from valkey_bootstrap.reconcile.rules.replicated_agreement import present_primary
-from valkey_bootstrap.reconcile.rules.replicated_views import servers_of
+from valkey_bootstrap.reconcile.rules.replication_health import present_primary
+from valkey_bootstrap.reconcile.rules.replication_views import servers_of
 from valkey_bootstrap.reconcile.rules.views import Views, answering_members
 
 _CHANNEL = "valkey-bootstrap:ready"

@@ -11,18 +11,18 @@ from valkey_bootstrap.operations.drivers.replication.convergence import await_jo
 from valkey_bootstrap.operations.drivers.replication.failover import converge, fail_over
 from valkey_bootstrap.operations.drivers.replication.faults import await_failover, require_successor
 from valkey_bootstrap.operations.drivers.replication.form import form_replication, verify_replication
-from valkey_bootstrap.operations.drivers.replication.freezes import frozen_nodes
 from valkey_bootstrap.operations.drivers.replication.primary_file import note_primary, recall
 from valkey_bootstrap.operations.drivers.replication.sentinels import renew_sentinels
 from valkey_bootstrap.operations.drivers.replication.start import start_replication
 from valkey_bootstrap.operations.drivers.replication.stop import stop_replication
+from valkey_bootstrap.operations.drivers.replication.unfreeze import frozen_nodes
 from valkey_bootstrap.operations.observe.polling import Tell, tell_nothing
 from valkey_bootstrap.operations.observe.status import Status
 from valkey_bootstrap.operations.state.fault_kinds import FaultKind, Victims
 from valkey_bootstrap.planning.layout import Layout
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment
-from valkey_bootstrap.reconcile.rules.agreement import DoubtKind
+from valkey_bootstrap.reconcile.rules.convergence import DoubtKind
 from valkey_bootstrap.reconcile.rules.views import Views
 
 

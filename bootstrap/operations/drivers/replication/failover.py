@@ -15,20 +15,20 @@ import anyio
 from valkey_bootstrap.errors import NotConverged, UsageError
 from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.drivers.replication.convergence import await_links, await_offset, await_ready
-from valkey_bootstrap.operations.drivers.replication.launch import existing_servers
+from valkey_bootstrap.operations.drivers.replication.node_config import existing_servers
 from valkey_bootstrap.operations.drivers.replication.primary_file import recall, remember
 from valkey_bootstrap.operations.drivers.replication.roles import FOLLOW_NO_SERVER, demote, give_roles
 from valkey_bootstrap.operations.drivers.replication.sentinels import kill_sentinels, start_sentinels
 from valkey_bootstrap.operations.lookup.find import find_node
-from valkey_bootstrap.operations.nodes.long_waits import finish_anyway
+from valkey_bootstrap.operations.nodes.wait_progress import finish_anyway
 from valkey_bootstrap.operations.observe.polling import Tell
 from valkey_bootstrap.operations.observe.status import Status, make_status, not_healthy, with_stopped
 from valkey_bootstrap.planning.layout import Layout
 from valkey_bootstrap.planning.plan import Node
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.nodes import Unreachable
-from valkey_bootstrap.reconcile.rules.replicated_agreement import present_primary
-from valkey_bootstrap.reconcile.rules.replicated_views import sentinels_of, servers_of
+from valkey_bootstrap.reconcile.rules.replication_health import present_primary
+from valkey_bootstrap.reconcile.rules.replication_views import sentinels_of, servers_of
 from valkey_bootstrap.reconcile.rules.topology import best_copy
 from valkey_bootstrap.reconcile.rules.views import STOPPED, Silent, Views, answering_members
 

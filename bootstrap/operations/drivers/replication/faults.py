@@ -12,8 +12,8 @@ from valkey_bootstrap.operations.observe.polling import Tell
 from valkey_bootstrap.operations.state.fault_kinds import Victims
 from valkey_bootstrap.planning.modes import majority
 from valkey_bootstrap.planning.text import plural
-from valkey_bootstrap.reconcile.rules.replicated_agreement import agree_replicated, present_primary
-from valkey_bootstrap.reconcile.rules.replicated_views import sentinels_of, servers_of
+from valkey_bootstrap.reconcile.rules.replication_health import agree_replicated, present_primary
+from valkey_bootstrap.reconcile.rules.replication_views import sentinels_of, servers_of
 from valkey_bootstrap.reconcile.rules.topology import best_copy
 from valkey_bootstrap.reconcile.rules.views import Views
 

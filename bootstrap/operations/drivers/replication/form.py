@@ -9,7 +9,7 @@ from valkey_bootstrap.operations.drivers.replication.convergence import await_re
 from valkey_bootstrap.operations.drivers.replication.sentinels import STEADY
 from valkey_bootstrap.operations.nodes.write_check import check_writes
 from valkey_bootstrap.reconcile.progress import AGREE, Phases
-from valkey_bootstrap.reconcile.proof import check_modules, write_everywhere
+from valkey_bootstrap.reconcile.readiness import check_modules, write_everywhere
 from valkey_bootstrap.reconcile.rules.topology import current_layout
 from valkey_bootstrap.reconcile.rules.views import Views, answering_nodes
 from valkey_bootstrap.reconcile.tuning import restore, sync_window

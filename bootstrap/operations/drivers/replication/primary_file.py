@@ -12,13 +12,13 @@ from typing import NamedTuple
 
 from valkey_bootstrap.concurrency import together
 from valkey_bootstrap.operations.nodes.data_files import read_files
-from valkey_bootstrap.operations.nodes.recovery import with_data_files
+from valkey_bootstrap.operations.nodes.file_recovery import with_data_files
 from valkey_bootstrap.planning.configuration import SENTINEL_FILE
 from valkey_bootstrap.planning.sentinel_file import Lead, read_current_epoch, read_lead
 from valkey_bootstrap.reconcile.deployment import Managed
 from valkey_bootstrap.reconcile.rules.choose_primary import ShardState, choose_primary
-from valkey_bootstrap.reconcile.rules.lead import last_primary
-from valkey_bootstrap.reconcile.rules.replicated_views import servers_of
+from valkey_bootstrap.reconcile.rules.replication_views import servers_of
+from valkey_bootstrap.reconcile.rules.sentinel_state import last_primary
 from valkey_bootstrap.reconcile.rules.views import Views
 from valkey_bootstrap.runtimes.json_types import check_types
 

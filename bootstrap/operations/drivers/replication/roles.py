@@ -7,7 +7,7 @@ from functools import partial
 
 from valkey_bootstrap.concurrency import together
 from valkey_bootstrap.operations.context import ManagedContext
-from valkey_bootstrap.operations.drivers.replication.launch import node_files
+from valkey_bootstrap.operations.drivers.replication.node_config import node_files
 from valkey_bootstrap.operations.observe.polling import poll_until
 from valkey_bootstrap.planning.addressing import LOOPBACK, Address
 from valkey_bootstrap.planning.configuration import CONFIG_FILE
@@ -16,7 +16,7 @@ from valkey_bootstrap.planning.sentinel_file import Lead, primary_address
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.nodes import ServerError
 from valkey_bootstrap.reconcile.rules.commands import Command
-from valkey_bootstrap.reconcile.rules.replicated_views import ServerView, servers_of
+from valkey_bootstrap.reconcile.rules.replication_views import ServerView, servers_of
 from valkey_bootstrap.reconcile.rules.views import Views
 from valkey_bootstrap.reconcile.sentinel_commands import DROP_CLIENTS
 from valkey_bootstrap.reconcile.tuning import fast_window, sync_window

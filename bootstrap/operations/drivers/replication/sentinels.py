@@ -8,21 +8,21 @@ from functools import partial
 from valkey_bootstrap.concurrency import run_per_node, to_the_end, together
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.operations.context import ManagedContext
-from valkey_bootstrap.operations.drivers.replication.freezes import frozen_nodes
-from valkey_bootstrap.operations.drivers.replication.launch import launch_nodes, refuse_foreign_targets
+from valkey_bootstrap.operations.drivers.replication.node_config import launch_nodes, refuse_foreign_targets
 from valkey_bootstrap.operations.drivers.replication.primary_file import recall
-from valkey_bootstrap.operations.nodes.long_waits import finish_anyway
+from valkey_bootstrap.operations.drivers.replication.unfreeze import frozen_nodes
+from valkey_bootstrap.operations.nodes.wait_progress import finish_anyway
 from valkey_bootstrap.operations.observe.polling import Tell
 from valkey_bootstrap.planning.addressing import LOOPBACK
 from valkey_bootstrap.planning.sentinel_file import Lead
 from valkey_bootstrap.planning.spec import DEFAULT_USER
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.rules.commands import Command
-from valkey_bootstrap.reconcile.rules.replicated_views import sentinels_of
+from valkey_bootstrap.reconcile.rules.replication_views import sentinels_of
 from valkey_bootstrap.reconcile.rules.users import ALL_PERMISSIONS
 from valkey_bootstrap.reconcile.rules.views import Views
 from valkey_bootstrap.reconcile.sentinel_commands import MANAGED_SENTINEL_COMMANDS, forbidden_commands
-from valkey_bootstrap.runtimes.dialling import LocalVantage
+from valkey_bootstrap.runtimes.port_probes import LocalVantage
 from valkey_bootstrap.runtimes.servers import OUTCOME_WORDS
 
 _DIAL_SECONDS = 10.0

@@ -8,12 +8,11 @@ from functools import partial
 from typing import NamedTuple
 
 from valkey_bootstrap.concurrency import together
-from valkey_bootstrap.doctor.file_repair import file_repair_command
+from valkey_bootstrap.doctor.aof_repair import file_repair_command
 from valkey_bootstrap.errors import Conflict
 from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.drivers.replication.convergence import await_links
-from valkey_bootstrap.operations.drivers.replication.freezes import end_freezes, frozen_nodes
-from valkey_bootstrap.operations.drivers.replication.launch import (
+from valkey_bootstrap.operations.drivers.replication.node_config import (
     existing_servers,
     launch_nodes,
     refuse_foreign_targets,
@@ -26,15 +25,16 @@ from valkey_bootstrap.operations.drivers.replication.sentinels import (
     refuse_unreachable_host,
     start_sentinels,
 )
-from valkey_bootstrap.operations.nodes.launching import await_listening
-from valkey_bootstrap.operations.nodes.programs import check_program, refuse_intact_files
-from valkey_bootstrap.operations.nodes.recovery import give_empty_files, keep_endangered_files, start_readable
+from valkey_bootstrap.operations.drivers.replication.unfreeze import end_freezes, frozen_nodes
+from valkey_bootstrap.operations.nodes.binary_compat import check_program, refuse_intact_files
+from valkey_bootstrap.operations.nodes.file_recovery import give_empty_files, keep_endangered_files, start_readable
+from valkey_bootstrap.operations.nodes.launch import await_listening
 from valkey_bootstrap.operations.observe.polling import still_loading
 from valkey_bootstrap.planning.sentinel_file import Lead
 from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.rules.choose_primary import ShardState, choose_primary
-from valkey_bootstrap.reconcile.rules.lead import sentinels_are_calm, unproven_replicas
-from valkey_bootstrap.reconcile.rules.replicated_views import servers_of
+from valkey_bootstrap.reconcile.rules.replication_views import servers_of
+from valkey_bootstrap.reconcile.rules.sentinel_state import sentinels_are_calm, unproven_replicas
 from valkey_bootstrap.reconcile.rules.views import Silent, Views
 
 

@@ -7,9 +7,9 @@ from functools import partial
 
 from valkey_bootstrap.concurrency import together
 from valkey_bootstrap.operations.context import ManagedContext
-from valkey_bootstrap.operations.drivers.replication.freezes import end_freezes, frozen_nodes
 from valkey_bootstrap.operations.drivers.replication.primary_file import note_primary
-from valkey_bootstrap.operations.nodes.stopping import stop_servers
+from valkey_bootstrap.operations.drivers.replication.unfreeze import end_freezes, frozen_nodes
+from valkey_bootstrap.operations.nodes.shutdown import stop_servers
 from valkey_bootstrap.reconcile.deployment import Managed
 
 

@@ -1,0 +1,74 @@
+"""`valkey-bootstrap completion`. The names of clusters and nodes come from `options.complete_clusters`."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import shutil
+from pathlib import Path
+
+import click
+from click.shell_completion import get_completion_class
+
+from valkey_bootstrap.cli.context import PROGRAM, print_verbatim
+from valkey_bootstrap.cli.output import OutputOptions
+from valkey_bootstrap.cli.progress import show_warning
+from valkey_bootstrap.errors import RuntimeUnavailable, UsageError
+
+SHELLS = ("bash", "zsh", "fish")
+
+
+@click.command(short_help="Let the Tab key complete commands, flags and names.")
+@click.argument("shell", type=click.Choice(SHELLS), required=False)
+@click.option("--print", "only_print", is_flag=True, help="Print the script for the shell, and install nothing.")
+@click.pass_context
+def completion(context: click.Context, shell: str | None, only_print: bool) -> None:
+    """Install the completion of commands, flags, clusters and nodes for your shell, or for the named one.
+
+    It writes one file. For bash and zsh, it also adds a line to ~/.bashrc or ~/.zshrc that reads this file.
+    """
+    shell = shell or Path(os.environ.get("SHELL", "")).name
+    kind = get_completion_class(shell) if shell in SHELLS else None
+    if kind is None:
+        raise UsageError("the shell is not known", hint="name it: `valkey-bootstrap completion bash`, or zsh, or fish")
+    script = kind(context.find_root().command, {}, PROGRAM, "_VALKEY_BOOTSTRAP_COMPLETE").source()
+    if shell == "zsh":
+        script = f"(( $+functions[compdef] )) || {{ autoload -Uz compinit && compinit }}\n{script}"
+    if only_print:
+        print_verbatim([script])
+        return
+    try:
+        file = _install(shell, script)
+    except OSError as error:
+        hint = f"put the script where your shell finds it: `valkey-bootstrap completion {shell} --print`"
+        raise RuntimeUnavailable(f"`{error.filename}` cannot be written: {error.strerror}", hint=hint) from error
+    output = OutputOptions()
+    output.tell(f"New shells complete {PROGRAM}. For this one, run `source {shlex.quote(str(file))}`")
+    if shutil.which(PROGRAM) is None:
+        show_warning(output, f"{PROGRAM} is not on the PATH: names are only completed in an environment that has it")
+
+
+def _install(shell: str, script: str) -> Path:
+    home = Path.home()
+    configuration = Path(os.environ.get("XDG_CONFIG_HOME") or home / ".config")
+    if shell == "fish":
+        file = configuration / f"fish/completions/{PROGRAM}.fish"
+    else:
+        file = configuration / f"{PROGRAM}/completion.{shell}"
+    file.parent.mkdir(parents=True, exist_ok=True)
+    file.write_text(script)
+    if shell == "bash":
+        _source_at_start(file, home / ".bashrc")
+    elif shell == "zsh":
+        _source_at_start(file, Path(os.environ.get("ZDOTDIR") or home) / ".zshrc")
+    return file
+
+
+def _source_at_start(script: Path, start_file: Path) -> None:
+    """Add a line that reads the script to a shell's start file, unless it has this line."""
+    path = shlex.quote(str(script))
+    line = f"[ ! -f {path} ] || . {path}\n".encode()
+    with start_file.open("a+b") as opened:
+        opened.seek(0)
+        if line not in opened.read():
+            opened.write(b"\n" + line)

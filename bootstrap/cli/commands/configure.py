@@ -1,0 +1,278 @@
+"""The commands that change what the servers of a cluster are: set and upgrade."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, fields
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, get_args
+
+import click
+
+from valkey_bootstrap.cli import options, style
+from valkey_bootstrap.cli.context import ClusterFrame
+from valkey_bootstrap.cli.input_files import read_first_line, read_text
+from valkey_bootstrap.errors import UsageError
+from valkey_bootstrap.planning.spec import Pull
+from valkey_bootstrap.planning.text import listing, plural
+from valkey_bootstrap.redaction import harmless
+
+if TYPE_CHECKING:
+    from valkey_bootstrap.api import Cluster
+    from valkey_bootstrap.operations.maintain.configure import Settings
+    from valkey_bootstrap.operations.maintain.user_listing import User
+    from valkey_bootstrap.operations.observe.status import Status
+    from valkey_bootstrap.operations.state.preview import Preview
+    from valkey_bootstrap.reconcile.deployment import Deployment
+
+_TIMEOUT = options.timeout_option("Give up if a server has not joined again after this many seconds.")
+
+
+@click.command("set", short_help="Change server settings, users or the password, for good.")
+@options.cluster_argument("[CLUSTER] [KEY=VALUE]...")
+@click.option("--unset", multiple=True, metavar="KEY", help="Give this setting its default again. Repeatable.")
+@click.option(
+    "--password-file", "new_password", type=click.Path(dir_okay=False, path_type=Path), metavar="FILE",
+    help="File with a new password on its first line. Nodes accept it beside the old one.",
+)  # fmt: skip
+@click.option("--generate-password", "generate", is_flag=True, help="Generate a new password.")
+@click.option("--retire-old", is_flag=True, help="Refuse the old password from now on.")
+@click.option("--sentinel-auth", is_flag=True, help="Let the Sentinels ask for the password, too. They restart.")
+@click.option(
+    "--acl-file", type=click.Path(dir_okay=False, path_type=Path), metavar="FILE",
+    help="Replace the users by those of this ACL file.",
+)  # fmt: skip
+@click.option(
+    "--user", "new_user", metavar="NAME",
+    help="With --acl-file: the user of this tool and the replicas from now on. It has the cluster's password.",
+)  # fmt: skip
+@click.option("--keep-users", is_flag=True, help="Store the users that all nodes have now, also at restarts.")
+@click.option("--node", metavar="NODE", help="With --keep-users: give all nodes the users of this node.")
+@click.option("--dry-run", is_flag=True, help="Only check the changes, and print them with the restarts they need.")
+@_TIMEOUT
+@options.where_options
+@options.output_options("text", "json", quiet="Print only the result.")
+def set_values(dry_run: bool, timeout: float, **flags: Any) -> None:
+    """Change settings, users or the password on all nodes, and keep them at restarts. Without any, list them.
+
+    One node tries first. If it refuses, nothing is changed. For a setting that servers only take when they start, they
+    restart one after the other, as with `restart`. Users need no restart.
+
+    A new password takes two steps: give it with --password-file, and run --retire-old when all clients use it.
+    """
+    request = _SetRequest.take(flags)
+    request.check()
+    frame = ClusterFrame(flags, *filter(None, [request.node]))
+    if dry_run:
+        frame.dry_run("Changes of", partial(_dry_run, frame, request, timeout))
+    elif request.acl_file or request.keep_users:
+        _set_users(frame, request, timeout)
+    elif request.sentinel_auth:
+        _protect_sentinels(frame)
+    elif request.about_password:
+        _set_password(frame, request.read_password(), retire=request.retire_old)
+    elif request.settings or request.unset:
+        _set_settings(frame, request, timeout)
+    else:
+        found = frame.on_cluster(lambda cluster: cluster.settings())
+        frame.show(found.as_dict(), [*_settings_table(found), "", *_users_table(found)])
+
+
+@dataclass(frozen=True, slots=True)
+class _SetRequest:
+    """What the words and flags of `set` ask for."""
+
+    settings: Mapping[str, str]
+    unset: tuple[str, ...]
+    new_password: Path | None
+    generate: bool
+    retire_old: bool
+    sentinel_auth: bool
+    acl_file: Path | None
+    new_user: str | None
+    keep_users: bool
+    node: str | None
+
+    @classmethod
+    def take(cls, flags: dict[str, Any]) -> _SetRequest:
+        """Remove the request from a command's flags."""
+        pairs = [word.partition("=") for word in flags["words"] if "=" in word]
+        flags["settings"] = {key.strip().lower(): value for key, _, value in pairs}
+        flags["unset"] = tuple(key.lower() for key in flags["unset"])
+        flags["words"] = tuple(word for word in flags["words"] if "=" not in word)
+        if len(flags["words"]) > 1:
+            raise UsageError("a setting and its value are one word", hint="use KEY=VALUE, such as maxmemory=100mb")
+        return cls(**{each.name: flags.pop(each.name) for each in fields(cls)})
+
+    @property
+    def about_password(self) -> bool:
+        return bool(self.new_password or self.generate or self.retire_old)
+
+    def read_password(self) -> str | None:
+        return read_first_line(self.new_password) if self.new_password else None
+
+    def read_acl(self) -> str | None:
+        return read_text(self.acl_file, code="bad-acl-file") if self.acl_file else None
+
+    def check(self) -> None:
+        if self.acl_file and (self.new_password or self.generate):
+            hint = "first set the password; then give --acl-file, and --user if that password is for another user"
+            raise UsageError("a new password and users each need a command of their own", hint=hint)
+        about_login = (self.new_password, self.generate, self.retire_old, self.acl_file, self.keep_users)
+        if sum(map(bool, (self.settings or self.unset, *about_login))) > 1:
+            raise UsageError("settings, users, a new password and --retire-old each need a command of their own")
+        if self.sentinel_auth and any((self.settings, self.unset, *about_login)):
+            raise UsageError("--sentinel-auth needs a command of its own")
+        if self.new_user is not None and not self.acl_file:
+            raise UsageError("--user needs --acl-file here", hint="write the users into a file, and give both flags")
+        if self.node is not None and not self.keep_users:
+            hint = "leave it out; `valkey-bootstrap call --node NODE CONFIG SET` changes one node until it restarts"
+            raise UsageError("--node needs --keep-users here: all nodes get the same settings", hint=hint)
+
+
+async def _dry_run(
+    frame: ClusterFrame, request: _SetRequest, timeout: float, deployment: Deployment, preview: Preview
+) -> None:
+    from valkey_bootstrap.operations.maintain import configure, passwords, users
+
+    reporter = frame.reporter(deployment)
+    acl = request.read_acl()
+    if acl is not None:
+        await users.set_users(deployment, acl, request.new_user, reporter, timeout=timeout, preview=preview)
+    elif request.keep_users:
+        await users.keep_users(deployment, request.node, reporter, preview=preview)
+    elif request.sentinel_auth:
+        await passwords.protect_sentinels(deployment, reporter, preview=preview)
+    elif request.retire_old:
+        await passwords.retire_old_password(deployment, reporter, preview=preview)
+    elif request.about_password:
+        await passwords.change_password(deployment, request.read_password(), reporter, preview=preview)
+    elif request.settings or request.unset:
+        await configure.configure(
+            deployment, request.settings, request.unset, reporter, timeout=timeout, preview=preview
+        )
+    else:
+        raise UsageError("--dry-run needs a change to check", hint="add one, such as maxmemory=100mb")
+
+
+def _set_settings(frame: ClusterFrame, request: _SetRequest, timeout: float) -> None:
+    async def work(cluster: Cluster) -> Settings:
+        return await cluster.configure(request.settings, unset=request.unset, timeout=timeout, observer=frame.progress)
+
+    found = frame.on_cluster(work)
+    frame.show(found.as_dict(), _settings_table(found))
+
+
+def _set_users(frame: ClusterFrame, request: _SetRequest, timeout: float) -> None:
+    acl = request.read_acl()
+
+    async def work(cluster: Cluster) -> Settings:
+        if acl is None:
+            await cluster.keep_users(node=request.node, observer=frame.progress)
+        else:
+            await cluster.set_users(acl, user=request.new_user, timeout=timeout, observer=frame.progress)
+        return await cluster.settings()
+
+    found = frame.on_cluster(work)
+    frame.show(found.as_dict(), _users_table(found))
+
+
+def _set_password(frame: ClusterFrame, password: str | None, *, retire: bool) -> None:
+    async def work(cluster: Cluster) -> tuple[Status, bool]:
+        protected = "password" in cluster.connection_kwargs()
+        if retire:
+            await cluster.retire_old_password(observer=frame.progress)
+        else:
+            await cluster.change_password(password, observer=frame.progress)
+        return await cluster.status(), protected and not retire
+
+    status, old_one_works = frame.on_cluster(work)
+    told = []
+    if status.credentials.password_file:
+        told.append(f"The password is in {status.credentials.password_file}")
+    if old_one_works:
+        told.append(
+            f"The old one works, too. When no client needs it: `valkey-bootstrap set {status.name} --retire-old`"
+        )
+    frame.show(status.as_dict(), told=told)
+
+
+def _protect_sentinels(frame: ClusterFrame) -> None:
+    async def work(cluster: Cluster) -> Status:
+        await cluster.protect_sentinels(observer=frame.progress)
+        return await cluster.status()
+
+    status = frame.on_cluster(work)
+    frame.show(status.as_dict(), told=[f"The password is in {status.credentials.password_file}"])
+
+
+def _users_table(settings: Settings) -> list[str]:
+    rows = [(user.name, _login_text(user), user.permissions, _change_text(user)) for user in settings.users]
+    return style.columns([("USER", "LOGIN", "PERMISSIONS", "NOTE"), *rows])
+
+
+def _login_text(user: User) -> str:
+    if not user.enabled:
+        return "off"
+    if user.passwords is None:
+        return "open to all"
+    if user.passwords == 0:
+        return "impossible"
+    return plural(user.passwords, "password")
+
+
+def _change_text(user: User) -> str:
+    if not user.by_hand:
+        return "differs between nodes: see `doctor`" if user.differs else ""
+    kinds = " or ".join(dict.fromkeys(user.by_hand.values()))
+    return f"{kinds} by hand on {listing(list(user.by_hand), most=2)}; undone at a restart"
+
+
+def _settings_table(settings: Settings) -> list[str]:
+    return style.columns([("SETTING", "VALUE", "NOTE"), *_setting_rows(settings)])
+
+
+def _setting_rows(settings: Settings) -> Iterator[Sequence[str]]:
+    yield from ((key, harmless(value) or '""', "") for key, value in settings.configured.items())
+    nodes: dict[tuple[str, str], list[str]] = {}
+    for name, values in settings.by_hand.items():
+        for pair in values.items():
+            nodes.setdefault(pair, []).append(name)
+    for (key, value), names in nodes.items():
+        yield key, harmless(value) or '""', f"set by hand on {listing(names, most=2)}; lost at a restart"
+
+
+@click.command(short_help="Move a cluster to another server version.")
+@options.cluster_argument()
+@click.option("--image", "new_image", metavar="IMAGE", help="New image, for a cluster in containers.")
+@click.option("--server", "new_server", metavar="PATH", help="New server binary, for local processes.")
+@click.option(
+    "--pull", type=click.Choice(get_args(Pull)), default="missing", envvar=options.environment("pull"),
+    help="When to pull the image.  [default: missing]",
+)  # fmt: skip
+@click.option("--dry-run", is_flag=True, help="Only show in which order the nodes would restart.")
+@_TIMEOUT
+@options.where_options
+@options.output_options("text", "json")
+def upgrade(
+    new_image: str | None, new_server: str | None, pull: Pull, dry_run: bool, timeout: float, **flags: Any
+) -> None:
+    """Move a cluster to another server version, one node after the other, while clients keep working.
+
+    Replicas come first. Then each primary hands over to a replica, and follows. A version that cannot read the data is
+    refused. If the first node does not come up, it is put back. After an interruption, run the same command again.
+    """
+    frame = ClusterFrame(flags)
+    done = frame.on_cluster(
+        lambda cluster: cluster.upgrade(
+            image=new_image, server=new_server, pull=pull, dry_run=dry_run, timeout=timeout, observer=frame.progress
+        )
+    )
+    if done.status is not None:
+        frame.show_status(done.status, done.as_dict())
+        frame.output.tell(f'All nodes of "{done.name}" run {done.server}')
+        return
+    steps = [f"  {at}. {node} {text}" for at, (node, text) in enumerate(done.steps, 1)]
+    end = f"Plan: {plural(len(done.steps), 'node')} to restart. Nothing was changed."
+    frame.show(done.as_dict(), [f'Upgrade of "{done.name}" to {done.server}', *steps, end])

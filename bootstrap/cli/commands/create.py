@@ -1,0 +1,185 @@
+"""The commands that end with a cluster that is ready for clients: create, form and announce."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from valkey_bootstrap.cli import options
+from valkey_bootstrap.cli.context import ClusterFrame, Frame, from_environment, refuse_count, refuse_several, typed
+from valkey_bootstrap.cli.create_output import observe_creation, show_created
+from valkey_bootstrap.cli.dry_run import show_plan
+from valkey_bootstrap.cli.signals import CARRY_ON
+from valkey_bootstrap.cli.suggestions import late_verb
+from valkey_bootstrap.errors import UsageError
+from valkey_bootstrap.operations.lookup.cluster_query import quoted
+
+if TYPE_CHECKING:
+    from valkey_bootstrap.planning.plan import Plan
+    from valkey_bootstrap.planning.spec import ClusterSpec
+
+
+@click.command(short_help="Create a cluster.")
+@click.argument("words", nargs=-1, metavar="[NAME]")
+@options.spec_options(*options.CLUSTER_FLAGS)
+@options.timeout_option()
+@click.option("--dry-run", is_flag=True, help="Only print what would be created. -v adds every command.")
+@click.option(
+    "--survey", is_flag=True,
+    help="With --dry-run: look at this machine, instead of assuming that Docker and all ports are available.",
+)  # fmt: skip
+@click.option("--retain", is_flag=True, help="Keep the unfinished cluster if the creation fails or is interrupted.")
+@options.output_options("text", "json", "env")
+def create(dry_run: bool, survey: bool, retain: bool, timeout: float, **flags: Any) -> None:
+    """Create a cluster, and wait until all nodes are ready.
+
+    If a cluster of this name exists, it is started or completed if necessary, and checked.
+    """
+    flags["name"] = take_name(flags)
+    frame = Frame(flags)
+    login = options.take_login(flags)
+    certificates = options.take_certificates(flags)
+    sources = options.take_sources(flags)
+    spec, given = options.read_spec(flags, frame.output)
+    if survey and not dry_run:
+        raise UsageError("--survey needs --dry-run", hint="add --dry-run")
+    if dry_run:
+        from valkey_bootstrap.operations.security.protection import with_user
+
+        spec = with_user(spec, login)
+        if sources["from_"]:
+            frame.output.tell("note: a dry run does not read the data of --from")
+        plan = frame.run(lambda: _surveyed_plan(spec, given)) if survey else _assumed_plan(spec)
+        show_plan(plan, frame.output)
+        return
+    from valkey_bootstrap import api
+
+    work = partial(
+        api.create,
+        spec,
+        observer=observe_creation(frame),
+        timeout=timeout,
+        retain=retain,
+        login=login,
+        certificates=certificates,
+        compare=given,
+        **sources,
+    )
+    show_created(frame.run(work, leave_hint=CARRY_ON), frame.output)
+
+
+@click.command(short_help="Form a cluster from servers that run already.")
+@click.argument("servers", nargs=-1, metavar="[HOST:PORT[@MACHINE[/ZONE]]]...")
+@click.option(
+    "--replicas",
+    type=click.IntRange(min=0),
+    metavar="R",
+    help="Number of replicas of each primary.  [default: 1 from 6 servers on, otherwise 0]",
+)
+@click.option(
+    "--shard", "shards", multiple=True, metavar="HOST:PORT,...",
+    help="A primary and its replicas, instead of single servers and --replicas. Repeatable.",
+)  # fmt: skip
+@click.option("--wait", is_flag=True, help="Wait until --timeout for servers that do not run yet.")
+@options.login_options
+@options.timeout_option()
+@click.option("--dry-run", is_flag=True, help="Only print the plan, without asking the servers. -v adds every command.")
+@options.output_options("text", "json", "env")
+def form(
+    servers: tuple[str, ...], shards: tuple[str, ...], replicas: int | None, wait: bool, dry_run: bool, **flags: Any
+) -> None:
+    """Form a cluster from servers that run already, as `valkey-cli --cluster create` does.
+
+    The servers must be empty and in cluster mode.
+
+    MACHINE and ZONE say where a server runs, so that replicas are placed on another machine than their primary. Without
+    them, servers with the same HOST count as one machine.
+
+    With --shard, some of the servers may be a cluster already. The empty ones join it, but get no slots yet.
+    """
+    if not (servers or shards):
+        raise UsageError("no server is given", hint="give the HOST:PORT of each, or --shard HOST:PORT,HOST:PORT")
+    frame = Frame(flags)
+    login = options.take_credentials(flags)
+    if dry_run:
+        from valkey_bootstrap.operations.lifecycle.form_external import plan_form
+        from valkey_bootstrap.operations.lookup.server_addresses import parse_servers
+
+        show_plan(plan_form(parse_servers(servers, shards, replicas), replicas), frame.output)
+        return
+    from valkey_bootstrap import api
+
+    how = {"login": login, "observer": frame.progress, "timeout": flags["timeout"]}
+    work = partial(api.form, *servers, replicas=replicas, shards=shards, wait=wait, **how)
+    show_created(frame.run(work, leave_hint=CARRY_ON), frame.output)
+
+
+@click.command(short_help="Tell clients which published ports to use.")
+@click.argument("ports", nargs=-1, required=True, type=click.IntRange(1, 65535), metavar="PORT...")
+@options.cluster_option
+@click.option(
+    "--announce-host", "host", envvar=options.environment("announce_host"), metavar="HOST",
+    help="Host name or address that clients use.  [default: the present one, at first 127.0.0.1]",
+)  # fmt: skip
+@options.timeout_option()
+@options.where_options
+@options.output_options("text", "json", "env")
+def announce(ports: tuple[int, ...], host: str | None, timeout: float, **flags: Any) -> None:
+    """Tell clients which published ports to use: one for each node, in the order of the nodes.
+
+    This is for a cluster in one container, if Docker chose the published ports. It needs Valkey 9.0 or newer.
+    """
+    from valkey_bootstrap.api import Cluster
+    from valkey_bootstrap.operations.lifecycle.announce import announce as announce_ports
+
+    frame = ClusterFrame(flags)
+    made = frame.on_deployment(lambda found: announce_ports(found, ports, frame.progress, host=host, timeout=timeout))
+    show_created(Cluster(made.deployment, made), frame.output)
+
+
+def take_name(flags: dict[str, Any]) -> str | None:
+    """Remove the plain words from the command's flags, and return the new cluster's name, which they or a flag give."""
+    words = flags.pop("words")
+    named = flags["name"]
+    line = typed()
+    if words and line[0].startswith("-"):
+        from valkey_bootstrap.cli.app import COMMANDS
+
+        # Without this, `--timeout 90 statsu` would create a cluster called "statsu".
+        right = f"for a new cluster use {quoted('create', *line)}"
+        raise late_verb(line, COMMANDS) or UsageError(f"there is no command {words[0]!r}", hint=right)
+    refuse_count(words, flags["nodes"])
+    # A plain word overrides a name that comes from the environment.
+    overridden = words and from_environment("name")
+    given = list(words)
+    if named is not None and not overridden:
+        given.append(named)
+    refuse_several(given)
+    return given[0] if given else None
+
+
+def _assumed_plan(spec: ClusterSpec) -> Plan:
+    from valkey_bootstrap.planning.build import build_plan
+    from valkey_bootstrap.planning.secret_values import SecretValues
+    from valkey_bootstrap.planning.site import Site
+
+    return build_plan(SecretValues().conceal_spec(spec), Site.assumed(spec))
+
+
+async def _surveyed_plan(spec: ClusterSpec, given: frozenset[str]) -> Plan:
+    from valkey_bootstrap.api import access_with
+    from valkey_bootstrap.operations.lifecycle.create import plan_creation
+    from valkey_bootstrap.reconcile.deployment import record_of
+    from valkey_bootstrap.runtimes import choose_runtime
+
+    choice = await choose_runtime(spec)
+    record = await record_of(spec.name, choice.runtime)
+    plan = await plan_creation(spec, access_with(), choice.runtime, record, given)
+    if choice.reason:
+        plan = replace(plan, notes=(choice.reason, *plan.notes))
+    if record is not None:
+        plan = replace(plan, creations=())
+    return plan

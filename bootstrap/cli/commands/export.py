@@ -1,0 +1,267 @@
+"""`valkey-bootstrap export`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple, get_args
+
+import click
+
+from valkey_bootstrap.cli import options
+from valkey_bootstrap.cli.config_file import ConfigFile
+from valkey_bootstrap.cli.context import ClusterFrame, Frame, refuse_several, take_clusters
+from valkey_bootstrap.cli.progress import show_warning
+from valkey_bootstrap.errors import Conflict, RuntimeUnavailable, UsageError
+from valkey_bootstrap.exports.client_access import make_client_access
+from valkey_bootstrap.exports.clients import CLIENTS, snippet
+from valkey_bootstrap.planning.addressing import Audience
+from valkey_bootstrap.planning.modes import DEFAULT_PRIMARY_NAME, DEFAULT_SENTINEL_PORT, DEFAULT_SENTINELS
+from valkey_bootstrap.planning.plan import FORMAT_VERSION
+from valkey_bootstrap.planning.spec import DEFAULT_IMAGE, SENTINEL_FIELDS, TOOL_IMAGE, ClusterSpec
+from valkey_bootstrap.redaction import is_secret_name
+
+if TYPE_CHECKING:
+    from valkey_bootstrap.exports.clients import Client
+    from valkey_bootstrap.reconcile.deployment import Deployment
+
+_OF_FILES = ("nodes", "replicas", "mode", *SENTINEL_FIELDS)
+_OF_SERVERS = ("image", "memory", "settings", "modules", "insecure")
+_OF_HOSTING = ("storage", "storage_class", "single_machine", "openshift", "tool_image")
+OF_FORMAT = {"compose": (*_OF_FILES, "per_node", "base_port"), "kubernetes": (*_OF_FILES, *_OF_SERVERS, *_OF_HOSTING)}
+"""The parameters that only some formats have."""
+
+_ALSO_KUBERNETES = (
+    "words", "cluster", "config", "kind", "tls", "format", "as_json", "quiet", "progress", "color", "verbose",
+)  # fmt: skip
+
+
+@click.command(short_help="Print code for a client, or a file for Compose or Kubernetes.")
+@options.cluster_argument()
+@click.option(
+    "--client",
+    type=click.Choice(CLIENTS),
+    default="redis-py",
+    help="Client library of the program.  [default: redis-py]",
+)
+@click.option(
+    "--audience",
+    type=click.Choice(get_args(Audience)),
+    default="host",
+    help="Where the program runs: on this machine (host), or in a container on the cluster's network (network)."
+    "  [default: host]",
+)
+@click.option(
+    "--format",
+    "kind",
+    type=click.Choice(("program", *OF_FORMAT)),
+    default="program",
+    help="Print a program, or the file of a new cluster for Compose or Kubernetes.  [default: program]",
+)
+@click.option(
+    "--no-files",
+    is_flag=True,
+    envvar=options.environment("no_files"),
+    help="The program runs where the files of this machine are missing. It reads the password from VALKEY_PASSWORD, and"
+    " the path of the CA certificates from VALKEY_CA_FILE.",
+)
+@click.option("--per-node", is_flag=True, default=None, help="In a compose file: give each node its own container.")
+@click.option("--nodes", metavar="N", help="In a file: number of nodes.  [default: 6 for a cluster]")
+@click.option("--replicas", metavar="R", help="In a file: replicas of each primary.  [default: as in `create`]")
+@click.option("--base-port", metavar="PORT", help="In a compose file: port of the first node.  [default: 6379]")
+@click.option(
+    "--mode", metavar="cluster|standalone|sentinel", help="In a compose file: as in `create`.  [default: cluster]"
+)
+@click.option(
+    "--sentinels", metavar="N", help=f"In a compose file: number of Sentinels.  [default: {DEFAULT_SENTINELS}]"
+)
+@click.option("--quorum", metavar="N", help="In a compose file: quorum of the Sentinels.  [default: the majority]")
+@click.option(
+    "--sentinel-port", metavar="PORT",
+    help=f"In a compose file: port of the first Sentinel.  [default: {DEFAULT_SENTINEL_PORT}]",
+)  # fmt: skip
+@click.option(
+    "--primary-name", metavar="NAME",
+    help=f"In a compose file: name by which Sentinels know the primary.  [default: {DEFAULT_PRIMARY_NAME}]",
+)  # fmt: skip
+@click.option(
+    "--sentinel-set", "sentinel_settings", multiple=True, metavar="KEY=VALUE",
+    help="In a compose file: a setting of the Sentinels. Repeatable.",
+)  # fmt: skip
+@click.option(
+    "--sentinel-auth", is_flag=True, default=None,
+    help="In a compose file: servers and Sentinels ask for the password that Compose finds in VALKEY_PASSWORD.",
+)  # fmt: skip
+@click.option("--image", metavar="IMAGE", help=f"In Kubernetes: image of the servers.  [default: {DEFAULT_IMAGE}]")
+@click.option("--memory", metavar="SIZE", help="In Kubernetes: memory of each server, such as 256m.")
+@click.option("--set", "settings", multiple=True, metavar="KEY=VALUE", help="In Kubernetes: a setting. Repeatable.")
+@click.option("--module", "modules", multiple=True, metavar="PATH", help="In Kubernetes: a module. Repeatable.")
+@click.option("--storage", metavar="SIZE", help="In Kubernetes: size of each disk.  [default: 1Gi]")
+@click.option("--storage-class", metavar="NAME", help="In Kubernetes: class of the disks, if not the default one.")
+@click.option(
+    "--single-machine", is_flag=True, default=None,
+    help="In Kubernetes: let the nodes of a shard share a machine, as kind and minikube need it.",
+)  # fmt: skip
+@click.option(
+    "--openshift", is_flag=True, default=None, help="In Kubernetes: name no user ids, since OpenShift assigns its own."
+)
+@click.option("--insecure", is_flag=True, default=None, help="In Kubernetes: use no password.")
+@click.option("--tool-image", metavar="IMAGE", help=f"In Kubernetes: image of this tool.  [default: {TOOL_IMAGE}]")
+@options.login_options
+@options.where_options
+@options.output_options("text", "json", quiet="Print only the program.")
+def export(client: Client, audience: Audience, kind: str, no_files: bool, **flags: Any) -> None:
+    """Print a program that connects to the cluster with a client library, and writes and reads a key.
+
+    The program contains the addresses and the user name. It does not contain the password, but reads it from its file.
+
+    With Sentinels, the program asks them for the primary. In the mode standalone, it names the server that leads now.
+
+    The cluster may be stopped if you give its name. If you give HOST:PORT, it must run.
+
+    With `--format compose` or `--format kubernetes`, print the file of a new cluster called CLUSTER. It begins with the
+    commands that use it. In Kubernetes, --tls takes the certificates from a secret.
+    """
+    _refuse_other_formats(kind)
+    if kind == "kubernetes":
+        frame = Frame(flags)
+        name, text = _kubernetes_file(flags, frame)
+        document = {"name": name, "kubernetes": text}
+    elif kind == "compose":
+        from valkey_bootstrap.exports.compose import compose_file
+
+        frame = Frame(flags)
+        spec = _new_cluster(flags, frame, *_OF_FILES, "base_port")
+        text = compose_file(spec, audience, per_node=bool(flags["per_node"]))
+        document = {"name": spec.name, "audience": audience, "compose": text}
+    else:
+        frame = ClusterFrame(flags)
+        cluster, primary = frame.run(partial(_find_with_primary, frame))
+        access = make_client_access(cluster, audience, primary=primary)
+        if no_files:
+            access = replace(access, credentials=replace(access.credentials, password_file="", ca_file=""))
+        text = snippet(client, access)
+        document = {"name": cluster.name, "client": client, "audience": audience, "snippet": text}
+    frame.show_verbatim({"format_version": FORMAT_VERSION, **document}, text.splitlines())
+
+
+async def _find_with_primary(frame: ClusterFrame) -> tuple[Deployment, str]:
+    from valkey_bootstrap.operations.nodes.port_conflicts import find_taken_host_ports, taken_ports_error
+
+    deployment = await frame.find()
+    taken = await find_taken_host_ports(deployment)
+    if taken:
+        show_warning(frame.output, taken_ports_error(taken, "a client").message)
+    return deployment, await _named_primary(deployment)
+
+
+async def _named_primary(deployment: Deployment) -> str:
+    """Return the server that a program has to name: the one that leads, or else the one that led last.
+
+    It is "" in the modes in which clients find the primary themselves.
+    """
+    if deployment.discovery.mode != "standalone" or len(deployment.nodes) == 1:
+        return ""
+    from valkey_bootstrap.operations.drivers.replication.primary_file import recall
+    from valkey_bootstrap.reconcile.deployment import managed
+    from valkey_bootstrap.reconcile.rules.replication_health import present_primary
+
+    cluster = managed(deployment)
+    async with cluster.clients() as clients:
+        views = await clients.only(cluster.running_servers).poll()
+    return present_primary(views) or (await recall(cluster)).lead.primary
+
+
+class _TypedOption(NamedTuple):
+    name: str
+    flag: str
+    value: Any
+
+
+def _typed_options() -> Iterator[_TypedOption]:
+    """Yield the parameters that the command line gives."""
+    context = click.get_current_context()
+    for each in context.command.params:
+        if each.name and context.get_parameter_source(each.name) is click.core.ParameterSource.COMMANDLINE:
+            yield _TypedOption(each.name, each.opts[0], context.params[each.name])
+
+
+def _refuse_other_formats(kind: str) -> None:
+    for name, flag, _ in _typed_options():
+        formats = [each for each, names in OF_FORMAT.items() if name in names]
+        if formats and kind not in formats:
+            hint = " or ".join(f"--format {each}" for each in formats)
+            raise UsageError(f"{flag} is for {' or '.join(formats)} files", hint=f"add {hint}")
+        if kind == "kubernetes" and not formats and name not in _ALSO_KUBERNETES:
+            hint = "leave it out; the file says how to create the secrets for the password and for --tls"
+            raise UsageError(f"{flag} has no effect on a file for Kubernetes", hint=hint)
+
+
+def _new_cluster(flags: dict[str, Any], frame: Frame, *fields: str) -> ClusterSpec:
+    """Return the cluster of a file. Only these `fields` of the flags and of ``--config`` count."""
+    config: ConfigFile | None = flags["config"]
+    names, default = take_clusters({**flags, "config": None})
+    refuse_several(names)
+    # A switch that is not given must not override the configuration file.
+    given = {name: flags[name] for name in fields if flags[name] is not False}
+    given["name"] = next(iter(names), default or None)
+    if config is not None:
+        given["config"] = config.only({"name", *fields})
+    spec, stated = options.read_spec(given, frame.output)
+    if names and "mode" not in stated:
+        frame.run(partial(_refuse_other_mode, spec.name, flags["runtime"], flags["state_root"]))
+    return spec
+
+
+async def _refuse_other_mode(name: str, runtime: str, state_root: str | None) -> None:
+    """A user who names a deployment without cluster mode hardly wants the file of a cluster."""
+    from valkey_bootstrap.runtimes import list_clusters
+
+    try:
+        inventory = await list_clusters(runtime, state_root=state_root, name=name)
+    except (RuntimeUnavailable, Conflict):
+        # The file needs neither an engine nor a record.
+        return
+    for each in inventory.found:
+        mode = each.record.discovery.mode
+        if mode != "cluster":
+            hint = f"add --mode {mode} and the other flags that it was created with; or --mode cluster"
+            raise UsageError(f'"{name}" exists with --mode {mode}, but only flags count for a file', hint=hint)
+
+
+def _kubernetes_file(flags: dict[str, Any], frame: Frame) -> tuple[str, str]:
+    """Return the name of the new cluster, and its manifests."""
+    from valkey_bootstrap.exports.kubernetes import Hosting, kubernetes_file
+    from valkey_bootstrap.planning.build import build_plan
+    from valkey_bootstrap.planning.site import Site
+
+    spec = _new_cluster(flags, frame, *_OF_FILES, *_OF_SERVERS, "tls")
+    given = {name: flags[name] for name in _OF_HOSTING if flags[name] is not None}
+    text = kubernetes_file(spec, Hosting(tuple(_same_flags(spec)), **given))
+    for warning in build_plan(spec, replace(Site.assumed(spec), engine=None)).warnings:
+        show_warning(frame.output, warning)
+    for key in filter(is_secret_name, spec.settings):
+        show_warning(frame.output, f"the file contains the value of {key}: keep it secret")
+    return spec.name, text
+
+
+def _same_flags(spec: ClusterSpec) -> Iterator[str]:
+    """Yield the flags that print the same file for Kubernetes again, except for ``--nodes``."""
+    yield from ("--replicas", str(spec.replicas_each))
+    if spec.name != ClusterSpec().name:
+        yield from ("--name", spec.name)
+    if spec.tls:
+        yield "--tls"
+    for option in _typed_options():
+        if option.name == "config":
+            yield from (option.flag, str(option.value.path))
+        if option.name not in (*_OF_SERVERS, *_OF_HOSTING):
+            continue
+        if option.value is True:
+            yield option.flag
+        elif isinstance(option.value, tuple):
+            for value in option.value:
+                yield from (option.flag, value)
+        else:
+            yield from (option.flag, option.value)

@@ -1,0 +1,105 @@
+"""`valkey-bootstrap logs`: prints the log of one node, or of all nodes with their names before each line."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from valkey_bootstrap.cli import options
+from valkey_bootstrap.cli.context import ClusterFrame
+from valkey_bootstrap.cli.signals import until_ctrl_c
+from valkey_bootstrap.concurrency import together
+from valkey_bootstrap.errors import UsageError
+
+if TYPE_CHECKING:
+    from valkey_bootstrap.planning.plan import Node
+    from valkey_bootstrap.reconcile.deployment import Deployment
+    from valkey_bootstrap.runtimes.base import Runtime
+
+
+@click.command(short_help="Print the logs of the nodes.")
+@options.node_arguments("[NODE]...")
+@options.cluster_option
+@click.option("--follow", "-f", is_flag=True, help="Keep printing new lines until Ctrl-C.")
+@click.option("--tail", type=click.IntRange(min=0), metavar="N", help="Print only the last N lines of each log.")
+@click.option(
+    "--export",
+    "export",
+    type=click.Path(file_okay=False),
+    metavar="DIR",
+    help="Write the log of every node to a file in this folder.",
+)
+@options.where_options
+@options.output_options("text", quiet="Print only the logs.")
+def logs(follow: bool, tail: int | None, export: str | None, **flags: Any) -> None:
+    """Print the log of one node. With several nodes or all of them, each line begins with the name of its node."""
+    nodes = [node for node in options.take_nodes(flags) if node]
+    frame = ClusterFrame(flags, *nodes)
+
+    async def work(deployment: Deployment) -> None:
+        if export is None:
+            await show_logs(deployment, nodes, follow=follow, tail=tail)
+            return
+        written = await _export(deployment, export)
+        frame.output.tell(f"Logs are in {written}" if written else "There are no logs")
+
+    if follow:
+        with until_ctrl_c():
+            frame.on_deployment(work)
+    else:
+        frame.on_deployment(work)
+
+
+async def show_logs(deployment: Deployment, refs: Sequence[str], *, follow: bool, tail: int | None) -> None:
+    from valkey_bootstrap.operations.lookup.find import find_node
+    from valkey_bootstrap.operations.lookup.logs import runtime_with_logs
+
+    runtime = runtime_with_logs(deployment)
+    nodes = [await find_node(deployment, ref) for ref in refs] or list(deployment.nodes)
+    width = 0
+    if len(refs) != 1:
+        width = max(len(node.name) for node in nodes)
+    if follow:
+        await together(partial(follow_log, runtime, deployment.name, node, tail, width) for node in nodes)
+        return
+    for node in nodes:
+        _write(await runtime.logs(deployment.name, node.name, tail=tail), node, width)
+
+
+async def follow_log(runtime: Runtime, cluster: str, node: Node, tail: int | None, width: int) -> None:
+    """Print the last lines of a node's log, and then new lines until the node is removed.
+
+    Args:
+        width: the width of the node's name in front of each line, 0 to leave it out.
+    """
+    rest = ""
+    async for text in runtime.follow(cluster, node.name, tail=tail):
+        # Only whole lines are written. Otherwise lines of several nodes would mix.
+        *lines, rest = (rest + text).split("\n")
+        _write("".join(f"{line}\n" for line in lines), node, width)
+
+
+def _write(text: str, node: Node, width: int) -> None:
+    front = f"{node.name:<{width}} | " if width else ""
+    for line in text.splitlines():
+        sys.stdout.write(f"{front}{line}\n")
+    sys.stdout.flush()
+
+
+async def _export(deployment: Deployment, folder: str) -> str:
+    """Write the logs to a folder, and return it, "" if there are none.
+
+    Raises:
+        UsageError: the servers are external, or the folder cannot be written.
+    """
+    from valkey_bootstrap.operations.lifecycle.rollback import save_logs
+    from valkey_bootstrap.operations.lookup.logs import runtime_with_logs
+
+    try:
+        return await save_logs(runtime_with_logs(deployment), deployment.name, folder)
+    except OSError as error:
+        raise UsageError(f"`{folder}` cannot be written: {error.strerror}", code="bad-folder") from error

@@ -1,0 +1,119 @@
+"""`valkey-bootstrap reset`: gives a cluster the data that it was created from, for example between two tests."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from valkey_bootstrap.cli import options
+from valkey_bootstrap.cli.config_file import ConfigFile
+from valkey_bootstrap.cli.context import ClusterFrame, typed
+from valkey_bootstrap.errors import BootstrapError, UsageError
+from valkey_bootstrap.operations.lookup.cluster_query import with_option
+from valkey_bootstrap.planning.plan import FORMAT_VERSION
+from valkey_bootstrap.planning.text import listing
+
+if TYPE_CHECKING:
+    from valkey_bootstrap.operations.state.preview import Preview
+    from valkey_bootstrap.operations.transfer.sources import Sources
+    from valkey_bootstrap.reconcile.deployment import Deployment
+
+
+@click.command(short_help="Delete all keys, and load the cluster's first data again.")
+@options.cluster_argument("CLUSTER", "Name of the cluster. It cannot be left out, unless you give --config.")
+@click.option(
+    "--from", "given", multiple=True, metavar="SOURCE",
+    help="Load this data instead, this time. A SOURCE is the same as for `load`. Repeatable.",
+)  # fmt: skip
+@click.option("--empty", is_flag=True, help="Load no data.")
+@options.eviction_option()
+@click.option("--dry-run", is_flag=True, help="Only check the sources, and print what would be deleted and loaded.")
+@options.source_login_options
+@options.timeout_option()
+@options.where_options
+@options.output_options("text", "json", quiet="Print only warnings and errors.")
+def reset(given: tuple[str, ...], empty: bool, dry_run: bool, timeout: float, **flags: Any) -> None:
+    """Delete all keys, functions and scripts, and load the data that the cluster was created from.
+
+    Faults end, stopped servers start, and nodes get their planned roles again. What `scale` and `set` changed stays.
+
+    The sources are read and checked before a key is deleted. If the file of --config has `from`, that counts.
+    """
+    from valkey_bootstrap.operations.lifecycle import reset as operation
+
+    if given and empty:
+        raise UsageError("--from and --empty cannot be combined", hint="give only one of them")
+    config: ConfigFile | None = flags["config"]
+    login = options.take_source_login(flags)
+    allow_eviction = flags.pop("allow_eviction")
+    if allow_eviction is None:
+        allow_eviction = config is not None and config.allows_eviction()
+    frame = ClusterFrame(flags)
+    _require_name(frame.query.clusters, frame.query.name)
+
+    async def read_sources(deployment: Deployment) -> Sources | None:
+        from valkey_bootstrap.api import sources_of
+
+        try:
+            sources = sources_of(given if given or empty else _usual_sources(deployment, config), login)
+            if sources is not None:
+                await sources.read(frame.reporter(deployment), timeout)
+        except BootstrapError as error:
+            error.message += "; no key was deleted"
+            if not given:
+                error.hint = _ask_for_data(error)
+            raise
+        return sources
+
+    async def work(deployment: Deployment, preview: Preview | None = None) -> tuple[str, Sequence[str]]:
+        sources = await read_sources(deployment)
+        await operation.reset(
+            deployment,
+            None,
+            frame.reporter(deployment),
+            timeout=timeout,
+            sources=sources,
+            allow_eviction=allow_eviction,
+            preview=preview,
+        )
+        return deployment.discovery.title, sources.places if sources else ()
+
+    name = frame.query.name
+    if dry_run:
+        frame.dry_run("Reset of", work)
+        return
+    title, loaded = frame.on_deployment(work)
+    state = f"has the data of {listing(loaded)}" if loaded else "is empty"
+    document = {"format_version": FORMAT_VERSION, "name": name, "sources": loaded}
+    frame.show(document, told=[f'{title} "{name}" is reset, and {state}'])
+
+
+def _require_name(clusters: Sequence[str], name: str) -> None:
+    """A variable, an address or the only cluster may lead to other keys than the user has in mind."""
+    if not (clusters and name):
+        raise UsageError(
+            "`reset` deletes all keys, so it needs the name of the cluster",
+            code="which-cluster",
+            hint="give the name, which `valkey-bootstrap list` shows, or --config FILE",
+        )
+
+
+def _usual_sources(deployment: Deployment, config: ConfigFile | None) -> Sequence[str]:
+    """Return the data that a reset loads if no flag says otherwise."""
+    from valkey_bootstrap.operations.lifecycle.seed_data import recorded_sources
+    from valkey_bootstrap.reconcile.deployment import managed
+
+    if config is not None and config.sources is not None:
+        return config.sources
+    return recorded_sources(managed(deployment).record)
+
+
+def _ask_for_data(error: BootstrapError) -> str:
+    """Return the hint for usual sources that cannot be read. What helps with a server comes first."""
+    other = with_option(typed(), "--from", "SOURCE")
+    question = f"name the data: {other}; or load none: {with_option(typed(), '--empty')}"
+    if error.hint and not isinstance(error, UsageError):
+        return f"{error.hint}; or {question}"
+    return question

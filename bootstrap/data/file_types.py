@@ -1,0 +1,166 @@
+"""Opens a file of data, and finds out by its content what it is."""
+
+from __future__ import annotations
+
+import errno
+import gzip
+import os
+import re
+import sys
+import zlib
+from codecs import BOM_UTF8, BOM_UTF16_BE, BOM_UTF16_LE, iterdecode
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack
+from functools import partial
+from pathlib import Path
+from tempfile import TemporaryFile, gettempdir
+from typing import IO
+
+from valkey_bootstrap.data.mapped_file import APPEND_ONLY_ADVICE, PIECE, unusable
+from valkey_bootstrap.data.rdb_format import format_of
+from valkey_bootstrap.data.resp_script import ProtocolScript
+from valkey_bootstrap.data.script import Script
+from valkey_bootstrap.data.snapshot import Snapshot
+from valkey_bootstrap.errors import UsageError
+
+COMMAND_SUFFIXES = (".txt", ".valkey", ".redis")
+"""The files of a directory that are loaded as commands."""
+
+_GZIP_MAGIC = b"\x1f\x8b"
+_BEGINNING_BYTES = 1 << 16
+_LARGEST_COPIED_FILE = 4 * PIECE
+
+_UNPACK = "unpack it first, or send it through a pipe to the source `-`; only gzip is unpacked here"
+_OTHER_KINDS = (
+    # How such a file begins, what it is, and the way that works.
+    (re.escape(_GZIP_MAGIC), "packed with gzip twice", "unpack it once"),
+    (rb"PK\x03\x04", "a zip archive", _UNPACK),
+    (rb"BZh\d1AY&SY", "compressed with bzip2", _UNPACK),
+    (rb"\xfd7zXZ\x00", "compressed with xz", _UNPACK),
+    (rb"\x28\xb5\x2f\xfd", "compressed with zstd", _UNPACK),
+    (rb"\x04\x22\x4d\x18", "compressed with lz4", _UNPACK),
+    (rb".{257}ustar[ \x00]", "a tar archive", "unpack it, and name its folder"),
+    (rb"file \S+ seq \d+ type [bih]", "the list of a server's append-only files", APPEND_ONLY_ADVICE),
+    (
+        rb"#!lua\b",
+        "a Lua program",
+        r'write it as one line of a file of commands, with \n between its lines: FUNCTION LOAD "#!lua name=...\n..."',
+    ),
+    (rb"\s*(\{|\[(?![\w:]*\]:))", "JSON", "turn it into commands, one on each line, such as: SET key value"),
+)
+
+
+def open_file(path: Path) -> Snapshot | Script:
+    """Return what a file is. Raises `OSError` if it cannot be read, and `UsageError` if it cannot be loaded."""
+    with path.open("rb") as file:
+        return open_stream(str(path), file)
+
+
+def may_have_commands(source: str) -> bool:
+    """Return whether a source has a file of commands, by a quick look. Servers and unreadable sources have none."""
+    path = Path(source)
+    try:
+        if path.is_dir():
+            return any(file.name.lower().removesuffix(".gz").endswith(COMMAND_SUFFIXES) for file in path.iterdir())
+        # Reading a pipe would block, and consume its data.
+        if not path.is_file():
+            return False
+        with path.open("rb") as file:
+            beginning = _beginning(file)
+        if beginning.startswith(_GZIP_MAGIC):
+            with gzip.open(path) as packed:
+                beginning = packed.read(_BEGINNING_BYTES)
+    except (OSError, EOFError, zlib.error):
+        return False
+    return not format_of(beginning)
+
+
+def open_standard_input() -> Snapshot | Script:
+    name = "standard input"
+    if sys.stdin is None or sys.stdin.isatty():
+        raise unusable(name, "has no data", "send some through a pipe, or name a file instead of `-`")
+    return open_stream(name, sys.stdin.buffer, copying=True)
+
+
+def open_stream(name: str, file: IO[bytes], *, copying: bool = False) -> Snapshot | Script:
+    with ExitStack() as stack:
+
+        def copy_of(pieces: Iterable[bytes]) -> IO[bytes]:
+            copy = stack.enter_context(temporary_file(name))
+            _write_all(name, pieces, copy)
+            return copy
+
+        # A pipe cannot be read twice, and a small file may be edited while tests run.
+        if copying or os.fstat(file.fileno()).st_size <= _LARGEST_COPIED_FILE:
+            file = copy_of(_pieces(file))
+        if _beginning(file).startswith(_GZIP_MAGIC):
+            file = copy_of(_unpacked(name, file))
+        # PowerShell writes this.
+        if _beginning(file).startswith((BOM_UTF16_LE, BOM_UTF16_BE)):
+            file = copy_of(_from_utf16(name, file))
+        return _reader_for(name, _beginning(file))(name, file)
+
+
+def _reader_for(name: str, beginning: bytes) -> type[Snapshot | Script]:
+    if format_of(beginning):
+        return Snapshot
+    text = beginning.removeprefix(BOM_UTF8)
+    for magic, kind, hint in _OTHER_KINDS:
+        if re.match(magic, text, re.DOTALL):
+            raise unusable(name, f"cannot be loaded: it is {kind}", hint)
+    # Comments and plain lines may come before the first command of the protocol.
+    return ProtocolScript if re.search(rb"^\*\d+\r?\n\$", text, re.MULTILINE) else Script
+
+
+def _beginning(file: IO[bytes]) -> bytes:
+    return os.pread(file.fileno(), _BEGINNING_BYTES, 0)
+
+
+def _pieces(file: IO[bytes] | gzip.GzipFile) -> Iterator[bytes]:
+    return iter(partial(file.read, PIECE), b"")
+
+
+def _unpacked(name: str, file: IO[bytes]) -> Iterator[bytes]:
+    try:
+        with gzip.GzipFile(fileobj=file, mode="rb") as packed:
+            yield from _pieces(packed)
+    except (gzip.BadGzipFile, EOFError, zlib.error) as error:
+        raise unusable(name, "is cut off or damaged: gzip cannot unpack it", "copy it again") from error
+
+
+def _from_utf16(name: str, file: IO[bytes]) -> Iterator[bytes]:
+    try:
+        yield from (text.encode() for text in iterdecode(_pieces(file), "utf-16"))
+    except UnicodeError as error:
+        raise unusable(name, f"cannot be read as UTF-16: {error}", "save it as UTF-8") from error
+
+
+def temporary_file(name: str) -> IO[bytes]:
+    """Return a file without a name, for a copy of the named source."""
+    try:
+        return TemporaryFile(buffering=0)
+    except OSError as error:
+        raise no_room(name, error) from error
+
+
+def _write_all(name: str, pieces: Iterable[bytes], copy: IO[bytes]) -> None:
+    for piece in pieces:
+        write_piece(name, copy, piece)
+    copy.seek(0)
+
+
+def write_piece(name: str, copy: IO[bytes], piece: bytes) -> None:
+    """Append to a `temporary_file`."""
+    rest = memoryview(piece)
+    try:
+        while rest:
+            rest = rest[copy.write(rest) :]
+    except OSError as error:
+        raise no_room(name, error) from error
+
+
+def no_room(name: str, error: OSError) -> UsageError:
+    # Without a folder that can be written, `gettempdir` itself has raised the error.
+    folder = "a temporary folder" if error.errno == errno.ENOENT else f"`{gettempdir()}`"
+    reason = f"cannot be copied to {folder}: {error.strerror}"
+    return unusable(name, reason, "free some space there, or name another folder in the variable TMPDIR")

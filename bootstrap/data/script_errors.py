@@ -1,0 +1,75 @@
+"""Recognises the usual mistakes in a file of commands, and says how to mend them. All functions are pure."""
+
+from __future__ import annotations
+
+import re
+from typing import NamedTuple
+
+from valkey_bootstrap.data.mapped_file import APPEND_ONLY_ADVICE
+
+_COMMAND = re.compile(rb"[A-Za-z][\w.-]*")
+_FOR_ONE_CONNECTION = re.compile(
+    rb"MULTI|EXEC|DISCARD|WATCH|[PS]?SUBSCRIBE|MONITOR|AUTH|HELLO|RESET|QUIT", re.IGNORECASE
+)
+_PROMPT = re.compile(rb"[\w.:\[\]()/-]{0,100}>|\$|(redis|valkey)(-cli(\.exe)?)?", re.IGNORECASE)
+_CODE = re.compile(rb"(EVAL(_RO)?|SCRIPT\s+LOAD|FUNCTION\s+LOAD)\s", re.IGNORECASE)
+_QUOTED = re.compile(rb'"(?:[^"\\]++|\\.)*+"|' + rb"'[^']*+'")
+
+_DOUBTS = {
+    # What a line has outside quotation marks, and why that is probably not meant as data.
+    rb"(?i)(?<!\sGET)\s#(\s|$)|\s\s#|\s#[a-z]+\s+[a-z]": "`#` and what follows: a comment needs its own line",
+    rb";(\s|$)": "a `;`: a command ends with its line, and without one",
+    "\\s(\u201c|\u201e|\u2018)".encode(): "typographic quotation marks: only \" and ' hold words together",
+    "\N{NO-BREAK SPACE}".encode(): "a no-break space: it does not separate words",
+}
+
+
+class Mistake(NamedTuple):
+    """Why a file cannot be loaded, in words that follow its name, and what helps."""
+
+    reason: str
+    hint: str
+
+
+def doubts_about(text: bytes) -> list[str]:
+    """Return what a line has as data, but probably not on purpose."""
+    unquoted = _QUOTED.sub(b"x", text)
+    return [doubt for pattern, doubt in _DOUBTS.items() if re.search(pattern, unquoted)]
+
+
+def misplaced_quote(number: int, text: bytes) -> Mistake:
+    """Explain a line that cannot be split into words."""
+    unquoted = _QUOTED.sub(b"x", text)
+    is_open = b'"' in unquoted or b"'" in unquoted
+    if is_open and _CODE.match(text):
+        hint = r"write it on one line, in double quotation marks, with \n between its lines"
+        return Mistake(f"has a Lua script over several lines, from line {number} on", hint)
+    hint = """write a value with quotation marks in the other kind: '{"a": 1}'"""
+    if is_open:
+        hint += r"; a command ends with its line, so write \n for a new line in double quotation marks"
+    elif text.endswith((b'";', b"';")):
+        hint = "remove the `;` at the end: commands end without one"
+    return Mistake(f"has a misplaced quotation mark in line {number}", hint)
+
+
+def wrong_command(number: int, command: bytes, *, in_protocol: bool) -> Mistake | None:
+    """Explain a first word of a line that no cluster could run. Whether a server knows it is checked later."""
+    if _PROMPT.fullmatch(command):
+        hint = "keep only the commands: remove that from each line, and remove the replies"
+        return Mistake(f"has the prompt `{command.decode()}` in line {number}", hint)
+    if not _COMMAND.fullmatch(command):
+        return Mistake(f"is no snapshot, and its line {number} is no command", _instead_of(command))
+    if _FOR_ONE_CONNECTION.fullmatch(command):
+        hint = "remove this line"
+        if in_protocol:
+            hint += f"; if this is an append-only file, {APPEND_ONLY_ADVICE}"
+        return Mistake(f"has {command.decode()} in line {number}, but its commands go to several nodes", hint)
+    return None
+
+
+def _instead_of(word: bytes) -> str:
+    if word.startswith((b"//", b"--", b"/*")):
+        return "begin a comment with `#`"
+    if word.endswith(b";"):
+        return "remove the `;`: commands end without one"
+    return "give a snapshot (dump.rdb), a folder of `save`, HOST:PORT, or one command on each line"

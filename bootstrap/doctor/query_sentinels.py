@@ -1,0 +1,128 @@
+"""Gathers what a failover needs beyond the reports of the Sentinels: their ids, and their access to the servers."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+
+import anyio
+
+from valkey_bootstrap.concurrency import run_per_node
+from valkey_bootstrap.doctor.replication_evidence import ReplicatedEvidence, SentinelAccess
+from valkey_bootstrap.events import Reporter
+from valkey_bootstrap.planning.spec import DEFAULT_USER
+from valkey_bootstrap.reconcile.clients import Clients
+from valkey_bootstrap.reconcile.rules.commands import Command
+from valkey_bootstrap.reconcile.sentinel_commands import (
+    HELLO_CHANNEL,
+    MANAGED_SENTINEL_COMMANDS,
+    SENTINEL_COMMANDS,
+    forbidden_commands,
+)
+
+_CONNECTION_NAME = re.compile(r"sentinel-(?P<id>\w{8})-cmd")
+
+_IDLE_SECONDS = 2
+"""A Sentinel pings every second. A connection that is idle for longer belongs to one that is gone."""
+
+_CONTAINERS = ("CONFIG", "CLIENT")
+"""The commands whose subcommands have their own ACL rules."""
+
+DISCOVERY_SECONDS = 12.0
+"""How long a Sentinel may need to learn of a node. It sends INFO every 10 s, and a hello message every 2 s."""
+
+_POLL_SECONDS = 0.25
+
+_Client = Mapping[str, str]
+"""The fields of a line of CLIENT LIST."""
+
+
+async def with_sentinel_access(clients: Clients, evidence: ReplicatedEvidence) -> ReplicatedEvidence:
+    """Add the ids of the Sentinels, and what each server lets them do."""
+    if not evidence.answering_sentinels:
+        return evidence
+    replies, _ = await run_per_node(evidence.answering_sentinels, lambda name: clients.run(name, ("SENTINEL", "MYID")))
+    ids = {name: reply for name, [reply] in sorted(replies.items()) if isinstance(reply, str)}
+    connected, _ = await run_per_node(evidence.answering_servers, partial(_read_active_clients, clients))
+    users = _sentinel_users(evidence, connected)
+    access, _ = await run_per_node(
+        connected, lambda name: _read_access(clients, evidence, name, connected[name], users)
+    )
+    untried = evidence.untried
+    if access and not any(each.lacking for each in access.values()):
+        untried += ("the permissions of the Sentinels: `CLIENT LIST` and `ACL DRYRUN` did not show them",)
+    return replace(evidence, sentinel_ids=ids, sentinel_access=access, untried=untried)
+
+
+async def _read_active_clients(clients: Clients, server: str) -> list[_Client]:
+    [reply] = await clients.run(server, ("CLIENT", "LIST", "TYPE", "normal"))
+    if not isinstance(reply, str):
+        return []
+    listed = [dict(re.findall(r"([\w-]+)=(\S*)", line)) for line in reply.splitlines()]
+    return [each for each in listed if each.get("idle", "").isdecimal() and int(each["idle"]) <= _IDLE_SECONDS]
+
+
+def _sentinel_users(evidence: ReplicatedEvidence, connected: Mapping[str, Sequence[_Client]]) -> set[str]:
+    """Return the users as which the Sentinels have authenticated. A Sentinel does not tell its `auth-user`."""
+    if evidence.cluster and not evidence.watcher:
+        return {evidence.user}
+    everywhere = [each for listed in connected.values() for each in listed if "user" in each]
+    named = {each["user"] for each in everywhere if _CONNECTION_NAME.fullmatch(each.get("name", ""))}
+    if named:
+        return named
+    # Without the permission for CLIENT SETNAME, only their commands show them. Other clients send these, too.
+    reports = [report for name in connected for report in evidence.reports_on(name).values()]
+    is_connected = any(not report.refused and "s_down" not in report.faults for report in reports)
+    pinging = {each["user"] for each in everywhere if each.get("cmd") in ("ping", "info", "publish")}
+    return pinging if is_connected and len(pinging) == 1 else set()
+
+
+async def _read_access(
+    clients: Clients, evidence: ReplicatedEvidence, server: str, connected: Sequence[_Client], users: Collection[str]
+) -> SentinelAccess:
+    names = (_CONNECTION_NAME.fullmatch(each.get("name", "")) for each in connected)
+    commands = MANAGED_SENTINEL_COMMANDS if evidence.cluster else SENTINEL_COMMANDS
+    lacking = {}
+    for user in sorted(users):
+        forbidden = await forbidden_commands(clients, server, user, commands)
+        if forbidden is not None:
+            rules = (_acl_rule(command, reason) for command, reason in forbidden.items())
+            lacking[user] = list(dict.fromkeys(rules))
+    renamed, disabled = await _read_unknown_commands(clients, server)
+    own_user = evidence.logins[server].user or DEFAULT_USER
+    [reply] = await clients.run(server, ("ACL", "DRYRUN", own_user, "REPLICAOF", "NO", "ONE"))
+    refuses_replicaof = reply != "OK" if isinstance(reply, str) else "not found" in str(reply)
+    return SentinelAccess([name["id"] for name in names if name], lacking, renamed, disabled, refuses_replicaof)
+
+
+def _acl_rule(command: Command, reason: str) -> str:
+    """Return the rule that allows a command. A server checks the channel only if the command itself is allowed."""
+    if "channel" in reason:
+        return f"&{HELLO_CHANNEL}"
+    words = command[:2] if command[0] in _CONTAINERS else command[:1]
+    return f"+{'|'.join(words).lower()}"
+
+
+async def _read_unknown_commands(clients: Clients, server: str) -> tuple[list[str], list[str]]:
+    """Return the commands of Sentinels that `rename-command` has renamed, and those that it has disabled."""
+    names = list(dict.fromkeys(command[0] for command in SENTINEL_COMMANDS))
+    [infos] = await clients.run(server, ("COMMAND", "INFO", *names))
+    if not isinstance(infos, list) or all(infos):
+        return [], []
+    unknown = [name for name, info in zip(names, infos, strict=False) if not info]
+    # This list has a renamed command under its original name.
+    [listed] = await clients.run(server, ("COMMAND", "LIST"))
+    disabled = [name for name in unknown if isinstance(listed, list) and name.lower() not in listed]
+    return [name for name in unknown if name not in disabled], disabled
+
+
+async def watch_sentinels(clients: Clients, evidence: ReplicatedEvidence, reporter: Reporter) -> ReplicatedEvidence:
+    """Poll until the Sentinels know all nodes, or have had the time for it. Nothing else shows whether they will."""
+    with reporter.phase("watch", "Watching the Sentinels", "Watched the Sentinels"):
+        with anyio.move_on_after(DISCOVERY_SECONDS):
+            while evidence.judge().of("sentinel"):
+                await anyio.sleep(_POLL_SECONDS)
+                evidence = replace(evidence, views=await clients.poll())
+        return replace(evidence, waited_for_sentinels=True)

@@ -1,0 +1,181 @@
+"""The evidence about a primary with its replicas and Sentinels, and the commands that findings about them print."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import ClassVar, NamedTuple
+
+from valkey_bootstrap.doctor.evidence import Evidence
+from valkey_bootstrap.doctor.repair_actions import Complete, Direct, Need, Restart, Wait
+from valkey_bootstrap.planning.addressing import Address
+from valkey_bootstrap.reconcile.nodes import Credentials
+from valkey_bootstrap.reconcile.rules.choose_primary import ShardState, choose_primary
+from valkey_bootstrap.reconcile.rules.convergence import Agreement
+from valkey_bootstrap.reconcile.rules.replication_health import agree_replicated, judge_replicated, present_primary
+from valkey_bootstrap.reconcile.rules.replication_views import (
+    SentinelView,
+    ServerView,
+    Watched,
+    sentinels_of,
+    servers_of,
+)
+
+_PONG_SECONDS = 0.5
+"""How long a Sentinel may wait for a pong from a node that works. It flags a dead one only much later."""
+
+
+class SentinelAccess(NamedTuple):
+    """What a server reports about the connections of Sentinels, and about the commands that these need."""
+
+    connections: Sequence[str] = ()  # for each connected Sentinel, the beginning of its id
+    lacking: Mapping[str, Sequence[str]] = {}  # each user of the Sentinels -> the ACL rules that it lacks
+    renamed: Sequence[str] = ()  # commands
+    disabled: Sequence[str] = ()  # commands that were renamed to ""
+    refuses_replicaof: bool = False  # whether that command is renamed, or forbidden for the user of the doctor
+
+
+@dataclass(frozen=True, slots=True)
+class ReplicatedEvidence(Evidence):
+    """Everything that is known about a deployment without cluster mode. `details` and `users` are of servers only."""
+
+    cluster_mode: ClassVar[bool] = False
+
+    sentinels: tuple[str, ...] = ()  # all of them, whether they answer or not
+    primary_name: str = ""  # by which they know the primary
+    logins: Mapping[str, Credentials] = field(default_factory=dict, repr=False)  # with which each node was asked
+    locked: Mapping[str, bool] = field(default_factory=dict)  # whether it asks for a password, where that is known
+    shard: ShardState | None = None  # what `start` would decide on, if the primary of a managed deployment is in doubt
+    sentinel_access: Mapping[str, SentinelAccess] = field(default_factory=dict)  # by server
+    sentinel_ids: Mapping[str, str] = field(default_factory=dict)  # the `myid` of each Sentinel that tells it
+    waited_for_sentinels: bool = False  # whether they have had the time to learn of all nodes
+
+    def judge(self) -> Agreement:
+        return judge_replicated(self.views, self.refusals)
+
+    def agree(self) -> Agreement:
+        return agree_replicated(self.views)
+
+    def kind_of(self, node: str) -> str:
+        return "Sentinel" if node in self.sentinels else "server"
+
+    @property
+    def logins_to_check(self) -> dict[str, str]:
+        """All servers count, since the primary becomes a replica after a failover."""
+        primary = self.primary
+        replicas = [name for name in self.answering_servers if name != primary]
+        if primary is None or primary not in self.answering_servers or not replicas:
+            return {}
+        return {**dict.fromkeys(replicas, primary), primary: replicas[0]}
+
+    @property
+    def answering_servers(self) -> dict[str, ServerView]:
+        return servers_of(self.views)
+
+    @property
+    def answering_sentinels(self) -> dict[str, SentinelView]:
+        return sentinels_of(self.views)
+
+    @property
+    def chosen(self) -> str:
+        """The server that `start` would make the primary, "" if that was not looked up."""
+        return choose_primary(self.shard) if self.shard else ""
+
+    @property
+    def primary(self) -> str | None:
+        """The server that leads. It may be one that only the Sentinels reach."""
+        chosen = self.answering_servers.get(self.chosen)
+        if chosen is not None and chosen.follows is None:
+            return chosen.id
+        newest = max(self.answering_sentinels.values(), key=lambda view: view.epoch, default=None)
+        named = newest.named if newest else None
+        if named and named not in self.answering_servers and self.works_for_sentinels(named):
+            return named
+        return present_primary(self.views)
+
+    def reports_on(self, node: str) -> dict[str, Watched]:
+        """Return what each Sentinel that knows a node reports about it."""
+        known = {name: watched_by(view) for name, view in self.answering_sentinels.items()}
+        return {name: watched[node] for name, watched in known.items() if node in watched}
+
+    def works_for_sentinels(self, node: str) -> bool:
+        """Return whether a Sentinel has a working connection to a node, and nothing shows that this is old news."""
+        if node in self.servers and self.servers[node].state != "running":
+            return False
+        reports = self.reports_on(node).values()
+        return any(not each.faults and not each.refused and each.ping_age < _PONG_SECONDS for each in reports)
+
+    def handed_out(self, node: str) -> Address:
+        """Return the address by which Sentinels and replicas know a node."""
+        reported = (each.address for each in self.reports_on(node).values())
+        return next(reported, self.nodes[node].handed_out)
+
+    def shard_of(self, primary: str) -> tuple[str, ...]:
+        return tuple(dict.fromkeys((primary, *self.answering_servers)))
+
+    def call(self, command: str, *arguments: str, nodes: Sequence[str] = (), last: str = "") -> str:
+        """See `Evidence.call`. Since `call` refuses external Sentinels and their servers, these get `valkey-cli`."""
+        # In one order, so that the plan finds equal repairs.
+        nodes = [name for name in self.nodes if name in nodes]
+        if self.cluster:
+            return Evidence.call(self, command, *arguments, nodes=nodes, last=last)
+        words = f"{shlex.join([*command.split(), *arguments])} {last}".rstrip()
+        return ", ".join(f"`{self._cli(node)} {words}`" for node in nodes or self.answering_servers)
+
+    def _cli(self, node: str) -> str:
+        login = self.logins.get(node, Credentials())
+        where = self.nodes[node].control
+        return f"{login.cli_variable}valkey-cli {login.cli_flags()}-h {shlex.quote(where.host)} -p {where.port}"
+
+    def for_cluster(self, verb: str, *words: str) -> str:
+        assert self.cluster, "only the doctor works on external Sentinels"
+        return Evidence.for_cluster(self, verb, *words)
+
+    @property
+    def doctor_command(self) -> str:
+        """For external Sentinels it names all nodes, since Sentinels only learn of replicas that have a link."""
+        if self.cluster:
+            return self.for_cluster("doctor")
+        nodes = dict.fromkeys([*self.sentinels, *self.nodes])
+        words = ["valkey-bootstrap", "doctor", *nodes, "--primary-name", self.primary_name, *self.credentials.flags]
+        return f"`{shlex.join(words)}`"
+
+    def replicaof(self, primary: str, nodes: Sequence[str]) -> str:
+        """Return the commands that make some servers replicas of a primary."""
+        where = self.handed_out(primary)
+        return self.call("REPLICAOF", where.host, str(where.port), nodes=nodes)
+
+    def start_or(self, words: str, by_hand: str) -> Need:
+        """Return the need for `start`, which does what the `words` say. For external nodes, it is work `by_hand`."""
+        return Complete(words) if self.cluster else Direct(by_hand)
+
+    def rewrite_or(self, sentinel: str, by_hand: str | Wait) -> Need:
+        """Return the need to start a Sentinel with a new file. For an external one, it is work `by_hand`."""
+        if self.cluster:
+            return Restart("restart it, which writes its configuration anew", sentinel)
+        return by_hand if isinstance(by_hand, Wait) else Direct(by_hand)
+
+    @property
+    def notes(self) -> tuple[str, ...]:
+        """Which of the servers and the Sentinels ask clients for a password. Empty if none does, or if they differ."""
+        servers, sentinels = self.need_password(sentinels=False), self.need_password(sentinels=True)
+        if servers is None or sentinels is None or not (servers or sentinels):
+            return ()
+        which = "both the servers and the Sentinels"
+        if not sentinels:
+            which = "the servers, and none for the Sentinels"
+        if not servers:
+            which = "the Sentinels, and none for the servers"
+        return (f'Clients need a password for {which}. A mistake with that of the Sentinels reads "No master found"',)
+
+    def need_password(self, *, sentinels: bool) -> bool | None:
+        """Return whether the Sentinels, or else the servers, ask for a password. None if that is unknown or mixed."""
+        answers = {locked for name, locked in self.locked.items() if (name in self.sentinels) == sentinels}
+        return answers.pop() if len(answers) == 1 else None
+
+
+def watched_by(sentinel: SentinelView) -> dict[str, Watched]:
+    """Return all servers and peers that a Sentinel knows, by their names."""
+    leader = {sentinel.leader.name: sentinel.leader} if sentinel.leader else {}
+    return {**sentinel.replicas, **sentinel.others, **leader}

@@ -1,0 +1,81 @@
+"""Finds shapes that work now, but that a single failure can break."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+
+from valkey_bootstrap.doctor.evidence import Evidence, Finding
+from valkey_bootstrap.doctor.repair_actions import (
+    Change,
+    Complete,
+    Direct,
+    Need,
+    Regroup,
+    Turn,
+    Wait,
+)
+from valkey_bootstrap.planning.layout import FAILOVER_PRIMARIES, Shard, failover_needs
+from valkey_bootstrap.reconcile.rules.cluster_health import Gap, lost_redundancy
+from valkey_bootstrap.reconcile.rules.convergence import Agreement
+
+
+def topology(evidence: Evidence, agreement: Agreement) -> Iterator[Finding]:
+    """Find too few primaries, and replicas on their primary's machine."""
+    layout = agreement.layout
+    if layout is None:
+        return
+    serving = [shard for shard in layout.shards if shard.slots]
+    # Primaries that do not answer, or that have lost their slots, are missing here, but they still count.
+    if 0 < len(serving) < FAILOVER_PRIMARIES and not agreement.of("silent", "mode", "coverage"):
+        yield _few_primaries(evidence, serving)
+    hosts = hosts_of(evidence)
+    if len(set(hosts.values())) < 2:
+        return
+    for shard in serving:
+        for replica in shard.replicas:
+            if hosts.get(replica) is not None and hosts.get(replica) == hosts.get(shard.primary):
+                words = f"is on the same machine as its primary {shard.primary}: {hosts[replica]}"
+                yield Finding(replica, "shares-host", words, level="warning", needs=(Regroup(),))
+
+
+def _few_primaries(evidence: Evidence, serving: Sequence[Shard]) -> Finding:
+    words = "use 3 primaries or more, with replicas"
+    need: Need = Direct(words, Turn.GROW)
+    if evidence.cluster:
+        _, flags = failover_needs([len(shard.replicas) for shard in serving])
+        need = Change(words, "scale", tuple(flags.split()))
+    text = "there is no automatic failover: that needs 3 primaries"
+    return Finding("", "few-primaries", text, level="warning", needs=(need,))
+
+
+def redundancy(evidence: Evidence, agreement: Agreement, stuck: Collection[str]) -> Iterator[Finding]:
+    """Find primaries that have lost their replicas, and nodes that could replace the lost replicas.
+
+    Other findings say why the copies of the `stuck` replicas do not end.
+    """
+    for gap in lost_redundancy(evidence.views, agreement):
+        if gap.node in evidence.refused_replicas or gap.node in stuck:
+            continue
+        # A primary without slots may get those that have no owner.
+        if gap.primary and agreement.of("coverage"):
+            continue
+        yield Finding(gap.node, "redundancy", gap.text, level="warning", needs=(_restoring(evidence, gap),))
+
+
+def _restoring(evidence: Evidence, gap: Gap) -> Need:
+    if gap.spare == gap.node:
+        return Complete("make it a replica")
+    if gap.spare:
+        return Regroup()
+    if not gap.primary:
+        return Wait("wait until it is done")
+    if evidence.cluster:
+        return Change("add a replica", "add-node", ("--replica-of", gap.primary))
+    return Direct("start an empty server, and give the doctor its address, too", Turn.GROW)
+
+
+def hosts_of(evidence: Evidence) -> Mapping[str, str]:
+    """Node name -> its machine: the declared one, or for external servers the host of its address."""
+    if evidence.places:
+        return {name: place.host for name, place in evidence.places.items()}
+    return {name: where.meet.host for name, where in evidence.nodes.items()}

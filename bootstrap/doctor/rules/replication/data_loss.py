@@ -1,0 +1,87 @@
+"""Finds the server with the last copy of the keys, if the other repairs would empty it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import partial
+
+from valkey_bootstrap.doctor.evidence import Finding
+from valkey_bootstrap.doctor.repair_actions import AwaitFailover, Promote
+from valkey_bootstrap.doctor.replication_evidence import ReplicatedEvidence
+from valkey_bootstrap.doctor.rules.full_sync import progress
+from valkey_bootstrap.doctor.rules.last_copy import last_copy
+from valkey_bootstrap.doctor.rules.not_running import NOT_CONNECTED
+from valkey_bootstrap.doctor.rules.replication.roles import future_primary, is_syncing
+from valkey_bootstrap.doctor.rules.replication.sentinels import pending_failover
+from valkey_bootstrap.planning.text import plural
+from valkey_bootstrap.reconcile.rules.topology import best_copy
+from valkey_bootstrap.reconcile.rules.views import Silent
+
+
+def last_copies(evidence: ReplicatedEvidence) -> Iterator[Finding]:
+    """The first case that applies decides."""
+    servers = evidence.answering_servers
+    if not any(view.keys for view in servers.values()):
+        return
+    primary = future_primary(evidence)
+
+    # Case 1: the primary answers, so its keys can be counted.
+    if primary in servers:
+        unlinked = [name for name in servers if name != primary and not _follows_by_itself(evidence, name, primary)]
+        yield from last_copy(evidence, primary, unlinked, partial(Promote, former=primary))
+
+    # Case 2: `start` would start it with empty files.
+    elif evidence.cluster:
+        if _starts_empty(evidence, primary):
+            name = _best_successor(evidence)
+            keys = plural(servers[name].key_count, "key")
+            words = f"has {keys}, but the data files of its primary {primary} have none"
+            need = Promote(f"unless they were deleted on purpose, let {name} take over", name, primary)
+            yield Finding(name, "last-copy", words, needs=(need,))
+
+    # Case 3: an external primary is down, and nothing is known of its files.
+    elif _is_down(evidence, primary):
+        yield _without_primary(evidence, primary)
+
+
+def _follows_by_itself(evidence: ReplicatedEvidence, name: str, primary: str) -> bool:
+    """Return whether a server has the keys of the primary, or gets them before a user could act."""
+    view = evidence.answering_servers[name]
+    if view.follows != primary:
+        return False
+    if name in evidence.copies and progress(evidence, name) in ("repeats", "stands"):
+        return False
+    return view.link == "up" or is_syncing(evidence, name)
+
+
+def _starts_empty(evidence: ReplicatedEvidence, primary: str) -> bool:
+    shard = evidence.shard
+    if shard is None or primary in shard.unresponsive or evidence.lost_files.get(primary) == "damaged":
+        return False
+    return not shard.files_of(primary).has_data
+
+
+def _is_down(evidence: ReplicatedEvidence, primary: str) -> bool:
+    """Return whether neither this machine nor any node has a connection to the primary."""
+    view = evidence.views.get(primary)
+    if not isinstance(view, Silent) or view.code not in NOT_CONNECTED or evidence.works_for_sentinels(primary):
+        return False
+    servers = evidence.answering_servers
+    return not any(each.link == "up" and each.follows not in servers for each in servers.values())
+
+
+def _best_successor(evidence: ReplicatedEvidence) -> str:
+    with_keys = {name: view for name, view in evidence.answering_servers.items() if view.keys}
+    return best_copy(with_keys, with_keys)
+
+
+def _without_primary(evidence: ReplicatedEvidence, primary: str) -> Finding:
+    name = _best_successor(evidence)
+    keys = plural(evidence.answering_servers[name].key_count, "key")
+    words = f"has {keys}, and loses them if its primary {primary} starts again without its data"
+    pending = pending_failover(evidence, primary)
+    if pending:
+        return Finding(name, "last-copy", words, needs=(AwaitFailover(f"do not start {primary} yet, and {pending}"),))
+    loss = "give up the writes that it has not received"
+    take_over = f"unless {primary} can return with all its data, let {name} take over, and {loss}"
+    return Finding(name, "last-copy", words, needs=(Promote(take_over, name, primary),))

@@ -1,0 +1,63 @@
+"""Watches replicas without a link for a few seconds, to see whether their full copies advance."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+
+import anyio
+
+from valkey_bootstrap.doctor.evidence import AnyEvidence, CopyLook, CopyWatch, Evidence
+from valkey_bootstrap.doctor.query_nodes import read_node_details
+from valkey_bootstrap.doctor.rules.full_sync import is_certain
+from valkey_bootstrap.events import Reporter
+from valkey_bootstrap.planning.text import plural
+from valkey_bootstrap.reconcile.clients import Clients
+from valkey_bootstrap.reconcile.rules.views import Silent, answering_nodes
+
+LOOK_SECONDS = 1.2
+"""The pause between two looks. A primary counts the keys that it has written once a second."""
+
+MOST_LOOKS = 4
+
+
+async def watch_copies(clients: Clients, evidence: AnyEvidence, reporter: Reporter) -> AnyEvidence:
+    """Add a first and a last look at each replica without a link, and at its primary."""
+    primaries = _copying(evidence)
+    first = await _look(clients, primaries)
+    if not first:
+        return evidence
+    replicas = plural(len(first), "replica")
+    with reporter.phase("watch", f"Watching {replicas}", f"Watched {replicas}"):
+        last = first
+        for _ in range(MOST_LOOKS):
+            await anyio.sleep(LOOK_SECONDS)
+            last = last | await _look(clients, primaries)
+            copies = {name: CopyWatch(primaries[name], first[name], last[name]) for name in first}
+            evidence = replace(evidence, copies=copies)
+            if all(is_certain(evidence, name) for name in copies):
+                break
+    return evidence
+
+
+def _copying(evidence: Evidence) -> dict[str, str]:
+    """Return replica -> primary for the replicas that may log in to a primary that answers, but are not in sync."""
+    nodes = answering_nodes(evidence.views)
+    names = {view.id: name for name, view in nodes.items()}
+    followed = {name: view.primary for name, view in nodes.items() if view.link == "down"}
+    # A replica that loads its copy does not say whose it is.
+    loading = {name for name, view in evidence.views.items() if isinstance(view, Silent) and view.loading}
+    if loading:
+        lines = [peer for view in nodes.values() for peer in view.peers.values() if peer.id not in names]
+        followed |= {evidence.silent_at(peer): peer.primary for peer in lines if evidence.silent_at(peer) in loading}
+    refused = evidence.refused_replicas
+    return {name: names[primary] for name, primary in followed.items() if primary in names and name not in refused}
+
+
+async def _look(clients: Clients, primaries: Mapping[str, str]) -> dict[str, CopyLook]:
+    details = await read_node_details(clients, {*primaries, *primaries.values()})
+    return {
+        replica: CopyLook(details[replica], details[primary])
+        for replica, primary in primaries.items()
+        if replica in details and primary in details
+    }

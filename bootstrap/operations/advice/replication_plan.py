@@ -1,0 +1,150 @@
+"""Adds the repair steps that promote a server without cluster mode, and checks `start`. Everything here is pure.
+
+For a managed deployment, most plans end with one `start`: it resumes and starts all nodes, gives every server its role,
+and waits until a failover would work. External nodes get the commands of `valkey-cli`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from valkey_bootstrap.doctor.planner import Obstacle, Planner
+from valkey_bootstrap.doctor.repair_actions import AwaitFailover, Complete, Promote
+from valkey_bootstrap.doctor.replication_evidence import ReplicatedEvidence, SentinelAccess
+from valkey_bootstrap.doctor.rules.replication.monitoring import monitor_commands, remove_commands
+from valkey_bootstrap.doctor.rules.replication.sentinels import has_unknown_sentinels
+from valkey_bootstrap.doctor.steps import Asked
+from valkey_bootstrap.operations.drivers.replication.roles import FOLLOW_NO_SERVER
+from valkey_bootstrap.planning.text import listing
+from valkey_bootstrap.reconcile.rules.views import Silent, View
+
+
+class ReplicatedPlanner(Planner[ReplicatedEvidence]):
+    """Promotes the server with the keys before any step could empty it."""
+
+    def _rescue(self) -> None:
+        super()._rescue()
+        awaited = self.steps.asked(AwaitFailover)
+        if awaited:
+            raise Obstacle(awaited[0].need.words)
+        asked = self.steps.asked(Promote)
+        if not asked:
+            return
+        evidence = self._evidence
+        is_deposing = asked[0].need.former in evidence.answering_servers
+        if not evidence.cluster:
+            self._check_promotion(asked[0].need)
+            self._promote_external(asked)
+        elif is_deposing:
+            self._promote_managed(asked)
+            self.steps.add(f"start the other nodes again: {self._completing_command(())}", asked)
+        if is_deposing:
+            # The other repairs were chosen for the former roles, and some would restore these.
+            raise Obstacle("leave the rest until all nodes have their new roles, which takes some seconds")
+
+    def _replace_nodes(self) -> None:
+        """A stopped managed primary does no harm before `start`. So `failover` can follow the repairs that it needs."""
+        asked = self.steps.asked(Promote)
+        if asked and self._evidence.cluster:
+            self._promote_managed(asked)
+
+    def _promote_managed(self, asked: Sequence[Asked[Promote]]) -> None:
+        """`failover` promotes a replica that is not in sync only if no primary answers."""
+        evidence = self._evidence
+        need = asked[0].need
+        successor = evidence.answering_servers.get(need.node)
+        commands = []
+        # `start --node` refuses to let Sentinels choose among replicas that were stopped.
+        if successor is None or need.former in evidence.answering_servers:
+            others = [name for name, view in evidence.views.items() if name != need.node and self._runs(name, view)]
+            if others:
+                commands.append(evidence.for_nodes("stop", others))
+        # Not earlier, since Sentinels with these permissions could demote it.
+        lacking = evidence.sentinel_access.get(need.node, SentinelAccess()).lacking.get(evidence.user)
+        if lacking and need.former in evidence.answering_servers:
+            commands.append(evidence.call("ACL SETUSER", evidence.user, *lacking, nodes=[need.node]))
+        if successor is None:
+            commands.append(evidence.for_nodes("start", [need.node]))
+        elif successor.follows is None:
+            commands.append(
+                f"make it a replica of no server with {evidence.call(*FOLLOW_NO_SERVER, nodes=[need.node])}"
+            )
+        commands.append(evidence.command("failover", need.node))
+        self.steps.add_command(", then ".join(commands), asked)
+
+    def _runs(self, name: str, view: View) -> bool:
+        server = self._evidence.servers.get(name)
+        if server is not None:
+            return server.state in ("running", "paused")
+        return not (isinstance(view, Silent) and view.stopped)
+
+    def _check_promotion(self, need: Promote) -> None:
+        """Raise `Obstacle` if an external server would refuse its promotion, or Sentinels would undo it."""
+        evidence = self._evidence
+        leave = f"leave {need.former} as it is for now"
+        if has_unknown_sentinels(evidence):
+            raise Obstacle(
+                f"{leave}: further Sentinels watch these servers, and would undo a promotion; stop them, or add their"
+                " addresses to the next command"
+            )
+        if evidence.sentinel_access.get(need.node, SentinelAccess()).refuses_replicaof:
+            raise Obstacle(
+                f"{leave}: {need.node} has to take over, but refuses REPLICAOF; pass a user who may run it with --user,"
+                " or promote it under the new name of that command"
+            )
+
+    def _promote_external(self, asked: Sequence[Asked[Promote]]) -> None:
+        """The Sentinels forget their primary first, or they would undo the promotion.
+
+        `SENTINEL FAILOVER` cannot choose the successor, and refuses one that is unknown or was long without a link.
+        """
+        evidence = self._evidence
+        successor = asked[0].need.node
+        sentinels = list(evidence.answering_sentinels)
+        if any(view.quorum > len(evidence.sentinels) for view in evidence.answering_sentinels.values()):
+            known = listing(evidence.sentinels)
+            self.steps.add(
+                f"if there are other Sentinels than {known}, stop here, and pass their addresses, too", asked
+            )
+        commands = (remove_commands(evidence, sentinels), evidence.change("REPLICAOF NO ONE", nodes=[successor]))
+        self.steps.add_command(", then ".join(filter(None, commands)), asked)
+        others = [name for name in evidence.answering_servers if name != successor]
+        if others:
+            follow = evidence.replicaof(successor, others) + evidence.in_file
+            self.steps.add(f"if {successor} has taken over, make the other servers its replicas: {follow}", asked)
+        if sentinels:
+            monitor = monitor_commands(evidence, sentinels, successor)
+            self.steps.add(f"if {successor} has taken over, let the Sentinels watch it: {monitor}", asked)
+        self._configure_absent(asked)
+
+    def _configure_absent(self, asked: Sequence[Asked[Promote]]) -> None:
+        """Nodes that return with their old files would restore the old roles."""
+        evidence = self._evidence
+        successor = asked[0].need.node
+        where = evidence.handed_out(successor)
+        absent = [name for name, view in evidence.views.items() if isinstance(view, Silent)]
+        servers = listing([name for name in absent if name not in evidence.sentinels])
+        sentinels = listing([name for name in absent if name in evidence.sentinels])
+        if servers:
+            change = f"configure {servers} with `replicaof {where.host} {where.port}`"
+            self.steps.add(f"if {successor} has taken over, {change} before the next start", asked)
+        if sentinels:
+            # A Sentinel that lists its primary as a replica, too, makes that server replicate itself.
+            change = (
+                f"write {where.host} {where.port} into the line `sentinel monitor` of {sentinels}, and delete the lines"
+                " `sentinel known-replica` there"
+            )
+            self.steps.add(f"if {successor} has taken over, {change}, before the next start", asked)
+
+    def _regroup(self) -> None:
+        asked = self.steps.asked(Promote)
+        if asked and not self._evidence.cluster:
+            words = "check the result with all addresses, since the Sentinels have forgotten replicas without a link"
+            self.steps.add(f"{words}: {self._evidence.doctor_command}", asked)
+
+    def _completing_command(self, flags: Sequence[str]) -> str:
+        ended = {self.steps.findings[each.finding].node for each in self.steps.asked(Complete)}
+        staying = [name for name in self._evidence.without_directory if name not in ended]
+        if staying:
+            raise Obstacle(f"leave the rest for now, since `start` refuses while {listing(staying)} has no directory")
+        return super()._completing_command(flags)

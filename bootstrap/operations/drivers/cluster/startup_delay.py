@@ -1,0 +1,56 @@
+"""Lets new primaries skip their start-up delay. `reconcile/rules/placeholder_primary.py` explains how."""
+
+from __future__ import annotations
+
+import secrets
+
+from valkey_bootstrap.operations.context import D, OperationContext
+from valkey_bootstrap.planning.configuration import NODES_FILE
+from valkey_bootstrap.planning.plan import PlannedNode
+from valkey_bootstrap.planning.spec import DEFAULT_USER
+from valkey_bootstrap.reconcile.clients import Clients
+from valkey_bootstrap.reconcile.loop import run_steps
+from valkey_bootstrap.reconcile.rules.placeholder_primary import first_nodes_file, hide_state, hides_state, show_state
+from valkey_bootstrap.reconcile.rules.users import ALL_PERMISSIONS
+from valkey_bootstrap.reconcile.rules.views import HIDDEN, Views, answering_nodes
+from valkey_bootstrap.reconcile.users import users_of
+
+_NODE_ID_BYTES = 20
+
+
+def first_files(node: PlannedNode) -> dict[str, bytes]:
+    """Return the `nodes.conf` with which a new primary is ready at once. A replica gets no file."""
+    if node.primary is not None:
+        return {}
+    node_id = secrets.token_hex(_NODE_ID_BYTES)
+    return {NODES_FILE: first_nodes_file(node_id, node.addresses.control, node.addresses.bus_port)}
+
+
+async def hide_cluster_state(ctx: OperationContext[D], node: str) -> None:
+    """Hide the state of a new server from clients; see `hide_state`.
+
+    A server with an ACL file may have further users, and its own one may lack permissions that `show_state` would give
+    it. Its state is not hidden, and it only reports ``ok`` when that is true, two seconds after its start.
+    """
+    clients = ctx.clients
+    user = ctx.plan.spec.user
+    [answer] = await clients.run(node, ("CONFIG", "GET", "aclfile"))
+    if answer != ["aclfile", ""]:
+        return
+    # A server that got its ACL file while it ran does not name it yet.
+    if ctx.fresh or await _may_do_everything(node, clients, user or DEFAULT_USER):
+        await run_steps(clients, ctx.reporter, hide_state(node, user))
+
+
+async def _may_do_everything(node: str, clients: Clients, user: str) -> bool:
+    rules = (await users_of(node, clients))[user]
+    return rules.permissions == ALL_PERMISSIONS or hides_state(rules)
+
+
+async def show_cluster_state(ctx: OperationContext[D], views: Views) -> None:
+    """Undo `hide_cluster_state` on the servers that had it."""
+    nodes = answering_nodes(views)
+    hidden = [node for node in ctx.plan.nodes if nodes[node.name].state == HIDDEN]
+    if hidden:
+        steps = [step for node in hidden for step in show_state(node, ctx.plan.spec.user)]
+        await run_steps(ctx.clients, ctx.reporter, steps)

@@ -1,0 +1,244 @@
+"""Forms a cluster from external servers: servers that run already, and that this tool did not start."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+
+import anyio
+
+from valkey_bootstrap.concurrency import run_per_node, running_loop
+from valkey_bootstrap.errors import NodeFailed, SpecError
+from valkey_bootstrap.events import FLOOR, Observer, Reporter
+from valkey_bootstrap.operations.context import Deadline, OperationContext
+from valkey_bootstrap.operations.drivers.cluster.admission import refusal, without_forwarded
+from valkey_bootstrap.operations.drivers.cluster.bootstrap_setup import form_cluster, until_loaded
+from valkey_bootstrap.operations.drivers.cluster.new_nodes import copy_users
+from valkey_bootstrap.operations.drivers.cluster.verify import verify_cluster
+from valkey_bootstrap.operations.lifecycle.create_result import Created, announce_plan
+from valkey_bootstrap.operations.lookup.server_addresses import ServerAddress
+from valkey_bootstrap.operations.observe.polling import poll_until
+from valkey_bootstrap.operations.security.auth_check import warn_if_open
+from valkey_bootstrap.planning.addressing import NodeAddresses, external_addresses
+from valkey_bootstrap.planning.build import plan_members
+from valkey_bootstrap.planning.placement import Place
+from valkey_bootstrap.planning.plan import Node, Plan
+from valkey_bootstrap.planning.site import ASSUMED_SERVER, ServerInfo
+from valkey_bootstrap.planning.spec import ClusterSpec
+from valkey_bootstrap.planning.text import listing
+from valkey_bootstrap.reconcile.clients import Clients, open_clients
+from valkey_bootstrap.reconcile.deployment import Access, Deployment, deployment_of_others
+from valkey_bootstrap.reconcile.rules.admission import Fault, admit
+from valkey_bootstrap.reconcile.rules.shards import with_present_slots
+from valkey_bootstrap.reconcile.rules.views import LATE, NodeView, Silent, Views, answering_nodes
+from valkey_bootstrap.runtimes.port_probes import resolve
+
+_APPEAR_POLL_SECONDS = 0.25
+_HANDSHAKE_SECONDS = 2.0
+
+
+def plan_form(targets: Sequence[ServerAddress], replicas: int | None) -> Plan:
+    """Plan the cluster by the addresses alone, without asking any server. `form --dry-run` prints this plan."""
+    members = [(external_addresses(target.address, target.address.host), target.place) for target in targets]
+    assumed = ServerInfo("valkey", ASSUMED_SERVER, "")
+    plan = plan_members(members, replicas, assumed, shard_of=_shard_of(targets))
+    assumptions = ("every server is empty and in cluster mode; none was asked", *_assumptions_about_machines(targets))
+    return replace(plan, assumptions=assumptions)
+
+
+async def form(
+    targets: Sequence[ServerAddress],
+    replicas: int | None,
+    access: Access,
+    *,
+    observer: Observer | None = None,
+    timeout: float = 60.0,
+    wait: bool = False,
+) -> Created:
+    """Form a cluster of these servers, and prove that it is ready.
+
+    If an earlier call for the same servers was interrupted, this call continues its work. `wait` lets servers that
+    are not there yet appear until the deadline.
+    """
+    problems = ClusterSpec(nodes=len(targets), replicas=replicas).problems()
+    if problems:
+        raise SpecError(problems)
+    running_loop()
+    deadline = Deadline.after(timeout)
+    reporter = Reporter(str(targets[0].address), observer)
+    addresses = {str(target.address): target.address for target in targets}
+    async with open_clients(access.connect, addresses) as clients:
+        if wait:
+            await _await_servers(clients, reporter, deadline)
+        with reporter.phase("survey", "Asking the servers", "Asked the servers", total=len(addresses)):
+            plan, exists = await _survey(targets, clients, replicas, deadline, access)
+        announce_plan(plan, reporter, exists=exists)
+        loopback_warning = _loopback_warning(plan)
+        if loopback_warning and not exists:
+            reporter.warn(loopback_warning)
+        by_shards = bool(_shard_of(targets))
+        if not by_shards:
+            for assumption in _assumptions_about_machines(targets):
+                reporter.emit("note.made", message=assumption)
+        if by_shards and exists:
+            await copy_users(clients, reporter, managed=False)
+        nodes = tuple(Node(node.name, node.index, node.host, node.zone, node.addresses) for node in plan.nodes)
+        ctx = OperationContext(Deployment(reporter.cluster, None, access, nodes), reporter, deadline).with_plan(plan)
+        ctx.all_clients = clients
+        formed = await form_cluster(ctx, _command(targets, plan), by_shards=by_shards)
+        views = await verify_cluster(ctx, formed)
+    deployment = deployment_of_others(reporter.cluster, access, nodes)
+    without_slots = [shard.primary for shard in plan.layout.shards if not shard.slots]
+    if without_slots:
+        rebalance = deployment.command("rebalance")
+        reporter.warn(f"no slots yet for {listing(without_slots)}; to move some there, run {rebalance}")
+    unprotected = await warn_if_open(deployment, views, reporter)
+    seconds = reporter.elapsed
+    reporter.emit("cluster.ready", seconds=round(seconds, 3), created=formed.changed, **FLOOR)
+    return Created(
+        deployment,
+        plan,
+        views,
+        made=formed.changed,
+        changed=formed.changed,
+        seconds=seconds,
+        timeline=reporter.timeline,
+        unprotected=unprotected,
+    )
+
+
+def _shard_of(targets: Sequence[ServerAddress]) -> list[int]:
+    return [target.shard for target in targets if target.shard is not None]
+
+
+def _command(targets: Sequence[ServerAddress], plan: Plan) -> str:
+    """Return the command line that forms the same cluster."""
+    shards: dict[int, list[str]] = {}
+    for target in targets:
+        if target.shard is not None:
+            shards.setdefault(target.shard, []).append(str(target))
+    if shards:
+        words = [f"--shard={','.join(servers)}" for servers in shards.values()]
+    else:
+        words = [*map(str, targets), "--replicas", str(plan.spec.replicas)]
+    return shlex.join(["valkey-bootstrap", "form", *words])
+
+
+async def _await_servers(clients: Clients, reporter: Reporter, deadline: Deadline) -> None:
+    """Wait until the name of every server resolves, and it answers. Other faults are left to `_survey`."""
+    total = len(clients.names)
+    absent = dict.fromkeys(clients.names, "does not answer")
+    with reporter.phase("appear", "Waiting for the servers", "All servers are there", total=total) as phase:
+        with anyio.move_on_after(deadline.remaining):
+            while True:
+                silent = {name: view for name, view in (await clients.poll()).items() if isinstance(view, Silent)}
+                absent = {name: view.reason for name, view in silent.items() if view.code in ("unreachable", *LATE)}
+                if not absent:
+                    return
+                name, reason = next(iter(absent.items()))
+                phase.progress(total - len(absent), f"{name} {reason}")
+                await anyio.sleep(_APPEAR_POLL_SECONDS)
+        raise NodeFailed(
+            f"{listing(list(absent), 3)} did not appear within {deadline.seconds:g} s",
+            code="unreachable",
+            nodes=absent,
+            hint="start the servers, correct the addresses, or wait longer with --timeout",
+        )
+
+
+async def _survey(
+    targets: Sequence[ServerAddress], clients: Clients, replicas: int | None, deadline: Deadline, access: Access
+) -> tuple[Plan, bool]:
+    """Plan the cluster from the replies of the servers. Also return whether any already belongs to a cluster."""
+    names = {str(target.address): target for target in targets}
+    ips, unresolved = await _resolve(names)
+    views = await until_loaded(clients, await clients.poll_patiently(), deadline.remaining)
+    # Until its handshake is complete, a server with keys would count as a stranger.
+    views, _ = await poll_until(clients, _open_handshake, _HANDSHAKE_SECONDS, first=views)
+    shard_of = _shard_of(targets)
+    plan = plan_members(
+        _members(targets, ips, views), replicas, _oldest_server(views), name="cluster", shard_of=shard_of
+    )
+    if shard_of:
+        plan = with_present_slots(plan, views)
+    refused = [fault for fault in admit(plan, views, managed=False, by_shards=bool(shard_of)) if fault.node in ips]
+    confirmed = await without_forwarded(refused, plan.nodes, views, access.connect)
+    faults = (*_given_twice(targets), *unresolved, *confirmed)
+    if faults:
+        order = list(names)
+        error = refusal(sorted(faults, key=lambda fault: order.index(fault.node)))
+        if {fault.kind for fault in faults} == {"port"}:
+            from valkey_bootstrap.operations.observe.timeout_causes import Inquiry
+
+            inquiry = Inquiry(plan, clients, access.credentials, (), managed=False)
+            error.hint = await inquiry.containers_hint(views) or error.hint
+        raise error
+    return plan, not all(view.blank for view in answering_nodes(views).values())
+
+
+def _open_handshake(views: Views) -> str:
+    meeting = any(peer.handshake for view in answering_nodes(views).values() for peer in view.peers.values())
+    return "servers are still meeting" if meeting else ""
+
+
+def _assumptions_about_machines(targets: Sequence[ServerAddress]) -> tuple[str, ...]:
+    """Return the assumption about the servers' machines as a sentence, or nothing if none had to be assumed."""
+    undeclared = sorted({target.address.host for target in targets if not target.machine})
+    if len(undeclared) < 2:
+        return ()
+    return (
+        f"each address counts as one machine ({listing(undeclared, 3)}); write HOST:PORT@MACHINE/ZONE to group them",
+    )
+
+
+def _loopback_warning(plan: Plan) -> str:
+    """Return a warning if a host name leads to a loopback address, as on Debian the machine's own name does, or ""."""
+    for node in plan.nodes:
+        given = node.addresses.host
+        found = node.addresses.meet
+        if found.loopback and not given.loopback:
+            where = f"{given.host} is {found.host} on this machine"
+            return f"{where}, so clients on other machines cannot use the cluster; to change that, give its IP address"
+    return ""
+
+
+async def _resolve(names: Mapping[str, ServerAddress]) -> tuple[dict[str, str], tuple[Fault, ...]]:
+    """Return the servers' IP addresses, since CLUSTER MEET takes no host names, and a fault for each unknown name."""
+
+    async def resolve_host(name: str) -> str:
+        try:
+            return (await resolve(names[name].address.host))[0]
+        except OSError as error:
+            raise NodeFailed(f"cannot be resolved: {(error.strerror or str(error)).lower()}") from error
+
+    ips, errors = await run_per_node(names, resolve_host)
+    return ips, tuple(Fault(name, "unreachable", error.message) for name, error in errors.items())
+
+
+def _members(
+    targets: Sequence[ServerAddress], ips: Mapping[str, str], views: Views
+) -> list[tuple[NodeAddresses, Place]]:
+    members = []
+    for target in targets:
+        name = str(target.address)
+        view = views[name]
+        zone = target.zone
+        bus_port = 0
+        if isinstance(view, NodeView):
+            zone = zone or view.zone
+            if view.cluster_mode:
+                bus_port = view.myself.bus_port
+        addresses = external_addresses(target.address, ips.get(name, ""), bus_port)
+        members.append((addresses, replace(target.place, zone=zone)))
+    return members
+
+
+def _oldest_server(views: Views) -> ServerInfo:
+    servers = [ServerInfo(view.flavor, view.version, "") for view in views.values() if isinstance(view, NodeView)]
+    return min(servers, key=lambda server: server.version, default=ServerInfo("valkey", ASSUMED_SERVER, ""))
+
+
+def _given_twice(targets: Sequence[ServerAddress]) -> tuple[Fault, ...]:
+    names = [str(target.address) for target in targets]
+    return tuple(Fault(name, "twice", "is given twice") for name in dict.fromkeys(names) if names.count(name) > 1)

@@ -1,0 +1,40 @@
+"""Reads the data with which a cluster begins: at its creation, and after a reset."""
+
+from __future__ import annotations
+
+import re
+
+from valkey_bootstrap.errors import UsageError
+from valkey_bootstrap.events import Reporter
+from valkey_bootstrap.operations.nodes.binary_compat import with_format
+from valkey_bootstrap.operations.transfer.source_summary import Data
+from valkey_bootstrap.operations.transfer.sources import Sources
+from valkey_bootstrap.operations.transfer.target_checks import Target, refuse_unfit
+from valkey_bootstrap.planning.plan import Plan
+from valkey_bootstrap.planning.server_versions import is_untested
+from valkey_bootstrap.runtimes.base import Record, Runtime
+
+_PIPE = re.compile(r"-$|/proc/\d+/fd/|/dev/fd/")
+"""How the full names of standard input and of pipes begin."""
+
+
+def recorded_sources(record: Record) -> tuple[str, ...]:
+    """Return the sources that a cluster was created from. Raises `UsageError` if they cannot be read again."""
+    if record.sources is None:
+        message = f'an older version has stored "{record.name}", and has not noted which data it was created from'
+    elif any(map(_PIPE.match, record.sources)):
+        message = f'"{record.name}" was created from a pipe, which cannot be read again'
+    else:
+        return record.sources
+    raise UsageError(message, code="unknown-sources", hint="name the data by `from_`, or none by `from_=()`")
+
+
+async def read_for_plan(sources: Sources, plan: Plan, runtime: Runtime, reporter: Reporter, timeout: float) -> Data:
+    """Return the data of some sources. Raises `UsageError` unless the planned servers, which need not run, take it."""
+    data = await sources.read(reporter, timeout)
+    server = plan.server
+    if data.snapshots and is_untested(server):
+        server = await with_format(server, runtime)
+    has_modules = server.brings_modules or any(node.modules for node in plan.nodes)
+    refuse_unfit(data, Target(server, plan.spec.settings, has_modules, plan.spec.discovery.has_slots))
+    return data

@@ -1,0 +1,71 @@
+"""Gives all nodes their old settings again after a `set` has failed."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+
+from valkey_bootstrap.concurrency import run_per_node
+from valkey_bootstrap.operations.context import ManagedContext
+from valkey_bootstrap.operations.drivers.dispatch import start_if_stopped
+from valkey_bootstrap.operations.maintain.restart import RollingRestart
+from valkey_bootstrap.operations.nodes.persistence import switch_on_appending
+from valkey_bootstrap.operations.nodes.unsaved_settings import outdated_nodes
+from valkey_bootstrap.operations.security.protection import write_configuration
+from valkey_bootstrap.reconcile.clients import Clients
+from valkey_bootstrap.reconcile.rules.commands import config_set
+from valkey_bootstrap.reconcile.tuning import read_settings, run_ids
+
+
+@dataclass(frozen=True, slots=True)
+class OldSettings:
+    """What the running servers had before a `set`.
+
+    Args:
+        ctx: the context whose plan has the old recorded settings.
+        runs: node name -> the `run_id` of its server.
+        live: node name -> its values of the requested settings that `CONFIG SET` changes.
+        fixed: the other requested settings.
+    """
+
+    ctx: ManagedContext
+    runs: Mapping[str, str]
+    live: Mapping[str, Mapping[str, str]]
+    fixed: Collection[str]
+
+    async def put_back(self) -> None:
+        """Undo whatever part of the change was made. Evicted keys do not come back."""
+        ctx = self.ctx
+        cluster = await ctx.cluster.refreshed()
+        running = ctx.clients.only(cluster.record.running)
+        # Once the record says so, a server starts from its append-only file. So that file has to be written first.
+        appending = [name for name, values in self.live.items() if values.get("appendonly") == "yes"]
+        await switch_on_appending(cluster, running.only(appending), ctx.reporter)
+        await self._set_old_values(running)
+        if cluster.spec.settings == ctx.plan.spec.settings:
+            return
+        await cluster.runtime.amend(ctx.plan)
+        await write_configuration(ctx.plan, cluster, running)
+        await self._restart_again(running)
+
+    async def _set_old_values(self, running: Clients) -> None:
+        async def set_old_values(name: str) -> None:
+            old = self.live.get(name)
+            if old and await read_settings(name, running, old) != old:
+                await running.run_checked({name: [config_set(old)]})
+
+        _, errors = await run_per_node(running.names, set_old_values)
+        if errors:
+            raise next(iter(errors.values()))
+
+    async def _restart_again(self, running: Clients) -> None:
+        """Start the servers that did not come up with the new settings, and restart those that did."""
+        ctx = self.ctx
+        stopped = self.runs.keys() - set(running.names)
+        if stopped:
+            await start_if_stopped(ctx.for_step(quiet=True), stopped)
+        runs = await run_ids(running)
+        restarted = running.only([name for name, run in runs.items() if run != self.runs.get(name)])
+        outdated = await outdated_nodes(ctx.cluster, restarted, ctx.plan.spec.settings, self.fixed)
+        if stopped or outdated:
+            await RollingRestart(ctx).run(outdated)

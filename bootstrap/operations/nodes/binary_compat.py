@@ -1,0 +1,206 @@
+"""Compares the program that is about to start nodes with the one that wrote their files, and with those that run.
+
+A package manager may have replaced or removed the recorded program, and the name of an image may stand for another one.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, replace
+from typing import Self
+
+from valkey_bootstrap.errors import Conflict
+from valkey_bootstrap.events import Reporter
+from valkey_bootstrap.operations.nodes.data_files import inspect_data
+from valkey_bootstrap.planning.plan import Plan
+from valkey_bootstrap.planning.server_versions import (
+    Release,
+    can_share_a_bus,
+    is_untested,
+    key_format,
+    listed_format,
+    readers_of,
+    reads_format,
+    reads_keys_of,
+)
+from valkey_bootstrap.planning.site import ServerInfo
+from valkey_bootstrap.planning.text import listing
+from valkey_bootstrap.reconcile.capabilities import with_formats
+from valkey_bootstrap.reconcile.clients import Clients
+from valkey_bootstrap.reconcile.rules.views import NodeView, answering_nodes
+from valkey_bootstrap.runtimes.base import Record, Runtime
+
+
+@dataclass(frozen=True, slots=True)
+class Succession:
+    """A program that is to start some nodes of a cluster, and what it finds there.
+
+    Args:
+        new: that program, with the format that it writes.
+        replaced: node name -> the other program that it ran last. New nodes are left out.
+        running: what the running nodes report, with their formats.
+        stored: the name of a stopped node -> the format of its files.
+    """
+
+    record: Record
+    new: ServerInfo
+    replaced: Mapping[str, ServerInfo]
+    running: Mapping[str, NodeView]
+    stored: Mapping[str, int]
+
+    @classmethod
+    async def ask(
+        cls, new: ServerInfo, names: Collection[str], record: Record, runtime: Runtime, clients: Clients
+    ) -> Self:
+        """Ask the program, the running servers and the files of the stopped ones for their formats."""
+        running = clients.only(record.running)
+        nodes = await with_formats(answering_nodes(await running.poll_patiently()), running)
+        with_files = record.with_files
+        replaced = {name: _last_program(name, record, nodes) for name in names if name in with_files}
+        stopped = [name for name in names if name not in nodes and name in with_files]
+        stored = {name: await stored_format(name, record, runtime) for name in stopped}
+        return cls(record, await with_format(new, runtime), replaced, nodes, stored)
+
+    def unreadable(self) -> dict[str, str]:
+        """Return the nodes whose keys the new program cannot read, each with the servers that can."""
+        found = {name: readers_of(each) for name, each in self.stored.items() if not reads_format(self.new, each)}
+        for name, view in self.running.items():
+            if not reads_keys_of(view, self.new):
+                found[name] = readers_of(key_format(view))
+        if is_untested(self.new):
+            return found
+        # The table counts, too. A server only tells the format of single keys, which may be older than that of its
+        # files. And the beginning of append-only files says nothing about the commands that were appended later.
+        for name in (*self.stored, *self.running):
+            writer = _last_program(name, self.record, self.running)
+            if not reads_keys_of(writer, self.new):
+                found.setdefault(name, readers_of(listed_format(writer)))
+        return found
+
+    def refuse_shared_bus(self) -> None:
+        """Raise `Conflict` if the new program would meet a server with which it must not."""
+        if len(self.record.nodes) == 1 and self.replaced.keys() == {self.record.nodes[0].name}:
+            return
+        for name, other in self._present().items():
+            if not can_share_a_bus(self.new, other):
+                raise Conflict(
+                    f"{self.new} and {name} cannot be in one cluster, not even for a moment",
+                    code="incompatible-servers",
+                    hint=f"stay with {other.flavor}; or create another cluster, and `load` the keys into it",
+                )
+
+    def _present(self) -> dict[str, Release]:
+        """Return the programs that run or are replaced, by their names. Those that run have told their formats."""
+        replaced: dict[str, Release] = {str(program): program for program in self.replaced.values()}
+        return replaced | {view.server: view for view in self.running.values()}
+
+    def warn_if_irreversible(self, reporter: Reporter) -> None:
+        earlier = self._present()
+        too_old = [name for name, old in earlier.items() if not reads_keys_of(self.new, old)]
+        other_lines = [name for name, old in earlier.items() if old.version[:2] != self.new.version[:2]]
+        if too_old:
+            reporter.warn_once(f"this cannot be undone: {listing(sorted(too_old))} cannot read what {self.new} writes")
+        elif other_lines and is_untested(self.new):
+            unknown = f"{self.new} is newer than the servers that this tool was tested with"
+            reporter.warn_once(f"it is not known whether this can be undone: {unknown}")
+
+
+def _last_program(name: str, record: Record, running: Mapping[str, NodeView]) -> ServerInfo:
+    """Return the program that a node runs or ran last. Earlier versions of this tool started others without a note."""
+    noted = record.program_of(name)
+    if name in running and running[name].server != str(noted):
+        return ServerInfo(running[name].flavor, running[name].version, noted.path)
+    return noted
+
+
+async def with_format(program: ServerInfo, runtime: Runtime) -> ServerInfo:
+    return replace(program, snapshot_format=await runtime.ask_format(program))
+
+
+async def stored_format(name: str, record: Record, runtime: Runtime) -> int:
+    """Return the format of the snapshot that a stopped node would load, 0 if it has none or that is damaged."""
+    if record.network is not None and name not in record.programs:
+        # Without a container, its volume cannot be read.
+        return listed_format(record.program_of(name))
+    data = await inspect_data(runtime, record, [name])
+    return data[name].rdb_version
+
+
+async def check_program(
+    plan: Plan, names: Collection[str], record: Record, runtime: Runtime, clients: Clients, reporter: Reporter
+) -> None:
+    """Refuse to start nodes with another program that does not fit, and warn of one that does.
+
+    `upgrade` does its own check, since the user has asked for another program there.
+    """
+    if record.upgrading:
+        return
+    changing = await _changing_program(plan.server, names, record, clients)
+    if not changing:
+        return
+    succession = await Succession.ask(plan.server, changing, record, runtime, clients)
+    unreadable = succession.unreadable()
+    if unreadable:
+        raise unreadable_error(plan.server, unreadable, record)
+    succession.refuse_shared_bus()
+    for old in dict.fromkeys(succession.replaced.values()):
+        reporter.warn_once(f"{_described(plan.server, old)} takes the place of {_described(old, plan.server)}")
+    if not succession.replaced:
+        present = [_last_program(name, record, succession.running) for name in sorted(record.with_files)]
+        for old in dict.fromkeys(each for each in present if not each.is_same(plan.server)):
+            reporter.warn_once(f"new nodes run {_described(plan.server, old)}, unlike {_described(old, plan.server)}")
+    succession.warn_if_irreversible(reporter)
+
+
+async def _changing_program(program: ServerInfo, names: Collection[str], record: Record, clients: Clients) -> list[str]:
+    """Return those of the nodes that ran another program. New nodes count if any node did."""
+    # A container keeps its image.
+    names = [name for name in names if record.network is None or name not in record.programs]
+    with_files = record.with_files
+    # New nodes are compared with all others.
+    asked = record.running.intersection(names) if with_files.issuperset(names) else record.running
+    running = answering_nodes(await clients.only(asked).poll_patiently())
+    differing = {name for name in with_files if not program.is_same(_last_program(name, record, running))}
+    return [name for name in names if name in differing or (differing and name not in with_files)]
+
+
+async def refuse_intact_files(plan: Plan, names: Collection[str], record: Record, runtime: Runtime) -> None:
+    """Raise `Conflict` if servers have failed to read files that are not damaged, but have another format."""
+    program = await with_format(plan.server, runtime)
+    formats = {name: await stored_format(name, record, runtime) for name in names}
+    unreadable = {name: readers_of(written) for name, written in formats.items() if not reads_format(program, written)}
+    if unreadable:
+        raise unreadable_error(program, unreadable, record)
+
+
+def unreadable_error(program: ServerInfo, unreadable: Mapping[str, str], record: Record) -> Conflict:
+    """Return the error for a program that cannot read the keys of some nodes. `unreadable` names those that can."""
+    name, readers = next(iter(unreadable.items()))
+    writer = record.program_of(name)
+    flag, placeholder = ("--server", "PATH") if record.network is None else ("--image", "IMAGE")
+    upgrade = f"valkey-bootstrap upgrade {record.name} {flag}"
+    hint = f"name a server that can: `{upgrade} {placeholder}`"
+    if not record.discovery.has_slots:
+        # Only clusters can be upgraded.
+        needed = "a server that can" if writer.is_same(program) else writer
+        hint = f"put {needed} back as {record.server_path}"
+    elif writer.path != record.server_path:
+        hint = f"go on with the server that wrote it: `{upgrade} {shlex.quote(writer.path)}`"
+    elif not writer.is_same(program):
+        hint = f"put {writer} back as {writer.path}; or {hint}"
+    return Conflict(
+        f"{program.path} is {program}, which cannot read the data of {listing(list(unreadable), 3)}: "
+        f"that needs {readers}",
+        code="older-server",
+        hint=hint,
+    )
+
+
+def _described(program: ServerInfo, other: ServerInfo) -> str:
+    """Return as much of a program as tells it from another one."""
+    if program.path != other.path:
+        return f"{program} ({program.path})"
+    if str(program) == str(other):
+        return f"{program} (build {program.build.removeprefix('sha256:')[:12]})"
+    return str(program)

@@ -1,0 +1,101 @@
+"""Protects data files when servers start, in every mode. `reconcile/rules/choose_primary.py` decides."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+from dataclasses import replace
+from pathlib import PurePosixPath
+
+from valkey_bootstrap.doctor.rules.exit_causes import UNREADABLE_DATA
+from valkey_bootstrap.errors import NodeFailed
+from valkey_bootstrap.operations.context import ManagedContext
+from valkey_bootstrap.operations.nodes.data_files import inspect_data
+from valkey_bootstrap.operations.observe.liveness import causes_of_death
+from valkey_bootstrap.planning.configuration import DATA_FOLDER, empty_data_files, saves_nothing
+from valkey_bootstrap.reconcile.deployment import Managed
+from valkey_bootstrap.reconcile.rules.choose_primary import DataFiles, ShardState, files_to_keep
+
+
+async def with_data_files(
+    cluster: Managed, shard: ShardState, members: Iterable[str], starting: Collection[str]
+) -> ShardState:
+    """Add the data files that the rules need. Others are not read, since each read from a container takes time."""
+
+    async def with_files_of(known: ShardState, names: Iterable[str]) -> ShardState:
+        inspected = await inspect_data(
+            cluster.runtime, cluster.record, [name for name in names if name not in known.files]
+        )
+        return replace(known, files={**known.files, **inspected})
+
+    last = shard.last_primary
+    if not shard.aof_enabled:
+        if shard.is_up_to_date(last):
+            members = [name for name in members if name in starting]
+        return await with_files_of(shard, [name for name in members if not shard.is_up_to_date(name)])
+    if shard.is_up_to_date(last):
+        return shard
+    shard = await with_files_of(shard, [last])
+    if shard.files[last].has_data:
+        return shard
+    return await with_files_of(shard, members)
+
+
+async def keep_endangered_files(
+    ctx: ManagedContext, shard: ShardState, primary: str, starting: Collection[str]
+) -> None:
+    """Copy the data files that may have writes which the chosen primary lacks, and warn of them."""
+    for name in files_to_keep(shard, primary, starting):
+        location = await _copy_files(ctx.cluster, name, shard.files[name])
+        if shard.aof_enabled:
+            ctx.reporter.warn(
+                f"the primary {primary} has an empty AOF, but {name} may have keys: its AOF is kept as {location}"
+            )
+        else:
+            ctx.reporter.warn(
+                f"the keys of {primary} count, but {name} may have other writes: its snapshot is kept as {location}"
+            )
+    files = shard.files_of(primary)
+    loads_snapshot = primary in starting and primary not in ctx.running and files.has_data
+    if saves_nothing(shard.settings) and loads_snapshot and files.written_at:
+        saved = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(files.written_at))
+        ctx.reporter.warn(f"{primary} does not save when it stops, and starts with the keys of its snapshot of {saved}")
+
+
+async def _copy_files(cluster: Managed, node: str, files: DataFiles) -> str:
+    """Copy a snapshot or an AOF directory within the node's directory. Return where the copy is, in words."""
+    prefix = f"kept-{int(files.written_at)}-"
+    for path in files.paths:
+        content = await cluster.runtime.read(cluster.name, node, path)
+        await cluster.runtime.put(cluster.name, node, {prefix + path: content})
+    kept = prefix + PurePosixPath(files.paths[0]).parts[0]
+    if cluster.record.folder:
+        return str(PurePosixPath(cluster.record.folder, node, kept))
+    return f"{DATA_FOLDER}/{kept} in its container"
+
+
+async def start_readable(
+    ctx: ManagedContext, names: Sequence[str], start: Callable[[Sequence[str]], Awaitable[None]]
+) -> dict[str, NodeFailed]:
+    """Start servers. Return those that cannot read their data files, each with the error that has its log."""
+    corrupt: dict[str, NodeFailed] = {}
+    while True:
+        try:
+            await start([name for name in names if name not in corrupt])
+        except NodeFailed as error:
+            if not error.code.startswith("server-"):
+                raise
+            causes = await causes_of_death(ctx.cluster.runtime, ctx.cluster.name, error.nodes)
+            unreadable = [name for name, cause in causes.items() if cause.name == UNREADABLE_DATA]
+            if not unreadable:
+                raise
+            ctx.running.difference_update(unreadable)
+            corrupt |= dict.fromkeys(unreadable, error)
+        else:
+            return corrupt
+
+
+async def give_empty_files(ctx: ManagedContext, names: Iterable[str]) -> None:
+    """Let servers start without keys. A corrupt AOF stays beside the new one."""
+    for name in names:
+        await ctx.cluster.runtime.put(ctx.cluster.name, name, empty_data_files(ctx.plan.spec.settings))

@@ -1,0 +1,133 @@
+"""Lets running servers write all their keys to disk, and says at once if one cannot."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
+from typing import NamedTuple
+
+import anyio
+
+from valkey_bootstrap.concurrency import together
+from valkey_bootstrap.errors import Conflict, NodeFailed
+from valkey_bootstrap.events import Reporter
+from valkey_bootstrap.operations.nodes.wait_progress import noting_if_slow
+from valkey_bootstrap.planning.text import listing
+from valkey_bootstrap.reconcile.clients import Clients
+from valkey_bootstrap.reconcile.deployment import Managed
+from valkey_bootstrap.reconcile.nodes import ServerError
+from valkey_bootstrap.reconcile.rules.views import parse_info
+
+WRITE_SECONDS = 300.0
+"""Seconds that a server may take to write all of its keys to disk."""
+
+_POLL_SECONDS = 0.05
+
+_LOG_LINES = 20
+"""How many of the last lines of a log are searched for the reason why a server could not save."""
+
+_FULL_DISK = ("No space left on device", "Disk quota exceeded")
+"""What the system says of a full disk. Servers repeat it in replies and logs."""
+
+_AT_WORK = ("in progress", "Another child process")
+"""Words with which a server refuses to save while it is saving."""
+
+
+class Persistence(NamedTuple):
+    """A kind of data files: the command that writes them anew, and the field of INFO that says how that ended."""
+
+    command: str
+    status: str
+
+
+SNAPSHOT = Persistence("BGSAVE", "rdb_last_bgsave_status")
+APPEND_ONLY = Persistence("BGREWRITEAOF", "aof_last_bgrewrite_status")
+
+
+async def write_anew(files: Persistence, cluster: Managed, clients: Clients, reporter: Reporter) -> None:
+    """Let servers write the keys that they have now, and wait for that. Raises `NodeFailed` if one cannot."""
+
+    async def write(name: str) -> None:
+        # Files that a server has begun earlier show an older moment.
+        while True:
+            await _await_idle(name, clients)
+            replies = await clients.run_checked({name: [(files.command,)]}, tolerate=_AT_WORK)
+            if not isinstance(replies[name][0], ServerError):
+                break
+            await anyio.sleep(_POLL_SECONDS)
+        await _await_written(files, name, cluster, clients)
+
+    await _on_each_server(write, clients, reporter)
+
+
+async def switch_on_appending(cluster: Managed, clients: Clients, reporter: Reporter) -> None:
+    """Let servers save every write, and wait until their files have all keys. Servers read no snapshot then."""
+    await clients.run_checked({name: [("CONFIG", "SET", "appendonly", "yes")] for name in clients.names})
+    await _on_each_server(partial(_await_written, APPEND_ONLY, cluster=cluster, clients=clients), clients, reporter)
+
+
+async def _on_each_server(write: Callable[[str], Awaitable[None]], clients: Clients, reporter: Reporter) -> None:
+    left = list(clients.names)
+
+    async def write_one(name: str) -> None:
+        await write(name)
+        left.remove(name)
+
+    message = f"waiting up to {WRITE_SECONDS:g} s until the keys of {listing(left, 3)} are on disk"
+    with anyio.move_on_after(WRITE_SECONDS):
+        async with noting_if_slow(reporter, message):
+            await together(partial(write_one, name) for name in clients.names)
+    if left:
+        raise Conflict(
+            f"the keys of {listing(left)} were not on disk within {WRITE_SECONDS:g} s",
+            code="data-loss",
+            hint=f"see why: `valkey-bootstrap logs {left[0]}`",
+        )
+
+
+async def _await_written(files: Persistence, name: str, cluster: Managed, clients: Clients) -> None:
+    persistence = await _await_idle(name, clients)
+    if persistence[files.status] != "ok":
+        raise await cannot_save(cluster, name)
+
+
+async def _await_idle(name: str, clients: Clients) -> Mapping[str, str]:
+    """Wait until a server writes no data files. Return the fields of `INFO persistence`."""
+    while True:
+        replies = await clients.run_checked({name: [("INFO", "persistence")]}, patient=True)
+        if name in replies:
+            persistence = parse_info(str(replies[name][0]))
+            if not is_saving(persistence):
+                return persistence
+        await anyio.sleep(_POLL_SECONDS)
+
+
+def is_saving(persistence: Mapping[str, str]) -> bool:
+    """Return whether a server is writing data files, or is about to. One that only repeats a failed attempt is not."""
+    about_to = persistence.get("aof_rewrite_scheduled") == "1" and persistence.get(APPEND_ONLY.status) == "ok"
+    return about_to or "1" in (persistence.get("rdb_bgsave_in_progress"), persistence.get("aof_rewrite_in_progress"))
+
+
+def shows_full_disk(text: str) -> bool:
+    return any(words in text for words in _FULL_DISK)
+
+
+async def cannot_save(cluster: Managed, name: str, reply: str = "") -> NodeFailed:
+    """Return the error for a server that has failed to write to its disk. The reason is in its `reply` or its log."""
+    log = await cluster.runtime.logs(cluster.name, name, tail=_LOG_LINES)
+    free_space = "free some space; `docker system df` shows what uses it"
+    if cluster.record.folder:
+        free_space = f"free some space on the disk of {cluster.record.folder}"
+    if shows_full_disk(reply + log):
+        reason = "the disk is full"
+        hint = free_space
+    else:
+        # On a full disk, the log may lack the reason, too.
+        reason = "the disk may be full or read-only"
+        hint = f"see why: `valkey-bootstrap logs {name}`; {free_space}"
+    return NodeFailed(
+        f"{name} cannot save: {reason}",
+        code="cannot-save",
+        nodes={name: reason},
+        hint=f"{hint}; then run the same command again",
+    )

@@ -1,0 +1,77 @@
+"""Proves that a cluster with a password is closed, by a connection without a login to every server.
+
+Sentinels need no such connection: the record says whether they have a password, and where they listen.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from dataclasses import replace
+
+from valkey_bootstrap.concurrency import run_per_node
+from valkey_bootstrap.events import Reporter
+from valkey_bootstrap.planning.sentinel_exposure import open_sentinel_warnings
+from valkey_bootstrap.planning.text import listing
+from valkey_bootstrap.reconcile.clients import open_clients
+from valkey_bootstrap.reconcile.deployment import Deployment, Managed
+from valkey_bootstrap.reconcile.nodes import ServerError
+from valkey_bootstrap.reconcile.rules.views import Silent, View, Views
+
+
+async def find_open_nodes(cluster: Deployment, views: Views) -> tuple[str, ...]:
+    """Return the nodes that let clients in without a login, although this tool gives them a password."""
+    login = cluster.access.credentials
+    if not login.password:
+        return ()
+    anonymous = cluster.access.with_login(replace(login, user=None, password=None))
+    addresses = {name: where for name, where in cluster.addresses.items() if _is_tried(cluster, views.get(name))}
+    async with open_clients(anonymous.connect, addresses) as clients:
+        # A node that asks for a login causes an error here.
+        replies, _ = await run_per_node(clients.names, lambda name: clients.run(name, ("PING",)))
+    return tuple(name for name in addresses if name in replies and _is_let_in(replies[name][0]))
+
+
+def _is_tried(cluster: Deployment, view: View | None) -> bool:
+    if view is None:
+        return False
+    # A server refuses a password for a default user who needs none. For external servers, that may be a wrong flag.
+    return not isinstance(view, Silent) or (view.code == "login" and cluster.runtime is not None)
+
+
+def _is_let_in(reply: object) -> bool:
+    # A user who may not run PING may still run other commands.
+    return not isinstance(reply, ServerError) or reply.text.startswith("NOPERM")
+
+
+def open_text(cluster: Deployment, nodes: Collection[str]) -> str:
+    where = "every node" if len(nodes) == len(cluster.addresses) else listing(list(nodes), 3)
+    return f"anyone can connect to {where} without a password, as the user default"
+
+
+def closing_advice(cluster: Deployment) -> str:
+    if cluster.runtime is not None and not cluster.access.credentials.username:
+        return f"give that user its password again: {cluster.command('stop')}, then {cluster.command('start')}"
+    switch_off = cluster.call("ACL", "SETUSER", "default", "off")
+    if cluster.runtime is None:
+        return f"switch that user off: {switch_off}, and change the servers' files, too"
+    return f"switch that user off: {switch_off}, then `valkey-bootstrap set {cluster.name} --keep-users`"
+
+
+def _warnings(cluster: Deployment, nodes: Collection[str]) -> Iterator[str]:
+    if nodes:
+        yield f"{open_text(cluster, nodes)}; {closing_advice(cluster)}"
+    if isinstance(cluster, Managed) and cluster.sentinels:
+        yield from open_sentinel_warnings(cluster.spec, cluster.record.announcement)
+
+
+def open_warning(cluster: Deployment, nodes: Collection[str]) -> str:
+    """Return the warning about these open servers and about open Sentinels, "" if there are none."""
+    return "; ".join(_warnings(cluster, nodes))
+
+
+async def warn_if_open(cluster: Deployment, views: Views, reporter: Reporter) -> str:
+    """Try the servers that answer, and warn of open ones and of open Sentinels. Return the `open_warning`."""
+    nodes = await find_open_nodes(cluster, views)
+    for warning in _warnings(cluster, nodes):
+        reporter.warn_once(warning)  # the plan may have warned of the Sentinels already
+    return open_warning(cluster, nodes)

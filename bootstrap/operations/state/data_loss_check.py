@@ -1,0 +1,130 @@
+"""Proves that a change has kept the keys: no shard has become empty, and evictions are counted."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Collection
+from dataclasses import dataclass, field
+from typing import Self
+
+import anyio
+
+from valkey_bootstrap.errors import NodeFailed, see_log
+from valkey_bootstrap.events import Reporter
+from valkey_bootstrap.planning.text import listing, plural
+from valkey_bootstrap.reconcile.clients import Clients
+from valkey_bootstrap.reconcile.deployment import Deployment
+from valkey_bootstrap.reconcile.keyspace_stats import take_census
+from valkey_bootstrap.reconcile.rules.keyspace_stats import (
+    Census,
+    activity,
+    emptied_shards,
+    evictions,
+    leaders,
+    may_have_deleted,
+)
+
+EVICT_SECONDS = 5.0
+"""How long evictions are counted after a change. Clients may keep a server above its limit for ever."""
+
+_EVICT_POLL_SECONDS = 0.1
+
+
+@dataclass(slots=True)
+class KeyProof:
+    """What the nodes held when they were last asked, and what they have evicted since the change began.
+
+    Args:
+        silent: the nodes that run, but did not answer. They are not asked again, since that takes seconds.
+        ran: node name -> the commands that it has run since the change began, and `EXPIRY` if keys expired. This lasts
+            beyond a restart, just before which a busy client may delete the last key.
+        allow_eviction: whether the user accepts that a shard loses all keys by eviction.
+    """
+
+    census: Census
+    silent: set[str]
+    evicted: Counter[str] = field(default_factory=Counter)
+    ran: defaultdict[str, set[str]] = field(default_factory=lambda: defaultdict(set))
+    allow_eviction: bool = False
+
+    @classmethod
+    async def begin(cls, cluster: Deployment, unreachable: Collection[str]) -> Self:
+        """Ask the nodes of a cluster whose record was just read, except those that a fault has made `unreachable`."""
+        running = set(cluster.running_nodes)
+        async with cluster.clients() as clients:
+            census = await take_census(clients.only(running.difference(unreachable)))
+        return cls(census, running.difference(census))
+
+    async def check(self, deployment: Deployment) -> None:
+        """Ask the nodes again. Raises `NodeFailed` if a shard has lost its keys since they were last asked.
+
+        Call this before a server stops, too: with its counters, it forgets that clients have deleted keys.
+        """
+        before = self.census
+        if all(name in before and not before[name].usage.keys for name in deployment.addresses):
+            return
+        cluster = await deployment.refreshed()
+        asked = set(cluster.running_nodes) - self.silent
+        async with cluster.clients() as clients:
+            after = await _census_after_evictions(clients.only(asked))
+            self.census = after
+            self.silent |= asked.difference(after)
+            self.evicted.update(evictions(before, after))
+            for name, commands in activity(before, after).items():
+                self.ran[name] |= commands
+            for holder, owners in emptied_shards(before, after).items():
+                await self._explain_empty_shard(holder, owners, before, clients)
+
+    async def _explain_empty_shard(self, holder: str, owners: list[str], before: Census, clients: Clients) -> None:
+        """Raise `NodeFailed` unless the user or clients wanted the keys of the `holder` to go."""
+        after = self.census
+        keys = before[holder].usage.keys
+        if evictions(before, after).keys().isdisjoint(owners):
+            writing = await _writing_commands(owners[0], clients, after)
+            if not any(may_have_deleted(self.ran[name], writing) for name in (holder, *owners)):
+                raise _lost(holder, keys, owners)
+        elif not self.allow_eviction:
+            raise _all_evicted(holder, keys, owners)
+
+    def warn_of_evictions(self, reporter: Reporter) -> None:
+        total = self.evicted.total()
+        if total:
+            reporter.warn(f"{listing(sorted(self.evicted), 3)} evicted {plural(total, 'key')} to stay below maxmemory")
+
+
+async def _census_after_evictions(clients: Clients) -> Census:
+    """Take a census. A server that is far above its limit evicts keys bit by bit, so wait for the end of that."""
+    census = await take_census(clients)
+    with anyio.move_on_after(EVICT_SECONDS):
+        while any(stock.above_limit for stock in leaders(census).values()):
+            await anyio.sleep(_EVICT_POLL_SECONDS)
+            earlier, census = census, await take_census(clients)
+            if not evictions(earlier, census):
+                break
+    return census
+
+
+async def _writing_commands(name: str, clients: Clients, census: Census) -> Collection[str]:
+    """Return the commands that write. If the node does not tell, any command may."""
+    [reply] = await clients.run(name, ("ACL", "CAT", "write"))
+    if isinstance(reply, list):
+        return {str(command).lower() for command in reply}
+    return census[name].calls.keys()
+
+
+def _all_evicted(holder: str, keys: int, owners: list[str]) -> NodeFailed:
+    return NodeFailed(
+        f"the shard of {holder} had {plural(keys, 'key')}, and has evicted all",
+        code="keys-lost",
+        nodes=dict.fromkeys(owners, "has no key"),
+        hint="raise maxmemory, and load the keys again",
+    )
+
+
+def _lost(holder: str, keys: int, owners: list[str]) -> NodeFailed:
+    return NodeFailed(
+        f"the shard of {holder} had {plural(keys, 'key')} and is empty now, although no client has deleted any",
+        code="keys-lost",
+        nodes=dict.fromkeys(owners, "has no key"),
+        hint=see_log(owners[0]),
+    )

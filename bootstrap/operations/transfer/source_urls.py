@@ -1,0 +1,104 @@
+"""Tells what the word for a source means: a path, standard input, or a server with its login."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import dataclass, field, replace
+from urllib.parse import parse_qs, unquote
+
+from valkey_bootstrap.data.mapped_file import unusable
+from valkey_bootstrap.planning.addressing import Address
+from valkey_bootstrap.reconcile.nodes import Credentials
+
+STANDARD_INPUT = "-"
+
+_ENCRYPTED = {"redis": False, "valkey": False, "rediss": True, "valkeys": True}
+_DEFAULT_PORT = 6379
+_URL_FORM = "redis://HOST:PORT/DATABASE, with `USER:PASSWORD@` before the host if it needs a login"
+
+
+@dataclass(frozen=True, slots=True)
+class ServerPlace:
+    """A server that is a source.
+
+    Args:
+        name: how a command names it, without its login.
+        database: the only database that is loaded. None stands for all.
+    """
+
+    name: str
+    address: Address
+    database: int | None = None
+    tls: bool = False
+    user: str | None = None
+    password: str | None = field(default=None, repr=False)
+
+    def login(self, given: Credentials) -> Credentials:
+        """Return the login of the URL, completed by that of the flags."""
+        login = replace(given, user=self.user or given.user, tls=self.tls or given.tls)
+        if self.password:
+            return replace(login, password=self.password, password_file="")
+        return login
+
+
+def server_at(place: str) -> ServerPlace | None:
+    """Return the server that a word names, None if it is a path. Raises `UsageError` for a URL that cannot be used."""
+    if os.path.lexists(place):
+        return None
+    if "://" in place:
+        return _from_url(place)
+    try:
+        return ServerPlace(place, Address.parse(place))
+    except ValueError:
+        return None
+
+
+def _from_url(url: str) -> ServerPlace:
+    # `urlsplit` would cut a password at a `/`, `?` or `#` that is not escaped.
+    scheme, _, rest = url.partition("://")
+    if scheme.lower() not in _ENCRYPTED:
+        raise unusable(url, "is no URL of a server", f"download a file first; a server is {_URL_FORM}")
+    login, _, rest = rest.rpartition("@")
+    rest, _, query = rest.partition("?")
+    host, _, path = rest.partition("/")
+    options = {key: values[-1] for key, values in parse_qs(query).items()}
+    database = path.strip("/") or options.get("db", "")
+    _, _, after_ipv6_address = host.rpartition("]")
+    has_port = ":" in after_ipv6_address
+    try:
+        address = Address.parse(host if has_port else f"{host}:{_DEFAULT_PORT}")
+        number = int(database) if database else None
+    except ValueError:
+        # Without its `@`, a login would be taken for the host.
+        raise unusable(f"{scheme}://...", "has no valid host, port or database", f"write {_URL_FORM}") from None
+    user, password = _split_login(login)
+    return ServerPlace(
+        name=f"{scheme}://{address}/{database}".removesuffix("/"),
+        address=address,
+        database=number,
+        tls=_ENCRYPTED[scheme.lower()],
+        user=user or options.get("username"),
+        password=password or options.get("password"),
+    )
+
+
+def _split_login(login: str) -> tuple[str, str]:
+    """Return the user and the password. As for `valkey-cli -u`, a single word is the password."""
+    if ":" not in login:
+        return "", unquote(login)
+    user, _, password = login.partition(":")
+    return unquote(user), unquote(password)
+
+
+def is_standard_input(place: str) -> bool:
+    return place == STANDARD_INPUT and not os.path.lexists(place)
+
+
+def full_name(place: str) -> str:
+    """Return a place as a command in any folder has to name it, without a login."""
+    server = server_at(place)
+    if server is not None:
+        return server.name
+    if is_standard_input(place) or "\0" in place:
+        return place
+    return os.path.realpath(place)

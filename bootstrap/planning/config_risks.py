@@ -1,0 +1,463 @@
+"""Says what a server setting can cost, although servers accept it: keys, the way in, or what is on disk.
+
+`COSTS` has a row for each such setting. `create`, `set` and `serve` all ask it. A value is refused only if it would now
+delete all keys of a server, or lock this tool out. Everything else is the user's choice, and causes a warning.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Collection, Iterable, Mapping
+from dataclasses import dataclass, field, replace
+from enum import Enum
+from typing import NamedTuple
+
+from valkey_bootstrap.planning.configuration import DEFAULT_SETTINGS, saves_every_write, saves_nothing
+from valkey_bootstrap.planning.modes import Mode
+from valkey_bootstrap.planning.resource_usage import Usage
+from valkey_bootstrap.planning.settings import BUFFER_LIMITS, as_servers_read, limits_by_class, usual_name
+from valkey_bootstrap.planning.spec import ClusterSpec
+from valkey_bootstrap.planning.text import MEGABYTE, listing, megabytes, plural
+
+_SMALLEST_SERVER_BYTES = MEGABYTE
+"""No supported server needs less memory than this when it is empty."""
+
+_USUAL_SERVER_BYTES = 3 * MEGABYTE
+"""What Valkey needs when it is empty."""
+
+_SMALL_BACKLOG = {"repl-backlog-size": "1mb"}
+
+_OWN_CONNECTIONS = 2
+"""How many connections this tool opens to a node when it proves a cluster."""
+
+_SENTINEL_CONNECTIONS = 2
+"""How many connections a Sentinel holds to each server: one for commands, and one for its subscription."""
+
+_SHORTEST_NODE_TIMEOUT = 100
+"""Milliseconds between two runs of the timer that pings other nodes (`clusterCron`)."""
+
+_DEFAULTS = {
+    "cluster-databases": "1",
+    "databases": "16",
+    "maxclients": "10000",
+    "maxmemory-policy": "noeviction",
+    "repl-backlog-size": str(10 * MEGABYTE),
+    "repl-ping-replica-period": "10",
+    "repl-timeout": "60",
+    **DEFAULT_SETTINGS,
+}
+"""The values that count for settings that a configuration does not mention, unless they mean "none" or "off"."""
+
+
+Wording = Callable[[Mapping[str, str]], str]
+"""Returns how the user asks for some values, such as a command line."""
+
+
+def as_flags(settings: Mapping[str, str]) -> str:
+    """The `Wording` of `create` and `serve`."""
+    return " ".join(f"--set {key}={value}" for key, value in settings.items())
+
+
+class Stake(Enum):
+    """What a setting can cost."""
+
+    KEYS = "keys"
+    ACCESS = "the way in"
+    DISK = "what is on disk"
+
+
+@dataclass(frozen=True, slots=True)
+class Cost:
+    """What a value costs.
+
+    Args:
+        text: a sentence that begins with the setting.
+        fatal: whether it would now delete everything, or lock this tool out.
+        meant: the values that the user probably meant.
+        advice: what else helps.
+    """
+
+    text: str
+    fatal: bool = False
+    meant: Mapping[str, str] = field(default_factory=dict)
+    advice: str = ""
+
+    def hint(self, wording: Wording) -> str:
+        """Return what helps, "" if nothing is known."""
+        if not self.meant:
+            return self.advice
+        question = f"did you mean `{wording(self.meant)}`?"
+        if self.advice:
+            return f"{self.advice}; or {question}"
+        return question
+
+    def with_advice(self, wording: Wording) -> str:
+        """Return the text of a warning."""
+        return "; ".join(filter(None, (self.text, self.hint(wording))))
+
+
+@dataclass(frozen=True, slots=True)
+class Case:
+    """One server that is to get some settings.
+
+    Args:
+        settings: all settings that it will have, apart from defaults.
+        nodes: the number of nodes of its cluster.
+        replicas: the number of replicas of each primary.
+        node: its name, "" if the case stands for all servers.
+        usage: what it holds now, None if it was not asked.
+        stopped: whether it only gets the settings at a later start.
+        new: whether its cluster is new. Then the user gives up nothing that the cluster had.
+        sentinels: the number of Sentinels that monitor it.
+        selected: the databases that its clients have selected, if it was asked for them.
+    """
+
+    settings: Mapping[str, str]
+    nodes: int
+    replicas: int
+    node: str = ""
+    usage: Usage | None = None
+    stopped: bool = False
+    new: bool = False
+    mode: Mode = "cluster"
+    sentinels: int = 0
+    selected: Collection[int] = ()
+
+    @classmethod
+    def of(cls, spec: ClusterSpec) -> Case:
+        """Return the case that stands for all servers of a specification."""
+        return cls(spec.settings, spec.nodes, spec.replicas_each, mode=spec.mode, sentinels=spec.sentinel_count)
+
+    @property
+    def databases_setting(self) -> str:
+        """The setting with the number of databases. The server ignores that of the other mode."""
+        return "cluster-databases" if self.mode == "cluster" else "databases"
+
+    def value(self, name: str) -> str:
+        """Return the plain value of a setting, by its usual name."""
+        return as_servers_read({**_DEFAULTS, **self.settings}).get(name, "")
+
+    def number(self, name: str) -> int:
+        """Return the value of a setting as a number. Any other text counts as 0: the server refuses it."""
+        value = self.value(name)
+        return int(value) if value.isdecimal() else 0
+
+
+# Keys.
+
+
+def _memory_limit(case: Case) -> Cost | None:
+    limit = case.number("maxmemory")
+    usage = case.usage
+    # Replicas leave it to their primaries to evict keys.
+    if limit == 0 or (usage and not usage.leads):
+        return None
+    needed = _SMALLEST_SERVER_BYTES
+    if usage:
+        needed = usage.bytes_without_keys(most_backlog=case.number("repl-backlog-size"))
+    if limit < needed:
+        return _no_room_for_keys(case, limit, needed)
+    if usage is None or limit >= usage.used_bytes:
+        return None
+    too_small = f"maxmemory is less than the {megabytes(usage.used_bytes)} that {case.node} uses"
+    if not _evictable_keys(case, usage):
+        return Cost(f"{too_small}: it will refuse writes")
+    if case.stopped:
+        return Cost(f"{too_small}: it will evict keys when it starts")
+    # The command says afterwards how many keys were evicted.
+    return None
+
+
+def _no_room_for_keys(case: Case, limit: int, needed: int) -> Cost:
+    """Return the cost of a limit that even a server without keys exceeds."""
+    meant = _meant_for_memory(case, limit, needed)
+    usage = case.usage
+    if usage is None:
+        text = f"maxmemory of {megabytes(limit)} is less than an empty server needs: it can hold no key"
+        # The proof of a new cluster writes a key.
+        return Cost(text, fatal=case.new, meant=meant)
+    too_small = f"maxmemory of {megabytes(limit)} is less than the {megabytes(needed)} that {case.node} needs"
+    too_small += " without keys"
+    if usage.backlog_bytes > MEGABYTE:
+        too_small += ", with its backlog for replicas"
+    evictable = _evictable_keys(case, usage)
+    if evictable == usage.keys > 0:
+        return Cost(f"{too_small}: it would evict every key", fatal=True, meant=meant)
+    if evictable:
+        return Cost(f"{too_small}: it will evict every key with an expiry time, and refuse writes", meant=meant)
+    return Cost(f"{too_small}: it will refuse writes", meant=meant)
+
+
+def _meant_for_memory(case: Case, limit: int, needed: int) -> dict[str, str]:
+    """Return the values that the user probably meant with a limit that leaves no room for keys."""
+    # Case 1: the unit is missing or too small.
+    typed = re.fullmatch(r"(?P<number>\d+)(b|k|kb)?", case.settings.get("maxmemory", "").lower())
+    if typed and limit < _SMALLEST_SERVER_BYTES // 2 and int(typed["number"]) * MEGABYTE > needed:
+        return {"maxmemory": f"{typed['number']}mb"}
+    # Case 2: the backlog takes the room.
+    if case.usage and limit > case.usage.bytes_without_keys(most_backlog=MEGABYTE):
+        return _SMALL_BACKLOG
+    used = case.usage.used_bytes if case.usage else needed
+    return {"maxmemory": f"{2 * used // MEGABYTE + 1}mb"}
+
+
+def _growing_backlog(case: Case) -> Cost | None:
+    """The backlog for replicas grows with the writes, and counts against the limit."""
+    limit = case.number("maxmemory")
+    backlog = case.number("repl-backlog-size")
+    needed_now = case.usage.bytes_without_keys(most_backlog=backlog) if case.usage else _SMALLEST_SERVER_BYTES
+    if not case.replicas or not needed_now <= limit < _USUAL_SERVER_BYTES + backlog:
+        return None
+    text = f"maxmemory of {megabytes(limit)} leaves no room for keys once the backlog has grown to {megabytes(backlog)}"
+    return Cost(text, meant=_SMALL_BACKLOG if backlog > MEGABYTE else {})
+
+
+def evicts(case: Case) -> bool:
+    """Return whether a server deletes keys when its memory is full."""
+    return case.number("maxmemory") > 0 and case.value("maxmemory-policy") != "noeviction"
+
+
+def _evictable_keys(case: Case, usage: Usage) -> int:
+    policy = case.value("maxmemory-policy")
+    if policy.startswith("allkeys"):
+        return usage.keys
+    if policy.startswith("volatile"):
+        return usage.expiring_keys
+    return 0
+
+
+def _fewer_databases(case: Case) -> Cost | None:
+    databases = case.number(case.databases_setting)
+    if case.usage is None or databases == 0:
+        return None
+    beyond = [f"db{number}" for number in case.usage.databases if number >= databases]
+    if not beyond:
+        return None
+    return Cost(
+        f"{case.node} has keys in {listing(beyond)}, which would be gone",
+        fatal=True,
+        meant={case.databases_setting: str(max(case.usage.databases) + 1)},
+        advice="move them to another database, or delete them",
+    )
+
+
+def _selected_databases(case: Case) -> Cost | None:
+    """A database can be empty and in use, as that of a queue. Restarted servers would apply its writes to db0."""
+    databases = case.number(case.databases_setting)
+    beyond = [f"db{number}" for number in sorted(case.selected) if number >= databases]
+    if databases == 0 or not beyond:
+        return None
+    return Cost(
+        f"{case.node} has clients in {listing(beyond)}, whose writes would end up in db0",
+        meant={case.databases_setting: str(max(case.selected) + 1)},
+        advice="disconnect them first",
+    )
+
+
+def _evicting_replicas(case: Case) -> Cost | None:
+    if case.value("replica-ignore-maxmemory") == "no" and evicts(case):
+        return Cost("replica-ignore-maxmemory no lets replicas evict keys that their primaries keep")
+    return None
+
+
+# The way in.
+
+
+def _internal_connections(case: Case) -> dict[str, int]:
+    """Return the connections of other nodes that count against a primary's `maxclients`, by their kind."""
+    if case.mode == "cluster":
+        # Each node has two cluster bus links to every other one.
+        return {"links": 2 * (case.nodes - 1), "replicas": case.replicas}
+    return {"Sentinels": _SENTINEL_CONNECTIONS * case.sentinels, "replicas": case.replicas}
+
+
+def _too_few_clients(case: Case) -> Cost | None:
+    limit = case.number("maxclients")
+    internal = _internal_connections(case)
+    of_cluster = sum(internal.values())
+    taken = of_cluster
+    if case.usage:
+        taken = max(taken, case.usage.connections)
+    if limit == 0 or limit >= taken + _OWN_CONNECTIONS:
+        return None
+    users = [kind for kind, count in internal.items() if count]
+    if taken > of_cluster:
+        users.append("present clients")
+    reason = f"it needs {_OWN_CONNECTIONS} connections"
+    if users:
+        reason = f"{' and '.join(users)} take {taken}, and it needs {_OWN_CONNECTIONS} more"
+    return Cost(
+        f"maxclients {limit} would lock this tool out: {reason}",
+        fatal=True,
+        meant={"maxclients": str(max(limit + of_cluster, taken) + _OWN_CONNECTIONS)},
+    )
+
+
+def _short_node_timeout(case: Case) -> Cost | None:
+    timeout = case.number("cluster-node-timeout")
+    if 0 < timeout < _SHORTEST_NODE_TIMEOUT:
+        text = f"cluster-node-timeout {timeout} is in milliseconds: nodes will take each other for dead"
+        return Cost(text, meant={"cluster-node-timeout": str(timeout * 1000)})
+    return None
+
+
+def _short_replication_timeout(case: Case) -> Cost | None:
+    period = case.number("repl-ping-replica-period")
+    if case.replicas and 0 < case.number("repl-timeout") <= period:
+        return Cost(f"repl-timeout is not above the {period} s between two pings: idle replicas will lose their link")
+    return None
+
+
+def _too_few_replicas(case: Case) -> Cost | None:
+    needed = case.number("min-replicas-to-write")
+    if needed > case.replicas:
+        has = plural(case.replicas, "replica")
+        return Cost(f"min-replicas-to-write {needed} makes a primary with {has} refuse all writes")
+    return None
+
+
+def _unpromotable_replicas(case: Case) -> Cost | None:
+    if case.replicas and case.value("replica-priority") == "0":
+        return Cost("no automatic failover: Sentinels promote no replica with replica-priority 0")
+    return None
+
+
+def _small_reply_buffer(case: Case) -> Cost | None:
+    match limits_by_class(case.value(BUFFER_LIMITS)).get("normal", "").split():
+        case [_, hard_limit, *_] if hard_limit.isdecimal() and 0 < int(hard_limit) < MEGABYTE:
+            return Cost(f"{BUFFER_LIMITS} of {megabytes(int(hard_limit))} disconnects clients with long replies")
+        case _:
+            return None
+
+
+# What is on disk.
+
+
+def _unsaved_writes(case: Case) -> Cost | None:
+    if case.new:
+        return None
+    if saves_nothing(case.settings):
+        return Cost("these servers save nothing from now on: they lose their keys when they stop")
+    if not saves_every_write(case.settings):
+        return Cost("without appendonly, a server that crashes loses the writes since its last snapshot")
+    return None
+
+
+# The table.
+
+Judge = Callable[[Case], Cost | None]
+
+
+def _if_word(setting: str, word: str, effect: str) -> Judge:
+    """Return the judge of a setting that costs something if its value has this word."""
+
+    def judge(case: Case) -> Cost | None:
+        if word in case.value(setting).split():
+            return Cost(f"{setting} {word} {effect}")
+        return None
+
+    return judge
+
+
+def _if_tiny(setting: str, effect: str) -> Judge:
+    """Return the judge of a size at which the unit was probably forgotten."""
+
+    def judge(case: Case) -> Cost | None:
+        size = case.number(setting)
+        if 0 < size < MEGABYTE:
+            return Cost(f"{setting} of {megabytes(size)} {effect}")
+        return None
+
+    return judge
+
+
+CLUSTER: tuple[Mode, ...] = ("cluster",)
+PLAIN: tuple[Mode, ...] = ("standalone", "sentinel")
+SENTINEL: tuple[Mode, ...] = ("sentinel",)
+
+
+class Row(NamedTuple):
+    """Settings that cost something together, and the modes in which they do."""
+
+    settings: tuple[str, ...]
+    stake: Stake
+    judge: Judge
+    modes: tuple[Mode, ...] = (*CLUSTER, *PLAIN)
+
+
+KEYS, ACCESS, DISK = Stake
+
+# fmt: off
+COSTS = (
+    Row(("maxmemory", "maxmemory-policy"), KEYS, _memory_limit),
+    Row(("maxmemory", "repl-backlog-size"), KEYS, _growing_backlog),
+    Row(("cluster-databases",), KEYS, _fewer_databases, CLUSTER),
+    Row(("cluster-databases",), KEYS, _selected_databases, CLUSTER),
+    Row(("databases",), KEYS, _fewer_databases, PLAIN),
+    Row(("databases",), KEYS, _selected_databases, PLAIN),
+    Row(("replica-ignore-maxmemory",), KEYS, _evicting_replicas),
+    Row(("repl-diskless-load",), KEYS,
+        _if_word("repl-diskless-load", "flush-before-load", "empties a replica before its new copy has arrived")),
+    Row(("replica-read-only",), KEYS,
+        _if_word("replica-read-only", "no", "lets a demoted primary acknowledge writes that are lost"), PLAIN),
+
+    Row(("maxclients",), ACCESS, _too_few_clients),
+    Row(("maxmemory-clients",), ACCESS, _if_tiny("maxmemory-clients", "disconnects clients with long requests")),
+    Row((BUFFER_LIMITS,), ACCESS, _small_reply_buffer),
+    Row(("min-replicas-to-write",), ACCESS, _too_few_replicas),
+    Row(("cluster-node-timeout",), ACCESS, _short_node_timeout, CLUSTER),
+    Row(("cluster-link-sendbuf-limit",), ACCESS,
+        _if_tiny("cluster-link-sendbuf-limit", "can cut the links between the nodes"), CLUSTER),
+    Row(("repl-timeout", "repl-ping-replica-period"), ACCESS, _short_replication_timeout),
+    Row(("replica-priority",), ACCESS, _unpromotable_replicas, SENTINEL),
+    Row(("replica-announced",), ACCESS,
+        _if_word("replica-announced", "no", "makes Sentinels hide the replicas: readiness checks will fail"), SENTINEL),
+
+    Row(("appendonly", "save", "shutdown-on-sigterm"), DISK, _unsaved_writes),
+    Row(("shutdown-on-sigterm",), DISK,
+        _if_word("shutdown-on-sigterm", "force", "lets a server stop although it cannot save its keys")),
+    Row(("shutdown-on-sigterm",), DISK,
+        _if_word("shutdown-on-sigterm", "safe", "keeps `stop` from stopping primaries"), CLUSTER),
+    Row(("aof-load-truncated",), DISK,
+        _if_word("aof-load-truncated", "no", "keeps a server from starting if it crashed in the middle of a write")),
+)
+# fmt: on
+
+
+def judged_settings() -> set[str]:
+    """Return the settings whose values the table reads."""
+    return {*_DEFAULTS, *(name for row in COSTS for name in row.settings)}
+
+
+def find_costs(cases: Iterable[Case], keys: Collection[str]) -> list[tuple[Stake, Cost]]:
+    """Return what the settings with these names cost. Each row gives at most one cost: a fatal one, if it has any."""
+    names = set(map(usual_name, keys))
+    servers = list(cases)
+    found = []
+    for row in COSTS:
+        if names.isdisjoint(row.settings):
+            continue
+        affected = [case for case in servers if case.mode in row.modes]
+        costs = [cost for cost in map(row.judge, affected) if cost]
+        if costs:
+            found.append((row.stake, max(costs, key=lambda cost: cost.fatal)))
+    return found
+
+
+def costs_of_start(spec: ClusterSpec, keys: Collection[str]) -> list[Cost]:
+    """Return what some settings of a specification cost, whatever its servers hold."""
+    case = replace(Case.of(spec), new=True)
+    return [cost for _, cost in find_costs([case], keys)]
+
+
+def tightened(before: Case, after: Case) -> set[str]:
+    """Return the settings whose new values may cost keys, depending on what the servers hold."""
+    found = set()
+    databases = after.databases_setting
+    if 0 < after.number(databases) < before.number(databases):
+        found.add(databases)
+    same_policy = before.value("maxmemory-policy") == after.value("maxmemory-policy")
+    no_less_room = evicts(before) and same_policy and after.number("maxmemory") >= before.number("maxmemory")
+    if evicts(after) and not no_less_room:
+        found |= {"maxmemory", "maxmemory-policy"}
+    return found

@@ -1,0 +1,42 @@
+"""Asks running servers what they can do. `planning/server_versions.py` stands in for those that do not tell."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+
+from valkey_bootstrap.concurrency import run_per_node
+from valkey_bootstrap.planning.server_versions import moves_ranges
+from valkey_bootstrap.reconcile.clients import Clients
+from valkey_bootstrap.reconcile.rules.views import NodeView
+
+_FORMAT_IN_DUMP = slice(-10, -8)
+"""The two bytes before the checksum of any dump have the number of the server's format."""
+
+
+async def with_formats(nodes: Mapping[str, NodeView], clients: Clients) -> dict[str, NodeView]:
+    """Return the views with the `snapshot_format` of each server."""
+
+    async def ask(name: str) -> NodeView:
+        # Unlike `DUMP`, this needs no key.
+        [dump] = await clients.run_raw(name, ("FUNCTION", "DUMP"))
+        if not isinstance(dump, bytes):
+            return nodes[name]
+        return replace(nodes[name], snapshot_format=int.from_bytes(dump[_FORMAT_IN_DUMP], "little"))
+
+    asked, _ = await run_per_node(nodes, ask)
+    return {**nodes, **asked}
+
+
+async def moving_ranges(nodes: Mapping[str, NodeView], clients: Clients) -> set[str]:
+    """Return the nodes that know ``CLUSTER MIGRATESLOTS``, with which they move whole ranges by themselves."""
+    replies, _ = await run_per_node(nodes, lambda name: clients.run(name, ("COMMAND", "INFO", "cluster|migrateslots")))
+
+    def knows_it(name: str) -> bool:
+        match replies.get(name):
+            case [[description]]:
+                return description is not None
+            case _:
+                return moves_ranges(nodes[name].flavor, nodes[name].version)
+
+    return set(filter(knows_it, nodes))

@@ -1,0 +1,130 @@
+"""The topology of one primary with its replicas, and of the Sentinels that watch them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+
+from valkey_bootstrap.planning.addressing import Address
+from valkey_bootstrap.planning.plan import Node
+from valkey_bootstrap.planning.text import listing
+from valkey_bootstrap.reconcile.health_checkers.base import Part
+from valkey_bootstrap.reconcile.nodes import NodeClient, ServerError, Unreachable, refused_poll, silence
+from valkey_bootstrap.reconcile.rules.cluster_health import Gap
+from valkey_bootstrap.reconcile.rules.commands import Command
+from valkey_bootstrap.reconcile.rules.convergence import Agreement
+from valkey_bootstrap.reconcile.rules.replication_health import (
+    agree_replicated,
+    judge_replicated,
+    replicated_gaps,
+    why_unserved,
+)
+from valkey_bootstrap.reconcile.rules.replication_views import (
+    make_sentinel_view,
+    make_server_view,
+    sentinels_of,
+    servers_of,
+)
+from valkey_bootstrap.reconcile.rules.views import Silent, View, Views, mode_of, parse_info
+
+_ASK_A_SERVER: tuple[Command, ...] = (
+    ("INFO", "server", "persistence", "replication", "keyspace"),
+    ("FUNCTION", "LIST"),
+)
+
+
+@dataclass(frozen=True, slots=True)
+class ReplicatedTopology:
+    """See `Topology`. `primary_name` is the name by which the Sentinels among the nodes know the primary.
+
+    `aliases` are further addresses by which external nodes know each other, each with the name of its node.
+    """
+
+    nodes: Sequence[Node]
+    primary_name: str
+    aliases: Mapping[Address, str] = field(default_factory=dict)
+
+    @property
+    def _sentinels(self) -> list[str]:
+        return [node.name for node in self.nodes if node.sentinel]
+
+    async def poll(self, name: str, client: NodeClient) -> View:
+        view = await self._poll_once(name, client)
+        if isinstance(view, Silent) and view.code == "unreachable" and not view.stopped:
+            # With every change of a server's role, its connections are closed. A new one shows whether it is gone.
+            return await self._poll_once(name, client)
+        return view
+
+    async def _poll_once(self, name: str, client: NodeClient) -> View:
+        try:
+            if name in self._sentinels:
+                return await self._poll_sentinel(name, client)
+            return await self._poll_server(name, client)
+        except Unreachable as error:
+            return silence(error)
+        except ValueError as error:
+            return Silent(f"its replies cannot be read: {error}", "garbage")
+
+    async def _poll_server(self, name: str, client: NodeClient) -> View:
+        reply, libraries = await client.run(*_ASK_A_SERVER)
+        if isinstance(reply, ServerError):
+            return refused_poll(reply)
+        info = parse_info(str(reply))
+        if mode_of(info) != "standalone":
+            return Silent("is no plain server", "garbage")
+        if info.get("loading") == "1" and info.get("master_sync_in_progress") != "1":
+            return Silent.busy("LOADING its data")
+        return make_server_view(name, info, libraries, self.identify)
+
+    async def _poll_sentinel(self, name: str, client: NodeClient) -> View:
+        questions = [("SENTINEL", what, self.primary_name) for what in ("MASTER", "REPLICAS", "SENTINELS")]
+        reply, *watched = await client.run(("INFO", "server", "sentinel"), *questions)
+        if isinstance(reply, ServerError):
+            return refused_poll(reply)
+        info = parse_info(str(reply))
+        if mode_of(info) != "sentinel":
+            return Silent("is no Sentinel", "garbage")
+        return make_sentinel_view(name, info, watched, self.identify)
+
+    def identify(self, address: Address) -> str:
+        """Return the name of the node at an address, or else that address as text."""
+        for node in self.nodes:
+            known = node.addresses
+            if address in (known.announced, known.meet) or str(address) in known.spellings:
+                return node.name
+        return self.aliases.get(address, str(address))
+
+    def agree(self, views: Views) -> Agreement:
+        return agree_replicated(views)
+
+    def judge(self, views: Views, refusals: Mapping[str, str], before: Views | None) -> Agreement:
+        del before
+        return judge_replicated(views, refusals)
+
+    def summarize(self, agreement: Agreement, total: int) -> str:
+        del total
+        silent = [doubt.node for doubt in agreement.of("silent")]
+        parts = [f"{listing(silent, 3)} not answering"] if silent else []
+        parts += [f"{doubt.node} {doubt.text}".strip() for doubt in agreement.doubts if doubt.kind != "silent"][:1]
+        return "; ".join(parts)
+
+    def gaps(self, views: Views, agreement: Agreement) -> tuple[Gap, ...]:
+        del agreement
+        return tuple(replicated_gaps(views))
+
+    def unserved(self, views: Views, refusals: Mapping[str, str], before: Views | None = None) -> str:
+        del before
+        return why_unserved(views, refusals, self._sentinels)
+
+    def parts(self, views: Views) -> Mapping[str, Part]:
+        servers = servers_of(views)
+        # A primary that does not answer is known from those that still wait for it.
+        awaited = {view.follows for view in servers.values()} | {view.named for view in sentinels_of(views).values()}
+        parts = {node.name: Part(role="primary") for node in self.nodes if node.name in awaited}
+        parts |= {name: Part(role=view.role, primary=view.follows) for name, view in servers.items()}
+        return parts | dict.fromkeys(self._sentinels, Part(role="sentinel"))
+
+    def is_changing(self, views: Views) -> bool:
+        """Sentinels learn of a new link or a restart up to a second later."""
+        judged = self.judge(views, {}, None)
+        return not judged.healthy and judged.only("sentinel")

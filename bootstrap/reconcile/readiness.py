@@ -1,0 +1,161 @@
+"""Has the readiness checks that need more than a poll: test writes, connections between containers, and modules."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from valkey_bootstrap.concurrency import run_per_node
+from valkey_bootstrap.errors import NodeFailed, see_log
+from valkey_bootstrap.events import Reporter
+from valkey_bootstrap.planning.addressing import Address
+from valkey_bootstrap.planning.layout import Layout
+from valkey_bootstrap.planning.plan import Plan
+from valkey_bootstrap.planning.slots import SlotRange, covering_key
+from valkey_bootstrap.planning.text import listing, plural
+from valkey_bootstrap.reconcile.clients import TRIES, Clients
+from valkey_bootstrap.reconcile.nodes import Connect, Reply, ServerError, Unreachable
+from valkey_bootstrap.reconcile.rules.commands import Command
+from valkey_bootstrap.reconcile.rules.convergence import (
+    announced_address,
+)
+from valkey_bootstrap.reconcile.rules.views import LATE, NodeView
+
+PROOF_KEY = "valkey-bootstrap:proof"
+
+DIAL_MILLISECONDS = 1000
+"""Milliseconds that a node may take to connect to another node."""
+
+
+async def check_modules(plan: Plan, clients: Clients) -> None:
+    """Check that every node has loaded its planned modules. Nodes that need none are not asked."""
+    wanted = {node.name: [path for path, *_ in node.modules] for node in plan.nodes if node.modules}
+    replies = await clients.run_checked({name: [("MODULE", "LIST")] for name in wanted})
+    missing = {name: sorted(set(wanted[name]) - module_paths(reply)) for name, (reply,) in replies.items()}
+    failed = {name: f"has not loaded the module {listing(paths)}" for name, paths in missing.items() if paths}
+    if failed:
+        node, text = next(iter(failed.items()))
+        raise NodeFailed(
+            f"{node} {text}" if len(failed) == 1 else f"{len(failed)} nodes have not loaded all modules",
+            code="module-missing",
+            nodes=failed,
+            hint=f"restart the servers, which loads them again: `valkey-bootstrap restart {plan.name}`",
+        )
+
+
+def module_paths(reply: Reply) -> set[str]:
+    """Return the paths in a reply to `MODULE LIST`, which has a list of names and values for each module."""
+    if not isinstance(reply, list):
+        return set()
+    return {str(module[module.index("path") + 1]) for module in reply if "path" in module}
+
+
+async def write_everywhere(
+    layout: Layout, nodes: Mapping[str, NodeView], clients: Clients, connect: Connect, reporter: Reporter
+) -> None:
+    """Write, read and delete a key on every primary, at the address that the `nodes` announce for it to clients."""
+    proofs = {shard.primary: proof_commands(shard.slots) for shard in layout.shards if shard.slots}
+
+    async def write_to(name: str) -> None:
+        # A node learns its own address from other nodes. In a cluster of one node no node knows the announced address.
+        announced = announced_address(name, nodes) or clients.addresses[name]
+        try:
+            await _write(proofs[name], announced, connect)
+        except Unreachable as error:
+            if announced == clients.addresses[name]:
+                raise
+            # The announced address may be meant for clients on other machines. The write itself must still succeed.
+            _address, _, reason = error.message.partition(" ")
+            reporter.warn(f"{name} announces {announced} to clients, but from this machine that address {reason}")
+            await _write(proofs[name], clients.addresses[name], connect)
+
+    _, errors = await run_per_node(proofs, write_to)
+    if errors:
+        raise NodeFailed(
+            f"a test write failed on {len(errors)} of {plural(len(proofs), 'primary', 'primaries')}",
+            code="proof-failed",
+            nodes={name: error.message for name, error in errors.items()},
+            hint=see_log(next(iter(errors))),
+        )
+
+
+async def dial_inside(plan: Plan, layout: Layout, clients: Clients) -> None:
+    """Check that the announced address of every node can be reached from inside the containers' network.
+
+    `write_everywhere` uses the announced addresses from this machine only. Inside the network a server has to connect
+    to them, since the image may have no other program that can. MIGRATE makes it connect (`migrateGetSocket`). The
+    target refuses the key with a redirection, which proves that it was reached. The key stays at the source.
+    """
+    failed: dict[str, str] = {}
+    # One connection at a time: a server answers no client while it waits for another server, so two servers that
+    # connect to each other would both wait.
+    for source, targets in inside_dials(plan, layout).items():
+        shard = layout.shard_of(source)
+        assert shard is not None
+        key = covering_key(*shard.slots[0], PROOF_KEY)
+        for target, address in targets:
+            written, reply, _ = await clients.run(source, *dial_commands(key, address))
+            if isinstance(written, ServerError):
+                raise NodeFailed(f"{source} refused SET: {written}", code="proof-failed", nodes={source: str(written)})
+            if not (isinstance(reply, ServerError) and "Target instance replied" in reply.text):
+                failed[target] = f"cannot be reached at {address} from {source}: {reply}"
+    if failed:
+        raise NodeFailed(
+            f"other containers cannot reach {plural(len(failed), 'node')} at the announced address",
+            code="proof-failed",
+            nodes=failed,
+            hint="check the firewall of this machine, and that the announced name leads to it inside containers, too",
+        )
+
+
+def inside_dials(plan: Plan, layout: Layout) -> dict[str, list[tuple[str, Address]]]:
+    """Return which primary connects to which nodes.
+
+    Each node is tried once, by another node. Nodes that clients inside the network cannot use are left out.
+    """
+    sources = [shard.primary for shard in layout.shards if shard.slots]
+    found: dict[str, list[tuple[str, Address]]] = {source: [] for source in sources}
+    for index, node in enumerate(plan.nodes):
+        others = [source for source in sources if source != node.name]
+        if others and node.addresses.network is not None and node.addresses.announced is not None:
+            found[others[index % len(others)]].append((node.name, node.addresses.announced))
+    return {source: targets for source, targets in found.items() if targets}
+
+
+def dial_commands(key: str, address: Address) -> tuple[Command, ...]:
+    """Return the commands that make a server connect to an address. MIGRATE needs a key to send."""
+    migrate = ("MIGRATE", address.host, str(address.port), key, "0", str(DIAL_MILLISECONDS), "COPY")
+    return (("SET", key, "1"), migrate, ("DEL", key))
+
+
+def proof_commands(slots: Sequence[SlotRange]) -> tuple[Command, ...]:
+    key = covering_key(*slots[0], PROOF_KEY)
+    return (("SET", key, "1"), ("GET", key), ("DEL", key))
+
+
+async def run_patiently(commands: Sequence[Command], address: Address, connect: Connect) -> Sequence[Reply]:
+    """Run commands on the node at an address, up to `TRIES` times if it does not answer in time."""
+    for _ in range(TRIES - 1):
+        try:
+            return await _run_once(commands, address, connect)
+        except Unreachable as error:
+            if error.code not in LATE:
+                raise
+    return await _run_once(commands, address, connect)
+
+
+async def _run_once(commands: Sequence[Command], address: Address, connect: Connect) -> Sequence[Reply]:
+    client = await connect(address)
+    try:
+        return await client.run(*commands)
+    finally:
+        await client.aclose()
+
+
+async def _write(commands: Sequence[Command], address: Address, connect: Connect) -> None:
+    replies = await run_patiently(commands, address, connect)
+    for command, reply in zip(commands, replies, strict=True):
+        if isinstance(reply, ServerError):
+            raise NodeFailed(f"{address} refused {command[0]}: {reply.text}", code="proof-failed")
+    _written, value, _deleted = replies
+    if value != "1":
+        raise NodeFailed(f"{address} returned {value!r} for a key that was just written", code="proof-failed")

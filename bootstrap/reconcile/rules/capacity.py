@@ -1,0 +1,72 @@
+"""Estimates whether the keys of moving slots fit into the memory of their new primaries."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from typing import NamedTuple
+
+from valkey_bootstrap.planning.layout import Layout
+from valkey_bootstrap.planning.slots import SlotRange, common, count, expand
+from valkey_bootstrap.reconcile.rules.keyspace_stats import Census, Stock, leaders
+
+_CLEARLY = 1.05
+"""The factor by which an estimate has to exceed a limit. It takes all keys of a primary to be of the same size."""
+
+KeyCounts = Mapping[int, int]
+"""Slot -> how many keys it has."""
+
+
+class Overflow(NamedTuple):
+    """A primary that would need more bytes than its limit for its keys."""
+
+    node: str
+    keys: int
+    needed: int
+    limit: int
+
+
+def overflows(goal: Layout, limits: Mapping[str, int], census: Census, key_counts: KeyCounts) -> Iterator[Overflow]:
+    """Yield the primaries of a new layout whose keys clearly will not fit.
+
+    Args:
+        limits: the bytes that each primary may use, for those that get slots and have a limit.
+        key_counts: of all slots of the present primaries that give slots away.
+    """
+    for shard in goal.shards:
+        sources = {name: stock for name, stock in leaders(census).items() if common(stock.slots, shard.slots)}
+        if shard.primary not in limits or not sources:
+            continue
+        keys = 0.0
+        key_bytes = 0.0
+        for stock in sources.values():
+            share = _share_of_keys(stock, common(stock.slots, shard.slots), key_counts)
+            keys += share * stock.usage.keys
+            key_bytes += share * stock.usage.key_bytes
+        present = sources.get(shard.primary)
+        arriving = key_bytes - (present.usage.key_bytes if present else 0)
+        if arriving <= 0:
+            continue
+        # A new primary is like the others, but has no backlog yet.
+        like = present or next(iter(sources.values()))
+        backlog = float(present.usage.backlog_bytes if present else 0)
+        if shard.replicas or backlog:
+            # The keys pass through it on their way to the replicas.
+            backlog = min(like.most_backlog, backlog + arriving)
+        needed = round(like.usage.bytes_without_keys(most_backlog=0) + backlog + key_bytes)
+        if needed > limits[shard.primary] * _CLEARLY:
+            yield Overflow(shard.primary, round(keys), needed, limits[shard.primary])
+
+
+def may_evict(target: Stock, sources: Iterable[Stock]) -> bool:
+    """Return whether a primary might evict keys if it got all keys of these sources, and held them in its backlog."""
+    most_needed = target.usage.used_bytes + 2 * sum(source.usage.key_bytes for source in sources)
+    return target.policy != "noeviction" and 0 < target.limit < most_needed
+
+
+def _share_of_keys(stock: Stock, slots: tuple[SlotRange, ...], key_counts: KeyCounts) -> float:
+    """Return the share of a primary's keys that is in some of its slots."""
+    counted = sum(key_counts.get(slot, 0) for slot in expand(stock.slots))
+    if not counted:
+        # Only database 0 is counted.
+        return count(slots) / count(stock.slots)
+    return sum(key_counts.get(slot, 0) for slot in expand(slots)) / counted

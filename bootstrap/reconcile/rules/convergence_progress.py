@@ -1,0 +1,37 @@
+"""Measures how far a cluster has converged, so that slow progress can be told from a stall."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from valkey_bootstrap.reconcile.rules.views import Views, answering_nodes
+
+
+class Convergence(NamedTuple):
+    """Sums over all nodes. Each one grows while a cluster forms, and has an upper bound."""
+
+    answering: int = 0
+    known_peers: int = 0  # whose handshake is complete
+    bus_links: int = 0
+    known_roles: int = 0  # peers that are known to have slots, or to be replicas
+    listed: int = 0  # in CLUSTER SLOTS
+    replication_links: int = 0
+    state_ok: int = 0
+
+    def best_of(self, other: Convergence) -> Convergence:
+        """Return the higher value of each sum. A link that breaks and comes back raises none of these."""
+        return Convergence(*map(max, self, other))
+
+
+def measure_convergence(views: Views) -> Convergence:
+    nodes = answering_nodes(views).values()
+    peers = [peer for view in nodes for peer in view.peers.values() if not peer.handshake]
+    return Convergence(
+        answering=len(nodes),
+        known_peers=len(peers),
+        bus_links=sum(peer.connected for peer in peers),
+        known_roles=sum(bool(peer.slots or peer.primary) for peer in peers),
+        listed=sum(len(view.listed) for view in nodes),
+        replication_links=sum(view.link == "up" for view in nodes),
+        state_ok=sum(view.state == "ok" for view in nodes),
+    )

@@ -1,0 +1,198 @@
+"""Reads what a server says about its keys, and compares two moments: were keys evicted, or is a shard empty?"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+
+from valkey_bootstrap.planning.resource_usage import Usage
+from valkey_bootstrap.planning.slots import ALL_SLOTS, SlotRange, common, count
+from valkey_bootstrap.reconcile.rules.commands import Command
+from valkey_bootstrap.reconcile.rules.views import mode_of, parse_info, parse_nodes
+
+CENSUS_COMMANDS: tuple[Command, ...] = (
+    ("INFO", "server", "clients", "memory", "persistence", "stats", "replication", "commandstats", "keyspace"),
+    ("CLUSTER", "NODES"),
+)
+
+_FULL_CACHE = 1.02
+"""The factor by which a full cache may exceed its limit: it evicts keys before a command, not during it."""
+
+EXPIRY = "expiry of keys"
+
+_DELETE_NO_KEY = ("setrange", "function|", "restore", "migrate")
+"""The beginnings of the writing commands with which this tool tests and fills servers."""
+
+
+@dataclass(frozen=True, slots=True)
+class Stock:
+    """What one server holds, and what has happened to its keys since its start.
+
+    Args:
+        run: its `run_id`. The counters of another run cannot be compared.
+        slots: the slots of its shard. Empty for a replica whose keys are old, since it was never in sync.
+        lasting_keys: how many of its keys cannot expire, neither as a whole nor field by field.
+        limit: `maxmemory` in bytes, 0 for none.
+        policy: `maxmemory-policy`.
+        most_backlog: `repl-backlog-size` in bytes.
+        calls: command -> how often it has run.
+    """
+
+    run: str
+    slots: tuple[SlotRange, ...]
+    usage: Usage
+    lasting_keys: int
+    limit: int
+    policy: str
+    most_backlog: int
+    evicted: int
+    expired: int
+    calls: Mapping[str, int]
+
+    @property
+    def above_limit(self) -> bool:
+        """Whether it uses more memory than a full cache does between two evictions."""
+        return 0 < self.limit * _FULL_CACHE < self.usage.used_bytes
+
+
+Census = Mapping[str, Stock]
+"""Node name -> its stock."""
+
+
+def read_stock(info_text: str, nodes_text: str | None) -> Stock | None:
+    """Parse the replies to `CENSUS_COMMANDS`. Return None while the server loads its keys, or hides its slots.
+
+    `nodes_text` is None if the server has refused `CLUSTER NODES`, as one without cluster mode does.
+
+    Raises:
+        ValueError: a reply is not in the documented form.
+    """
+    info = parse_info(info_text)
+    is_plain = mode_of(info) == "standalone"
+    if info.get("loading") == "1" or (nodes_text is None and not is_plain):
+        return None
+    slots = ALL_SLOTS if nodes_text is None else _slots_of_shard(nodes_text)
+
+    def number(name: str) -> int:
+        return int(info.get(name, 0))
+
+    databases = {int(name.removeprefix("db")): _counts(text) for name, text in info.items() if text.startswith("keys=")}
+
+    def total(name: str) -> int:
+        return sum(int(counts.get(name, 0)) for counts in databases.values())
+
+    usage = Usage(
+        leads=info.get("role") == "master",
+        keys=total("keys"),
+        expiring_keys=total("expires"),
+        databases=tuple(databases),
+        used_bytes=number("used_memory") - number("mem_not_counted_for_evict"),
+        startup_bytes=number("used_memory_startup"),
+        backlog_bytes=number("mem_replication_backlog"),
+        connections=number("connected_clients") - 1 + number("connected_slaves") + number("cluster_connections"),
+    )
+    # Valkey and Redis have their own names for the hashes whose fields expire.
+    may_expire = usage.expiring_keys + total("keys_with_volatile_items") + total("subexpiry")
+    synced = info.get("master_link_down_since_seconds") != "-1"
+    calls = {
+        name.removeprefix("cmdstat_"): int(_counts(text).get("calls", 0))
+        for name, text in info.items()
+        if name.startswith("cmdstat_")
+    }
+    return Stock(
+        run=info.get("run_id", ""),
+        slots=slots if synced else (),
+        usage=usage,
+        lasting_keys=max(0, usage.keys - may_expire),
+        limit=number("maxmemory"),
+        policy=info.get("maxmemory_policy", ""),
+        most_backlog=number("repl_backlog_size"),
+        evicted=number("evicted_keys"),
+        expired=number("expired_keys"),
+        calls=calls,
+    )
+
+
+def read_selected(client_list: str) -> set[int]:
+    """Return the selected databases in a reply to `CLIENT LIST`."""
+    return {int(number) for number in re.findall(r" db=(\d+)", client_list)}
+
+
+def _counts(text: str) -> dict[str, str]:
+    """Parse text such as ``keys=3,expires=0``."""
+    pairs = (pair.partition("=") for pair in text.split(","))
+    return {name: value for name, _, value in pairs}
+
+
+def _slots_of_shard(nodes_text: str) -> tuple[SlotRange, ...]:
+    peers = parse_nodes(nodes_text)
+    for own in peers.values():
+        if "myself" in own.flags:
+            leader = peers.get(own.primary or own.id)
+            return leader.slots if leader else ()
+    return ()
+
+
+def leaders(census: Census) -> dict[str, Stock]:
+    """Return the primaries that have slots."""
+    return {name: stock for name, stock in census.items() if stock.usage.leads and stock.slots}
+
+
+def evictions(before: Census, after: Census) -> dict[str, int]:
+    """Return primary -> how many keys it has evicted between two moments. Those that evicted none are left out."""
+    found = {}
+    for name, stock in _leading_at_some_time(before, after).items():
+        earlier = _same_run(before, name, stock)
+        evicted = stock.evicted - (earlier.evicted if earlier else 0)
+        if evicted > 0:
+            found[name] = evicted
+    return found
+
+
+def _leading_at_some_time(before: Census, after: Census) -> dict[str, Stock]:
+    """Return the later stock of the nodes that lead at either moment. Replicas only repeat what these do."""
+    names = leaders(before).keys() | leaders(after).keys()
+    return {name: stock for name, stock in after.items() if name in names}
+
+
+def _same_run(before: Census, name: str, stock: Stock) -> Stock | None:
+    earlier = before.get(name)
+    if earlier is not None and earlier.run == stock.run:
+        return earlier
+    return None
+
+
+def emptied_shards(before: Census, after: Census) -> dict[str, list[str]]:
+    """Return each node that had lasting keys -> the primaries that have its slots now, if all of these are empty.
+
+    A replica stands in for a primary that did not answer. Slots whose primary does not answer now may still have keys.
+    """
+    led = [pair for stock in leaders(before).values() for pair in stock.slots]
+    found = {}
+    for name, earlier in before.items():
+        has_own_word = earlier.usage.leads or not common(earlier.slots, led)
+        if not (has_own_word and earlier.slots and earlier.lasting_keys):
+            continue
+        owners = {owner: stock for owner, stock in leaders(after).items() if common(stock.slots, earlier.slots)}
+        covered = sum(count(common(stock.slots, earlier.slots)) for stock in owners.values())
+        if covered >= count(earlier.slots) and not any(stock.usage.keys for stock in owners.values()):
+            found[name] = list(owners)
+    return found
+
+
+def activity(before: Census, after: Census) -> dict[str, set[str]]:
+    """Return primary -> the commands that it has run between two moments, and `EXPIRY` if keys have expired."""
+    found = {}
+    for name, stock in _leading_at_some_time(before, after).items():
+        earlier = _same_run(before, name, stock)
+        earlier_calls = earlier.calls if earlier else {}
+        found[name] = {command for command, calls in stock.calls.items() if calls != earlier_calls.get(command, 0)}
+        if stock.expired != (earlier.expired if earlier else 0):
+            found[name].add(EXPIRY)
+    return found
+
+
+def may_have_deleted(ran: Collection[str], writing: Collection[str]) -> bool:
+    """Return whether the `activity` of a primary explains that keys are gone. `writing` are all commands that write."""
+    return EXPIRY in ran or any(command in writing and not command.startswith(_DELETE_NO_KEY) for command in ran)

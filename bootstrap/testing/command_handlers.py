@@ -1,0 +1,688 @@
+"""Answers each command for servers in memory, with the replies and errors of real servers."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from copy import deepcopy
+from dataclasses import dataclass, field
+from functools import cache
+from hashlib import sha1, sha256
+from inspect import signature
+from pathlib import PurePath
+from types import MethodType
+from typing import Literal
+
+from valkey_bootstrap.planning.addressing import Address
+from valkey_bootstrap.planning.server_versions import Version, listed_format, moves_ranges
+from valkey_bootstrap.planning.settings import plain_value
+from valkey_bootstrap.planning.site import ServerInfo
+from valkey_bootstrap.planning.slots import SLOTS, SlotRange, count, format_ranges
+from valkey_bootstrap.planning.spec import BUS_OFFSET
+from valkey_bootstrap.reconcile.nodes import Reply
+from valkey_bootstrap.reconcile.rules.commands import COVERAGE, Command
+from valkey_bootstrap.reconcile.rules.views import NodeView, Peer
+from valkey_bootstrap.reconcile.tuning import DEFAULTS
+from valkey_bootstrap.testing.simulation import Job, Refused, SimulatedNode, Simulation, slot_of
+from valkey_bootstrap.testing.slot_moves import keys_in_slot, move_ranges, send_keys, set_slot
+from valkey_bootstrap.testing.users import NEW_USER, with_passwords, with_rules
+
+FAKE_SERVER = ServerInfo("valkey", (9, 1, 2), "fake-valkey-server")
+
+
+USED_MEMORY = 3_000_000
+"""The bytes that a server uses without keys. Each key takes `_BYTES_PER_KEY`, and its value as many as it is long."""
+
+_STARTUP_MEMORY = 2_200_000
+
+_SYSTEM_MEMORY = 8 * 1024**3
+_BYTES_PER_KEY = 40
+_MAY_DO_EVERYTHING = "on nopass ~* &* +@all"
+
+_WRITING = ("set", "setrange", "del", "unlink", "flushall", "flushdb")
+
+_FIXED_SETTINGS = {"tcp-backlog": "511"}
+"""Settings that a server only takes when it starts, with their defaults."""
+
+
+class Libraries(dict[str, str]):
+    """Function libraries: name -> source code. In 6cdf782, this was a list of their names."""
+
+    def append(self, name: str) -> None:
+        self[name] = ""
+
+
+@dataclass(slots=True)
+class FakeServer:
+    """A server in memory. Its state in the cluster is in the `Simulation`.
+
+    Args:
+        address: where clients reach it.
+        flavor, version: the server software that it reports.
+        settings: those of its configuration, and those that CONFIG SET changed. All others have their default.
+        modules: the modules that it has loaded, each as its path and its arguments.
+        functions: its function libraries: name -> source code.
+        users: its users: name -> rules, as ACL LIST writes them. The default user's passwords are `passwords`.
+        paused: whether it is paused, and answers no command.
+        hangs: whether it answers no command for another reason.
+        restarts: how often it was started again.
+        files_deleted: whether its data files were deleted. It writes them again after BGREWRITEAOF.
+        refusals: prefix of a command -> the error, and how often it is still given (None: always).
+        password_digests: the passwords of the default user that an ACL rule has added, beside ``requirepass``.
+        snapshot: the data that it has saved last. Without ``appendonly``, it starts with these.
+        evicted: how many keys it has evicted since its start.
+        calls: how often it has run each command that writes, since its start.
+        acl_file: the content of its ACL file.
+    """
+
+    name: str
+    address: Address
+    flavor: Literal["valkey", "redis"] = FAKE_SERVER.flavor
+    version: Version = FAKE_SERVER.version
+    settings: dict[str, str] = field(default_factory=dict)
+    cluster_mode: bool = True
+    modules: list[list[str]] = field(default_factory=list)
+    functions: dict[str, str] = field(default_factory=Libraries)
+    users: dict[str, str] = field(default_factory=lambda: {"default": _MAY_DO_EVERYTHING})
+    paused: bool = False
+    hangs: bool = False
+    restarts: int = 0
+    files_deleted: bool = False
+    refusals: dict[Command, tuple[str, int | None]] = field(default_factory=dict)
+    asking: bool = False
+    """The last command was ASKING."""
+    queue: list[Command] | None = None
+    """The commands since MULTI."""
+    password_digests: set[str] = field(default_factory=set)
+    snapshot: dict[str, dict[str, str]] = field(default_factory=dict)
+    evicted: int = 0
+    calls: Counter[str] = field(default_factory=Counter)
+    acl_file: bytes = b""
+
+    @property
+    def passwords(self) -> set[str]:
+        """The SHA-256 digests of all passwords of the default user. Without any, it needs none."""
+        required = self.settings.get("requirepass")
+        passwords = set(self.password_digests)
+        if required:
+            passwords.add(digest_of(required))
+        return passwords
+
+    def rules_of(self, user: str) -> str:
+        if user == "default":
+            return with_passwords(self.users[user], self.passwords)
+        return self.users[user]
+
+    def set_user(self, name: str, rules: Sequence[str]) -> None:
+        """Do what ACL SETUSER does."""
+        before = self.rules_of(name) if name in self.users else NEW_USER
+        self.users[name] = with_rules(before, rules)
+        if name == "default" and any(rule.startswith(("#", "!", ">", "reset", "nopass")) for rule in rules):
+            self.settings["requirepass"] = ""
+            self.password_digests = {word[1:] for word in self.users[name].split() if word.startswith("#")}
+        if name == "default" and self.passwords:
+            self.users[name] = with_rules(self.users[name], ["nopass"])
+
+    def load_users(self, lines: Iterable[Sequence[str]]) -> None:
+        """Replace the users by those of lines such as ``user NAME RULE...``, as a starting server does."""
+        self.users = {"default": _MAY_DO_EVERYTHING}
+        self.password_digests = set()
+        for _, name, *rules in lines:
+            self.set_user(name, ["reset", *rules])
+
+    @property
+    def memory_limit(self) -> int:
+        return int(plain_value(self.known_settings()["maxmemory"]))
+
+    @property
+    def over_memory_limit(self) -> bool:
+        """Whether it exceeds its limit even without keys."""
+        return 0 < self.memory_limit < USED_MEMORY
+
+    def refuse(self, command: Command, error: str, *, times: int | None = None) -> None:
+        """Answer commands that begin with these words with an error: always, or this many times."""
+        self.refusals[command] = (error, times)
+
+    def refusal(self, command: Command) -> str | None:
+        """Return the error that the test wants as the answer to a command, and count it. None if it wants none."""
+        for prefix, (error, times) in self.refusals.items():
+            if command[: len(prefix)] == prefix and times != 0:
+                if times is not None:
+                    self.refusals[prefix] = (error, times - 1)
+                return error
+        return None
+
+    def known_settings(self) -> dict[str, str]:
+        """Every setting that it knows, with its value."""
+        return {**_defaults(self.flavor, self.version), **self.settings}
+
+
+def digest_of(password: str) -> str:
+    return sha256(password.encode()).hexdigest()
+
+
+@cache
+def _defaults(flavor: Literal["valkey", "redis"], version: Version) -> Mapping[str, str]:
+    info = ServerInfo(flavor, version, "")
+    more = {key: text for key, text in DEFAULTS.items() if info.has(key)}
+    login = {"aclfile": "", "requirepass": "", "masterauth": "", "masteruser": ""}
+    memory = {"maxmemory": "0", "maxmemory-policy": "noeviction", "maxclients": "10000"}
+    return {**login, **memory, "min-replicas-to-write": "0", "timeout": "0", COVERAGE: "yes", **_FIXED_SETTINGS, **more}
+
+
+def answer(simulation: Simulation, server: FakeServer, command: Command) -> Reply:
+    """Return a server's reply to a command, or raise `Refused` if that is an error."""
+    word, *args = command
+    method_name = "unlink" if word == "DEL" else word.lower()
+    method = getattr(_Commands(simulation, server), method_name, None)
+    try:
+        if method is None:
+            raise Refused(f"unknown command '{word}', with args beginning with: {' '.join(map(repr, args))} ")
+        reply = _call(method, args, word.lower())
+        if word.lower() in _WRITING:
+            server.calls[word.lower()] += 1
+        return reply
+    finally:
+        server.asking = word == "ASKING"
+
+
+def _call(method: MethodType, args: Sequence[str], name: str) -> Reply:
+    """Call the method of a command. It takes as many arguments as the command takes words."""
+    fewest, most = _arity(method.__func__)
+    if not fewest <= len(args) <= most:
+        raise Refused(f"wrong number of arguments for '{name}' command")
+    return method(*args)
+
+
+@cache
+def _arity(function: Callable[..., Reply]) -> tuple[int, float]:
+    """The fewest and the most words that a command takes."""
+    words = list(signature(function).parameters.values())[1:]
+    any_number = any(word.kind is word.VAR_POSITIONAL for word in words)
+    fewest = sum(word.default is word.empty and word.kind is not word.VAR_POSITIONAL for word in words)
+    if any_number:
+        return fewest, math.inf
+    return fewest, len(words)
+
+
+class _Receiver:
+    """The server that a command was sent to."""
+
+    def __init__(self, simulation: Simulation, server: FakeServer) -> None:
+        self._simulation = simulation
+        self._server = server
+        self._name = server.name
+        self._node.allows_gaps = server.known_settings()[COVERAGE] == "no"
+
+    @property
+    def _node(self) -> SimulatedNode:
+        return self._simulation.nodes[self._name]
+
+    def _view(self) -> NodeView:
+        view = self._simulation.view(self._name)
+        assert isinstance(view, NodeView), self._name
+        return view
+
+
+class _Commands(_Receiver):
+    """The commands that a server knows: one method each, whose parameters are the command's words."""
+
+    @property
+    def _keys(self) -> Mapping[str, str]:
+        return self._node.data.get("db0", {})
+
+    def ping(self) -> Reply:
+        return "PONG"
+
+    def bgrewriteaof(self) -> Reply:
+        self._server.files_deleted = False
+        return "Background append only file rewriting started"
+
+    def bgsave(self) -> Reply:
+        self._server.snapshot = deepcopy(self._node.data)
+        return "Background saving started"
+
+    def asking(self) -> Reply:
+        return "OK"
+
+    def _command_info(self, word: str) -> Reply:
+        """Return an entry of COMMAND INFO. The server has to be asked for the keys of each command."""
+        name = word.lower()
+        if name == "cluster|migrateslots":
+            return [word] if moves_ranges(self._server.flavor, self._server.version) else None
+        method = getattr(self, "unlink" if name == "del" else name, None)
+        if method is None:
+            return None
+        fewest, most = _arity(method.__func__)
+        arity = fewest + 1 if fewest == most else -(fewest + 1)
+        return [name, arity, ["movablekeys"], 0, 0, 0, [], [], [], []]
+
+    def command(self, what: str, word: str, *args: str) -> Reply:
+        if what == "INFO":
+            return [self._command_info(each) for each in (word, *args)]
+        names = signature(getattr(self, word.lower(), self.ping)).parameters
+        keys = [arg for name, arg in zip(names, args, strict=False) if name == "key"]
+        if not keys:
+            raise Refused("The command has no key arguments")
+        return keys
+
+    def client(self, _what: str) -> Reply:
+        return "OK"
+
+    def script(self, _what: str, *_how: str) -> Reply:
+        return "OK"
+
+    def select(self, _database: str) -> Reply:
+        return "OK"
+
+    # Keys.
+
+    def dbsize(self) -> Reply:
+        return len(self._keys)
+
+    def get(self, key: str) -> Reply:
+        self._check_slot(key)
+        return self._keys.get(key)
+
+    def exists(self, key: str) -> Reply:
+        self._check_slot(key)
+        return int(key in self._keys)
+
+    def set(self, key: str, value: str) -> Reply:
+        self._check_slot(key)
+        self._check_memory()
+        self._check_replicas()
+        self._simulation.put(self._name, key, value)
+        return "OK"
+
+    def setrange(self, key: str, _offset: str, value: str) -> Reply:
+        self._check_slot(key)
+        self._check_memory()
+        self._check_replicas()
+        assert not value, "only a write that changes nothing is simulated"
+        return len(self._keys.get(key, ""))
+
+    def unlink(self, key: str) -> Reply:
+        self._check_slot(key)
+        self._check_replicas()
+        return int(self._simulation.discard(self._name, key))
+
+    def _check_slot(self, key: str) -> None:
+        if not self._server.cluster_mode:
+            return
+        slot = slot_of(key)
+        view = self._view()
+        opened = self._node.open_slots.get(slot, "")
+        if "-<-" in opened and self._server.asking:
+            return
+        owner = _owner_of(slot, view)
+        if owner is None:
+            raise Refused("CLUSTERDOWN Hash slot not served")
+        if view.state != "ok":
+            raise Refused("CLUSTERDOWN The cluster is down")
+        if owner.id != view.id:
+            raise Refused(f"MOVED {slot} {owner.address}")
+        if opened and key not in self._keys:
+            target = view.peers[opened.rpartition("-")[2].rstrip("]")]
+            raise Refused(f"ASK {slot} {target.address}")
+
+    def _check_memory(self) -> None:
+        if self._server.over_memory_limit:
+            raise Refused("OOM command not allowed when used memory > 'maxmemory'.")
+
+    def _check_replicas(self) -> None:
+        needed = int(self._server.known_settings()["min-replicas-to-write"])
+        if self._node.primary is None and self._simulation.linked(self._name) < needed:
+            raise Refused("NOREPLICAS Not enough good replicas to write.")
+
+    def memory(self, _usage: str, key: str) -> Reply:
+        self._check_slot(key)
+        return _BYTES_PER_KEY if key in self._keys else None
+
+    def migrate(self, host: str, port: str, _key: str, _database: str, _timeout: str, *rest: str) -> Reply:
+        at = rest.index("KEYS")
+        address = Address(host, int(port))
+        found = send_keys(self._simulation, self._name, address, rest[at + 1 :], replace="REPLACE" in rest[:at])
+        return "OK" if found else "NOKEY"
+
+    def wait(self, _replicas: str, _milliseconds: str) -> Reply:
+        return self._simulation.wait(self._name)
+
+    def flushall(self, _how: str = "") -> Reply:
+        if self._view().myself.role == "replica":
+            raise Refused("READONLY You can't write against a read only replica.")
+        self._check_replicas()
+        self._simulation.flush(self._name)
+        return "OK"
+
+    flushdb = flushall
+
+    # What a server has besides its keys.
+
+    def info(self, *sections: str) -> Reply:
+        self._evict()
+        known: Mapping[str, Callable[[], Mapping[str, object]]] = {
+            "server": lambda: _server_info(self._server),
+            "clients": lambda: {"connected_clients": 1, "cluster_connections": 2 * len(self._node.peers)},
+            "memory": self._memory_info,
+            "persistence": lambda: {"rdb_last_bgsave_status": "ok", "aof_last_bgrewrite_status": "ok"},
+            "stats": lambda: {"evicted_keys": self._server.evicted},
+            "commandstats": lambda: {f"cmdstat_{name}": f"calls={n}" for name, n in self._server.calls.items()},
+            "replication": lambda: _replication_info(self._view()),
+            "cluster": lambda: {"cluster_enabled": int(self._server.cluster_mode)},
+            "modules": lambda: _module_info(self._server),
+            "keyspace": lambda: {name: f"keys={keys},expires=0,avg_ttl=0" for name, keys in self._node.keys.items()},
+        }
+        return "".join(f"# {name.capitalize()}\r\n{_fields(known[name]())}\r\n" for name in sections or known)
+
+    def config(self, what: str, *words: str) -> Reply:
+        known = self._server.known_settings()
+        if what == "GET":
+            return [text for key in words if key in known for text in (key, known[key])]
+        given = dict(zip(words[::2], words[1::2], strict=True))
+        for key, value in given.items():
+            if key not in known:
+                raise Refused(f"Unknown option or number of arguments for CONFIG SET - '{key}'")
+            if key in _FIXED_SETTINGS:
+                raise Refused(f"CONFIG SET failed (possibly related to argument '{key}') - can't set immutable config")
+            if DEFAULTS.get(key, "").isdigit() and not value.isdigit():
+                problem = "argument couldn't be parsed into an integer"
+                raise Refused(f"CONFIG SET failed (possibly related to argument '{key}') - {problem}")
+        self._server.settings |= given
+        if "requirepass" in given:
+            self._server.password_digests.clear()
+        self._evict()
+        return "OK"
+
+    def _memory_info(self) -> dict[str, object]:
+        return {
+            "used_memory": self._used_memory(),
+            "used_memory_startup": _STARTUP_MEMORY,
+            "total_system_memory": _SYSTEM_MEMORY,
+            "maxmemory": self._server.memory_limit,
+            "maxmemory_policy": self._server.known_settings()["maxmemory-policy"],
+        }
+
+    def _used_memory(self) -> int:
+        return USED_MEMORY + sum(_BYTES_PER_KEY + len(value) for value in self._keys.values())
+
+    def _evict(self) -> None:
+        """With a policy for all keys, a primary deletes keys until it is below its limit."""
+        if not self._server.known_settings()["maxmemory-policy"].startswith("allkeys") or self._node.primary:
+            return
+        while self._keys and 0 < self._server.memory_limit < self._used_memory():
+            self._simulation.discard(self._name, next(iter(self._keys)))
+            self._server.evicted += 1
+
+    def module(self, what: str, name: str = "") -> Reply:
+        modules = self._server.modules
+        if what == "UNLOAD":
+            modules[:] = [words for words in modules if _module_name(words) != name]
+            return "OK"
+        return [["name", _module_name(words), "ver", 1, "path", words[0], "args", words[1:]] for words in modules]
+
+    def function(self, what: str, *rest: str) -> Reply:
+        libraries = self._server.functions
+        if what == "LIST":
+            return [_library(name, code, with_code="WITHCODE" in rest) for name, code in libraries.items()]
+        if what == "DUMP":
+            return self._dump_of_nothing()
+        self._check_replicas()
+        self._simulation.write(self._name)
+        if what == "FLUSH":
+            libraries.clear()
+            return "OK"
+        *replacing, code = rest
+        name = code.splitlines()[0].partition("name=")[2]
+        if name in libraries and not replacing:
+            raise Refused(f"Library '{name}' already exists")
+        libraries[name] = code
+        return name
+
+    def _dump_of_nothing(self) -> str:
+        """Return the number of the server's format in two bytes, and a checksum that is left open."""
+        written = listed_format(ServerInfo(self._server.flavor, self._server.version, ""))
+        return (written.to_bytes(2, "little") + bytes(8)).decode(errors="surrogateescape")
+
+    def acl(self, what: str, *rest: str) -> Reply:
+        server = self._server
+        match what, rest:
+            case "LIST", _:
+                return [f"user {name} {server.rules_of(name)}" for name in sorted(server.users)]
+            case "CAT", _:
+                return list(_WRITING)
+            case "SAVE", _ if server.settings.get("aclfile"):
+                server.acl_file = "".join(f"{line}\n" for line in self.acl("LIST")).encode()
+                return "OK"
+            case "SETUSER", (name, *rules):
+                server.set_user(name, rules)
+                return "OK"
+            case "DELUSER", names:
+                return sum(server.users.pop(name, None) is not None for name in names)
+            case "DRYRUN", (name, *_) if name in server.users:
+                return "OK" if "+@all" in server.users[name] else "This user has no permissions to run this command"
+            case _:
+                raise Refused(f"this server cannot run ACL {what}")
+
+    def cluster(self, what: str, *rest: str) -> Reply:
+        if not self._server.cluster_mode:
+            raise Refused("This instance has cluster support disabled")
+        method = getattr(_ClusterCommands(self._simulation, self._server), what.lower().replace("-", "_"), None)
+        newer = what in ("MIGRATESLOTS", "GETSLOTMIGRATIONS", "CANCELSLOTMIGRATIONS")
+        if method is None or (newer and not moves_ranges(self._server.flavor, self._server.version)):
+            raise Refused(f"unknown subcommand '{what}'. Try CLUSTER HELP.")
+        reply = _call(method, rest, f"cluster|{what.lower()}")
+        return "OK" if reply is None else reply
+
+
+class _ClusterCommands(_Receiver):
+    """The subcommands of CLUSTER. If a method returns nothing, the reply is OK."""
+
+    def info(self) -> Reply:
+        if "-cluster|info" in self._server.users["default"]:
+            raise Refused("NOPERM User default has no permissions to run the 'cluster|info' command")
+        return _cluster_info(self._view())
+
+    def delslots(self, slot: str) -> Reply:
+        self._simulation.drop_slot(self._name, int(slot))
+
+    def nodes(self) -> Reply:
+        return "".join(f"{_node_line(peer)}\n" for peer in self._view().peers.values())
+
+    def slots(self) -> Reply:
+        return _cluster_slots(self._view())
+
+    def links(self) -> Reply:
+        view = self._view()
+        linked = [peer.id for peer in view.peers.values() if peer.connected and peer.id != view.id]
+        return [["direction", way, "node", peer] for peer in linked for way in ("to", "from")]
+
+    def myid(self) -> Reply:
+        return self._view().id
+
+    def bumpepoch(self) -> Reply:
+        if self._simulation.bump(self._name):
+            return f"BUMPED {self._node.epoch}"
+        return f"STILL {self._node.epoch}"
+
+    def countkeysinslot(self, slot: str) -> Reply:
+        return len(keys_in_slot(self._node, _slot(slot, "Invalid slot")))
+
+    def getkeysinslot(self, slot: str, most: str) -> Reply:
+        return keys_in_slot(self._node, _slot(slot, "Invalid slot or number of keys"))[: int(most)]
+
+    def getslotmigrations(self) -> Reply:
+        me = self._node.id
+        jobs = self._simulation.jobs
+        return [_job_reply(len(jobs) - at, job, me) for at, job in enumerate(jobs) if me in (job.source, job.target)]
+
+    def cancelslotmigrations(self) -> Reply:
+        raise Refused("No migrations ongoing")
+
+    def migrateslots(self, _slotsrange: str, *words: str) -> Reply:
+        modules = self._server.modules
+        if modules:
+            raise Refused(f"The module {_module_name(modules[0])} does not support atomic slot migrations.")
+        *bounds, _, target = words
+        move_ranges(self._simulation, self._name, _ranges(bounds), target)
+
+    def set_config_epoch(self, epoch: str) -> Reply:
+        self._simulation.set_epoch(self._name, _integer(epoch, "value is not an integer or out of range"))
+
+    def addslotsrange(self, first: str, last: str, *more: str) -> Reply:
+        self._simulation.add_slots(self._name, _ranges([first, last, *more]))
+
+    def setslot(self, slot: str, action: str, node_id: str = "") -> Reply:
+        set_slot(self._simulation, self._name, _slot(slot, "Invalid or out of range slot"), action, node_id)
+
+    def meet(self, host: str, port: str, bus: str = "") -> Reply:
+        where = Address(host, _integer(port, f"Invalid base port specified: {port}"))
+        bus_port = where.port + BUS_OFFSET
+        if bus:
+            bus_port = _integer(bus, f"Invalid bus port specified: {bus}")
+        self._simulation.meet(self._name, where, bus_port)
+
+    def replicate(self, node_id: str) -> Reply:
+        self._simulation.replicate(self._name, node_id)
+
+    def forget(self, node_id: str) -> Reply:
+        self._simulation.forget(self._name, node_id)
+
+    def failover(self, how: str = "") -> Reply:
+        if how == "TAKEOVER":
+            self._simulation.fail_over(self._name)
+        else:
+            self._simulation.take_over(self._name, forced=how == "FORCE")
+
+    def reset(self, _how: str) -> Reply:
+        self._simulation.reset(self._name)
+
+
+def _owner_of(slot: int, view: NodeView) -> Peer | None:
+    for peer in view.peers.values():
+        if any(first <= slot <= last for first, last in peer.slots):
+            return peer
+    return None
+
+
+def _slot(text: str, error: str) -> int:
+    slot = _integer(text, error)
+    if not 0 <= slot < SLOTS:
+        raise Refused(error)
+    return slot
+
+
+def _ranges(bounds: Sequence[str]) -> list[SlotRange]:
+    if len(bounds) % 2:
+        raise Refused("Invalid or out of range slot")
+    numbers = [_integer(text, "Invalid or out of range slot") for text in bounds]
+    return list(zip(numbers[::2], numbers[1::2], strict=True))
+
+
+def _job_reply(number: int, job: Job, asked: str) -> list[Reply]:
+    if job.source == asked:
+        operation = "EXPORT"
+        remaining = next(job.remaining)
+    else:
+        operation = "IMPORT"
+        remaining = 0
+    return [
+        "name", sha1(f"job {number}".encode(), usedforsecurity=False).hexdigest(),
+        "operation", operation,
+        "slot_ranges", format_ranges(job.slots).replace(",", " "),
+        "target_node", job.target, "source_node", job.source, "state", job.state, "message", "",
+        "remaining_repl_size", remaining,
+    ]  # fmt: skip
+
+
+def _module_name(words: Sequence[str]) -> str:
+    """Return the name of a module. A real module chooses it; here it is the name of the file."""
+    return PurePath(words[0]).stem
+
+
+def _module_info(server: FakeServer) -> dict[str, object]:
+    """Return INFO's lines about modules that do not allow jobs to move slots, like all of valkey/valkey-bundle."""
+    return {f"module:name={_module_name(words)},ver=1,api": "1,options=[]" for words in server.modules}
+
+
+def _library(name: str, code: str, *, with_code: bool) -> list[Reply]:
+    fields: list[Reply] = ["library_name", name, "engine", "LUA", "functions", []]
+    if with_code:
+        fields += ["library_code", code]
+    return fields
+
+
+def _integer(text: str, error: str) -> int:
+    try:
+        return int(text)
+    except ValueError:
+        raise Refused(error) from None
+
+
+def _fields(values: Mapping[str, object]) -> str:
+    return "".join(f"{key}:{value}\r\n" for key, value in values.items())
+
+
+def _server_info(server: FakeServer) -> dict[str, object]:
+    version = ".".join(map(str, server.version))
+    run = sha1(f"run {server.restarts} of {server.name}".encode(), usedforsecurity=False).hexdigest()
+    if server.flavor == "redis":
+        mode = "cluster" if server.cluster_mode else "standalone"
+        return {"redis_version": version, "redis_mode": mode, "run_id": run}
+    zone = server.settings.get("availability-zone", "")
+    return {
+        "redis_version": "7.2.4",
+        "server_name": "valkey",
+        "valkey_version": version,
+        "availability_zone": zone,
+        "run_id": run,
+    }
+
+
+def _replication_info(view: NodeView) -> dict[str, object]:
+    if view.myself.role == "primary":
+        ports = [peer.address.port for peer in view.peers.values() if peer.primary == view.id]
+        attached = {f"slave{at}": f"ip=127.0.0.1,port={port},state=online" for at, port in enumerate(ports)}
+        return {"role": "master", **attached, "master_repl_offset": view.offset}
+    return {"role": "slave", "master_link_status": view.link, "slave_repl_offset": view.offset}
+
+
+def _cluster_info(view: NodeView) -> str:
+    peers = view.peers.values()
+    return _fields({
+        "cluster_state": view.state,
+        "cluster_slots_assigned": sum(count(peer.slots) for peer in peers),
+        "cluster_known_nodes": len(peers),
+        "cluster_size": sum(bool(peer.slots) for peer in peers),
+        "cluster_current_epoch": max(peer.epoch for peer in peers),
+        "cluster_my_epoch": view.epoch,
+    })  # fmt: skip
+
+
+def nodes_file(node: SimulatedNode) -> str:
+    """What a server writes into its `nodes.conf`."""
+    lines = [_node_line(peer) for peer in (node.myself(), *node.peers.values()) if not peer.handshake]
+    return "\n".join([*lines, f"vars currentEpoch {node.epoch} lastVoteEpoch 0", ""])
+
+
+def _node_line(peer: Peer) -> str:
+    flags = ",".join(sorted(peer.flags, key=_FLAGS.index))
+    link = "connected" if peer.connected else "disconnected"
+    slots = " ".join([format_ranges(peer.slots).replace(",", " "), *peer.open_slots])
+    where = f"{peer.address.host}:{peer.address.port}@{peer.bus_port}"
+    return f"{peer.id} {where} {flags} {peer.primary or '-'} 0 0 {peer.epoch} {link} {slots}".rstrip()
+
+
+_FLAGS = ("myself", "master", "slave", "fail?", "fail", "handshake", "noaddr")
+
+
+def _cluster_slots(view: NodeView) -> list[Reply]:
+    def entry(peer: Peer) -> list[Reply]:
+        return [view.listed[peer.id].host, view.listed[peer.id].port, peer.id, []]
+
+    replies: list[Reply] = []
+    for primary in view.peers.values():
+        followers = [p for p in view.peers.values() if p.primary == primary.id and p.id in view.listed]
+        replies += [[first, last, entry(primary), *map(entry, followers)] for first, last in primary.slots]
+    return sorted(replies, key=lambda reply: int(reply[0]))

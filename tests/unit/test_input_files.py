@@ -1,0 +1,103 @@
+"""Files that users bring: how they are recognised, which text is read, and what is refused."""
+
+from __future__ import annotations
+
+import tomllib
+from pathlib import Path
+
+import pytest
+
+from valkey_bootstrap import UsageError
+from valkey_bootstrap.cli.input_files import MOST_MEGABYTES, read_config, read_first_line, read_text
+
+CONFIGURATION = """\
+# Servers of the shop
+
+MAXMEMORY "64mb"
+save 900 1
+save 300 10
+  notify-keyspace-events ''
+port 7000
+include "more/other settings.conf"
+requirepass needle
+"""
+
+
+def test_the_configuration_file_of_a_server(tmp_path: Path) -> None:
+    file, other = tmp_path / "valkey.conf", tmp_path / "more" / "other settings.conf"
+    other.parent.mkdir()
+    file.write_text(CONFIGURATION)
+    other.write_text("maxmemory 1gb\ndir /srv\n")
+    fields, warnings = read_config(file)
+    assert fields == {"settings": {"maxmemory": "1gb", "save": "900 1 300 10", "notify-keyspace-events": ""}}
+    assert warnings == (
+        f"`{file}`, line 7: port has no effect: valkey-bootstrap sets it; use --base-port",
+        f"`{other}`, line 2: dir has no effect: valkey-bootstrap sets it",
+        f"`{file}`, line 9: requirepass has no effect: use --password-file, --user or --acl-file",
+    )
+
+
+def test_a_file_that_includes_itself_is_refused(tmp_path: Path) -> None:
+    (tmp_path / "valkey.conf").write_text("include other.conf\n")
+    (tmp_path / "other.conf").write_text("include valkey.conf\n")
+    with pytest.raises(UsageError, match="includes itself"):
+        read_config(tmp_path / "valkey.conf")
+
+
+def test_settings_on_several_lines(tmp_path: Path) -> None:
+    file = tmp_path / "valkey.conf"
+    file.write_text('save 900 1\nsave ""\nloadmodule /json.so\nloadmodule /bloom.so 1\n')
+    assert read_config(file)[0] == {"settings": {"save": ""}, "modules": ["/json.so", "/bloom.so 1"]}
+
+
+@pytest.mark.parametrize(
+    "text", ["", "# only this\n", 'name = "shop"', '# shop\n\n[settings]\nsave = ""', 'settings . save = ""']
+)
+def test_toml(tmp_path: Path, text: str) -> None:
+    file = tmp_path / "file"
+    file.write_text(text)
+    assert read_config(file) == (tomllib.loads(text), ())
+
+
+def test_fields_may_be_written_like_flags(tmp_path: Path) -> None:
+    file = tmp_path / "cluster.toml"
+    file.write_text("base-port = 7000\nmin_primaries = 3\n")
+    assert read_config(file) == ({"base_port": 7000, "min_primaries": 3}, ())
+
+
+@pytest.mark.parametrize(
+    ("text", "words"),
+    [
+        ("nodes: 3", "is not TOML"),
+        ("maxmemory 1gb\nsave '900 1", "line 2: a quotation mark is missing"),
+        ("include missing.conf", "missing.conf` cannot be read: No such file"),
+    ],
+)
+def test_configurations_that_cannot_be_read(tmp_path: Path, text: str, words: str) -> None:
+    file = tmp_path / "file"
+    file.write_text(text)
+    with pytest.raises(UsageError) as caught:
+        read_config(file)
+    assert words in caught.value.message
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_a_password_that_was_written_on_windows(tmp_path: Path, encoding: str) -> None:
+    file = tmp_path / "password"
+    file.write_bytes("käse \r\nnote\r\n".encode(encoding))
+    assert read_first_line(file) == "käse "
+
+
+@pytest.mark.parametrize(
+    ("content", "words"),
+    [
+        (bytes(MOST_MEGABYTES * 10**6 + 1), f"is larger than {MOST_MEGABYTES} MB"),
+        (b"0\x82\x03\xe8", "is not text in UTF-8"),
+    ],
+    ids=["large", "binary"],
+)
+def test_files_that_are_something_else(tmp_path: Path, content: bytes, words: str) -> None:
+    file = tmp_path / "file"
+    file.write_bytes(content)
+    with pytest.raises(UsageError, match=words):
+        read_text(file, code="")
