@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Concatenate, ParamSpec, TypeAlias, TypedDict, Unpack, cast
 
 from valkey_bootstrap._compat import takes_of, takes_old_login
-from valkey_bootstrap.concurrency import to_the_end
+from valkey_bootstrap.concurrency import run_shielded
 from valkey_bootstrap.errors import Conflict, NodeFailed, RuntimeUnavailable, UsageError
 from valkey_bootstrap.events import Observer, Reporter
 from valkey_bootstrap.operations.security.protection import Certificates, Login
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
     from valkey_bootstrap.exports.clients import Client
     from valkey_bootstrap.operations.advice.doctor import Diagnosis
-    from valkey_bootstrap.operations.lifecycle.create_result import Created
+    from valkey_bootstrap.operations.lifecycle.create_result import CreateResult
     from valkey_bootstrap.operations.lookup.call import Answer, Which
     from valkey_bootstrap.operations.maintain.configure import Settings
     from valkey_bootstrap.operations.maintain.faults import Fault
@@ -62,11 +62,11 @@ Source: TypeAlias = str | os.PathLike[str]
 class Handle:
     """Holds what the asynchronous and the blocking `Cluster` have in common: name, nodes, addresses and login."""
 
-    def __init__(self, deployment: Deployment, created: Created | None = None) -> None:
+    def __init__(self, deployment: Deployment, created: CreateResult | None = None) -> None:
         self._deployment = deployment
         self._first = created
         self._sources = created.sources if created else None
-        self.created: Created | None = created
+        self.created: CreateResult | None = created
         """What this process did to make the cluster ready. None after `attach`, and between a change of the
         cluster's shape and the next reset."""
 
@@ -208,12 +208,12 @@ def _during(
         except (UsageError, Conflict, TypeError):
             raise  # it was refused, and nothing is broken
         except BaseException:
-            await to_the_end(self.heal)  # the fault may be there, without its effect
+            await run_shielded(self.heal)  # the fault may be there, without its effect
             raise
         try:
             yield fault
         finally:
-            await to_the_end(self.heal)
+            await run_shielded(self.heal)
 
     block.__doc__ = f"Do what `{cause.__name__}` does, and `heal` the cluster at the end of the block."
     return block
@@ -985,7 +985,7 @@ async def cluster(
         if made.made and not keep:
             from valkey_bootstrap.operations.lifecycle.delete import delete_temporary
 
-            await to_the_end(lambda: delete_temporary(made.deployment))
+            await run_shielded(lambda: delete_temporary(made.deployment))
 
 
 def _compared(spec: ClusterSpec | None, fields: SpecFields, compare: Collection[str] | None) -> frozenset[str] | None:
@@ -1191,7 +1191,9 @@ def _exact(number: float, code: str) -> Fraction:
         raise UsageError(f"{number} is not a finite number", code=code, hint="such as 1 or 0.5") from error
 
 
-async def _create(spec: ClusterSpec, observer: Observer | None, login: Login | str | None, **options: Any) -> Created:
+async def _create(
+    spec: ClusterSpec, observer: Observer | None, login: Login | str | None, **options: Any
+) -> CreateResult:
     from valkey_bootstrap.operations.lifecycle.create import CreateOptions
     from valkey_bootstrap.operations.lifecycle.create import create as run
 

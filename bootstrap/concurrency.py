@@ -75,7 +75,7 @@ async def in_cancellable_thread(function: Callable[P, T], /, *args: P.args, **kw
         return await anyio.to_thread.run_sync(lambda: function(*args, **kwargs), limiter=anyio.CapacityLimiter(1))
 
 
-async def to_the_end(call: Callable[[], Coroutine[Any, Any, T]]) -> T:
+async def run_shielded(call: Callable[[], Coroutine[Any, Any, T]]) -> T:
     """Run a call to its end even if this task is cancelled meanwhile. A cancellation by asyncio is raised afterwards.
 
     At its end `asyncio.run` cancels every task, also the one that this function creates for the call. The call is then
@@ -149,11 +149,11 @@ async def run_per_node(
             errors[name] = error
 
     order = list(names)
-    await together(partial(one, name) for name in order)
+    await run_concurrently(partial(one, name) for name in order)
     return ({n: results[n] for n in order if n in results}, {n: errors[n] for n in order if n in errors})
 
 
-async def together(tasks: Iterable[Callable[[], Coroutine[Any, Any, object]]]) -> None:
+async def run_concurrently(tasks: Iterable[Callable[[], Coroutine[Any, Any, object]]]) -> None:
     """Run calls at the same time until all are done. The first exception cancels the others, and is raised."""
     try:
         async with anyio.create_task_group() as group:
@@ -165,7 +165,7 @@ async def together(tasks: Iterable[Callable[[], Coroutine[Any, Any, object]]]) -
 
 
 @asynccontextmanager
-async def beside(watch: Callable[[], Coroutine[Any, Any, object]]) -> AsyncIterator[None]:
+async def background_task(watch: Callable[[], Coroutine[Any, Any, object]]) -> AsyncIterator[None]:
     """Run a call during the block, which ends as soon as the call raises an exception: that one is raised then."""
     try:
         async with anyio.create_task_group() as group:

@@ -78,10 +78,10 @@ HEADINGS: Mapping[str, Mapping[str, str]] = {
         "heal": "faults.heal",
     },
 }
-VERBS: Mapping[str, str] = {verb: place for verbs in HEADINGS.values() for verb, place in verbs.items()}
+COMMANDS: Mapping[str, str] = {verb: place for verbs in HEADINGS.values() for verb, place in verbs.items()}
 ALIASES = {"ls": "list", "rm": "delete", "top": "status"}
 """Other words for commands. The list of commands in `--help` leaves them out."""
-COMMANDS = frozenset({*VERBS, *ALIASES})
+COMMAND_NAMES = frozenset({*COMMANDS, *ALIASES})
 
 _EXAMPLES = (
     (f"{PROGRAM} --nodes 6 --replicas 1", "create a cluster"),
@@ -104,16 +104,16 @@ interrupted.
 """
 
 
-class Verbs(click.Group):
+class LazyGroup(click.Group):
     """Loads each command when it is called. Flags without a command mean `create`; no arguments mean `--help`."""
 
     context_class: type[click.Context] = HelpContext
 
     def list_commands(self, ctx: click.Context) -> list[str]:  # noqa: ARG002 - click's signature
-        return list(VERBS)
+        return list(COMMANDS)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:  # noqa: ARG002 - as above
-        place = VERBS.get(ALIASES.get(cmd_name, cmd_name))
+        place = COMMANDS.get(ALIASES.get(cmd_name, cmd_name))
         if place is None:
             return None
         module, _, function = place.partition(".")
@@ -123,7 +123,7 @@ class Verbs(click.Group):
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write the commands under their headings, and then the flags."""
-        width = max(map(len, VERBS))
+        width = max(map(len, COMMANDS))
         for heading, verbs in HEADINGS.items():
             commands = {verb: self.get_command(ctx, verb) for verb in verbs}
             rows = [(verb.ljust(width), each.short_help or "") for verb, each in commands.items() if each]
@@ -141,13 +141,13 @@ class Verbs(click.Group):
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
         if self.get_command(ctx, args[0]) is None and not ctx.resilient_parsing:
-            raise suggestions.unknown_verb(args, VERBS)
+            raise suggestions.unknown_verb(args, COMMANDS)
         return super().resolve_command(ctx, args)
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
         if incomplete.startswith("-"):
             create = self.get_command(ctx, "create")
-            assert create is not None, "it is in VERBS"
+            assert create is not None, "it is in COMMANDS"
             return create.shell_complete(ctx, incomplete)
         return super().shell_complete(ctx, incomplete)
 
@@ -171,7 +171,7 @@ def _version(context: click.Context, parameter: click.Parameter, asked: bool) ->
         context.exit()
 
 
-@click.group(cls=Verbs, context_settings={"help_option_names": ["--help", "-h"], "max_content_width": 100})
+@click.group(cls=LazyGroup, context_settings={"help_option_names": ["--help", "-h"], "max_content_width": 100})
 @click.option(
     "--version", is_flag=True, is_eager=True, expose_value=False, help="Show the version and exit.", callback=_version
 )
@@ -198,7 +198,7 @@ def run_program(argv: Sequence[str] | None) -> int:
     except BootstrapError as error:
         return _report(error, args)
     except click.ClickException as error:
-        return _report(suggestions.explain(error, args, COMMANDS), args)
+        return _report(suggestions.explain(error, args, COMMAND_NAMES), args)
     except (signals.Interrupted, Exit) as ending:
         return ending.code
     except (KeyboardInterrupt, click.Abort):
@@ -213,7 +213,7 @@ def run_program(argv: Sequence[str] | None) -> int:
 def _report(error: BootstrapError, argv: Sequence[str]) -> int:
     if isinstance(error, UsageError):
         # Only a line that was refused may be meant for valkey-cli. So a wrong guess takes no valid line away.
-        error = suggestions.from_valkey_cli(argv, VERBS) or error
+        error = suggestions.from_valkey_cli(argv, COMMANDS) or error
     return signals.report(error, _early_output(argv))
 
 

@@ -60,7 +60,7 @@ class Exit(Exception):
         self.code = code
 
 
-class Frame:
+class CliContext:
     """One run of a command. It removes the flags of `options.output_options` from `flags`."""
 
     def __init__(self, flags: dict[str, Any]) -> None:
@@ -76,7 +76,7 @@ class Frame:
         self.output = OutputOptions(**taken, state_root=root)
         self.stdout = style.stdout(self.output.color)
         self.progress = choose(self.output)
-        self.interruption = signals.Interruption(self.progress)
+        self.interruption = signals.SignalHandler(self.progress)
         if self.output.verbose > 1:
             log_events(sys.stderr)
 
@@ -134,7 +134,7 @@ class Frame:
         return (style.in_this_program(line, self.output.state_root) for line in lines)
 
 
-class ClusterFrame(Frame):
+class ClusterCliContext(CliContext):
     """One run of a command on an existing cluster. It also removes the flags that choose the cluster and log in.
 
     Args:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from valkey_bootstrap.cli import render, style
 from valkey_bootstrap.cli.connection_hints import command_lines
-from valkey_bootstrap.cli.context import Frame, print_json, print_lines
+from valkey_bootstrap.cli.context import CliContext, print_json, print_lines
 from valkey_bootstrap.cli.environment import environment, environment_text, hosts_line
 from valkey_bootstrap.cli.output import OutputOptions
 from valkey_bootstrap.events import FLOOR
@@ -16,10 +16,10 @@ from valkey_bootstrap.planning.text import plural
 if TYPE_CHECKING:
     from valkey_bootstrap.api import Cluster
     from valkey_bootstrap.events import Event, Observer
-    from valkey_bootstrap.operations.lifecycle.create_result import Created
+    from valkey_bootstrap.operations.lifecycle.create_result import CreateResult
 
 
-def observe_creation(frame: Frame) -> Observer:
+def observe_creation(frame: CliContext) -> Observer:
     """Return an observer that shows the progress. If the cluster is new, a second Ctrl-C advises deleting it."""
 
     def observe(event: Event) -> None:
@@ -31,7 +31,7 @@ def observe_creation(frame: Frame) -> Observer:
     return observe
 
 
-def creation_of(cluster: Cluster) -> Created:
+def creation_of(cluster: Cluster) -> CreateResult:
     assert cluster.created is not None, "the cluster comes from `create`, `form` or a command that does the same"
     return cluster.created
 
@@ -87,7 +87,7 @@ def show_created(cluster: Cluster, output: OutputOptions) -> None:
         print_lines([*render.status_rows(made.status), "", *commands])
 
 
-def _state_root_flag(made: Created, state_root: str | None) -> str:
+def _state_root_flag(made: CreateResult, state_root: str | None) -> str:
     """Return ``--state-root`` with a blank before it, or "" if later commands do not need it for this cluster."""
     login = made.status.credentials
     # The engine knows the clusters in containers. Only their passwords and certificates are in the state root.

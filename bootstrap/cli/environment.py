@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Protocol
 
 from valkey_bootstrap.planning.addressing import NodeAddresses
-from valkey_bootstrap.planning.modes import Discovery, contacts_of
+from valkey_bootstrap.planning.modes import ModeInfo, contacts_of
 from valkey_bootstrap.reconcile.nodes import Credentials
 
 WITHOUT_CLUSTER_MODE = ("VALKEY_REPLICAS", "VALKEY_SENTINELS", "VALKEY_PRIMARY_NAME", "VALKEY_SENTINEL_PASSWORD_FILE")
@@ -28,7 +28,7 @@ class Addressed(Protocol):
 
 
 def environment(
-    name: str, nodes: Sequence[Addressed], login: Credentials, discovery: Discovery, primary: str = ""
+    name: str, nodes: Sequence[Addressed], login: Credentials, discovery: ModeInfo, primary: str = ""
 ) -> dict[str, str]:
     """Return the environment variables with which clients find a cluster. Variables that do not apply are empty.
 

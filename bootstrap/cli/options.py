@@ -305,7 +305,7 @@ _NAME_OR_ADDRESS = "Name of the cluster, or HOST:PORT of one of its nodes.  [def
 
 
 def cluster_option(function: F, text: str = _NAME_OR_ADDRESS) -> F:
-    """Add the flags that name an existing cluster. `ClusterFrame` reads them. `text` is the help of ``--cluster``."""
+    """Add the flags that select a cluster. `ClusterCliContext` reads them. `text` is the help of ``--cluster``."""
     return apply(
         _option(
             *CLUSTER_FLAGS, "cluster", field="name", metavar="CLUSTER", help=text, shell_complete=complete_clusters
@@ -406,7 +406,7 @@ def timeout_option(text: str = "Give up after this many seconds.") -> Callable[[
 
 
 def output_options(*outputs: str, quiet: str = "Print only the addresses of the nodes.") -> Callable[[F], F]:
-    """Add the flags for progress and result, which `Frame` turns into `OutputOptions`.
+    """Add the flags for progress and result, which `CliContext` turns into `OutputOptions`.
 
     Args:
         outputs: the formats of the result; none for a command without a result.

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, TextIO
 from valkey_bootstrap.cli.output import OutputOptions
 from valkey_bootstrap.cli.style import Style, in_this_program, stderr
 from valkey_bootstrap.events import HEARTBEAT_SECONDS, Event
-from valkey_bootstrap.planning.modes import Discovery
+from valkey_bootstrap.planning.modes import ModeInfo
 
 if TYPE_CHECKING:
     from rich.live import Live
@@ -23,7 +23,7 @@ _SPINNER_AND_MARGIN_WIDTH = 4
 class Progress:
     """An observer that is closed at the end of the command. This one shows only warnings and rollbacks."""
 
-    def __init__(self, style: Style, remarks: Remarks) -> None:
+    def __init__(self, style: Style, remarks: NoticeFormatter) -> None:
         self._style = style
         self._remarks = remarks
 
@@ -39,7 +39,7 @@ class Progress:
 def choose(output: OutputOptions) -> Progress:
     """Return the observer that the flags ask for. ``auto`` shows live progress if stderr is a terminal with colours."""
     style = stderr(output.color)
-    remarks = Remarks(style, details=output.details, state_root=output.state_root)
+    remarks = NoticeFormatter(style, details=output.details, state_root=output.state_root)
     observers = {"json": JsonProgress, "quiet": Progress, "tty": LiveProgress}
     observer = observers.get(_progress_mode(output, style), PlainProgress)
     return observer(style, remarks)
@@ -67,7 +67,7 @@ class JsonProgress(Progress):
         self._style.write(json.dumps({"event": event.name, "cluster": event.cluster, "at": event.at, **event.fields}))
 
 
-class Remarks:
+class NoticeFormatter:
     """Formats notes, warnings and rollbacks. Leaves out what needs no decision by the user, unless `details` is set.
 
     - A note says what was chosen for the user. It is left out, unless it is important or follows a rollback:
@@ -205,7 +205,7 @@ def _headline(event: Event) -> str:
         verb = "Checking" if fields["exists"] else "Forming"
         return f"{verb} a cluster: {fields['summary']}   {fields['server']}"
     verb = "Checking" if fields["exists"] else "Creating"
-    what = Discovery(fields.get("mode", "cluster")).title.lower()
+    what = ModeInfo(fields.get("mode", "cluster")).title.lower()
     return f'{verb} {what} "{event.cluster}": {fields["summary"]}   {fields["runtime"]}, {fields["server"]}'
 
 

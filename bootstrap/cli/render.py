@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from valkey_bootstrap.cli.environment import Addressed
 from valkey_bootstrap.cli.style import Style, columns
 from valkey_bootstrap.planning.addressing import HOST_GATEWAY
-from valkey_bootstrap.planning.modes import Discovery
-from valkey_bootstrap.planning.plan import Creation, Plan
+from valkey_bootstrap.planning.modes import ModeInfo
+from valkey_bootstrap.planning.plan import Plan, PlannedResource
 from valkey_bootstrap.planning.sentinel_file import quorum_of
 from valkey_bootstrap.planning.slots import SlotRange, count, format_ranges, merge
 from valkey_bootstrap.planning.text import listing, plural, short_id
@@ -127,7 +127,7 @@ def what_runs(plan: Plan) -> str:
 def _creation_lines(plan: Plan) -> Iterable[str]:
     """Describe what is created in addition to the nodes, which have their own table. Each kind has one line."""
     names = {node.name for node in plan.nodes}
-    alike: dict[str, list[Creation]] = {}
+    alike: dict[str, list[PlannedResource]] = {}
     for creation in plan.creations:
         if creation.name not in names or creation.kind == "folder":
             alike.setdefault(creation.kind, []).append(creation)
@@ -170,7 +170,7 @@ def status_rows(status: Status) -> list[str]:
     return columns([("NODE", "ROLE", "ADDRESS", "ANNOUNCED", _serves_heading(status.discovery), "ZONE"), *rows])
 
 
-def _serves_heading(discovery: Discovery) -> str:
+def _serves_heading(discovery: ModeInfo) -> str:
     return "SLOTS / PRIMARY" if discovery.has_slots else "PRIMARY"
 
 

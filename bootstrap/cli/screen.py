@@ -15,7 +15,7 @@ import anyio
 from valkey_bootstrap.cli.keyboard import Keyboard
 from valkey_bootstrap.cli.screen_layout import Canvas, incident_line, screen_lines, verdict_line
 from valkey_bootstrap.cli.style import Style
-from valkey_bootstrap.concurrency import beside
+from valkey_bootstrap.concurrency import background_task
 
 if TYPE_CHECKING:
     from valkey_bootstrap.operations.observe.watch import Sample
@@ -66,7 +66,7 @@ class Screen:
 
     async def until_quit(self, watch: Callable[[], Coroutine[Any, Any, object]]) -> None:
         """Run what reports the samples, until the user presses `q`."""
-        async with beside(watch):
+        async with background_task(watch):
             while b"q" not in (keys := self._keyboard.pressed()).lower():
                 if _CTRL_L in keys:
                     self._size = None

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 from valkey_bootstrap.cli.style import columns
-from valkey_bootstrap.operations.observe.watch import Load, Sample
+from valkey_bootstrap.operations.observe.watch import NodeLoad, Sample
 from valkey_bootstrap.planning.slots import SLOTS, count, gaps
 from valkey_bootstrap.planning.text import listing, plural
 
@@ -38,7 +38,7 @@ _RED = {"fg": "red"}
 _BOLD = {"bold": True}
 
 
-class Line(NamedTuple):
+class StyledLine(NamedTuple):
     """A text, and its style for `Style.paint`."""
 
     text: str
@@ -53,65 +53,71 @@ class Canvas(NamedTuple):
     block: str = "#"
 
 
-def screen_lines(sample: Sample, canvas: Canvas) -> list[Line]:
+def screen_lines(sample: Sample, canvas: Canvas) -> list[StyledLine]:
     """Return the lines of the screen. Sentences are wrapped. If the nodes do not fit, shards with a problem stay."""
     head = _wrapped([verdict_line(sample.status), _servers_line(sample)], canvas.width)
     notes = _wrapped(_note_lines(sample), canvas.width)
     room_for_table = canvas.height - len(head) - len(notes) - _EMPTY_LINES - _FEWEST_INCIDENT_LINES
-    lines = [*head, Line(""), *_table_lines(sample, canvas._replace(height=room_for_table)), *notes, Line("")]
+    lines = [
+        *head,
+        StyledLine(""),
+        *_table_lines(sample, canvas._replace(height=room_for_table)),
+        *notes,
+        StyledLine(""),
+    ]
     lines += _incident_lines(sample.incidents, canvas._replace(height=canvas.height - len(lines)))
     return lines[: canvas.height]
 
 
-def verdict_line(status: Status) -> Line:
+def verdict_line(status: Status) -> StyledLine:
     if status.unserved:
         verdict, color = status.unserved, "red"
     elif status.healthy:
         verdict, color = "healthy", "green"
     else:
         verdict, color = f"{status.discovery.serving}, but is not healthy", "yellow"
-    return Line(f'{status.discovery.title} "{status.name}": {verdict}', {"fg": color, "bold": True})
+    return StyledLine(f'{status.discovery.title} "{status.name}": {verdict}', {"fg": color, "bold": True})
 
 
 def incident_line(incident: Incident) -> str:
     return f"{time.strftime('%H:%M:%S', time.localtime(incident.at))}  {incident.text}"
 
 
-def _servers_line(sample: Sample) -> Line:
+def _servers_line(sample: Sample) -> StyledLine:
     versions = listing(sorted(sample.versions)) or "none answers"
-    return Line(f"{plural(len(sample.status.nodes), 'node')}, {versions}")
+    return StyledLine(f"{plural(len(sample.status.nodes), 'node')}, {versions}")
 
 
-def _note_lines(sample: Sample) -> list[Line]:
-    notes = [Line(f"warning: {gap}", {"fg": "yellow"}) for gap in sample.status.gaps[:_MOST_WARNINGS]]
+def _note_lines(sample: Sample) -> list[StyledLine]:
+    notes = [StyledLine(f"warning: {gap}", {"fg": "yellow"}) for gap in sample.status.gaps[:_MOST_WARNINGS]]
     moves = [f"{plural(slots, 'slot')} from {source} to {target}" for (source, target), slots in sample.moving.items()]
     if moves:
-        notes.append(Line(f"moving: {listing(moves, most=2)}", {"fg": "cyan"}))
+        notes.append(StyledLine(f"moving: {listing(moves, most=2)}", {"fg": "cyan"}))
     return notes
 
 
-def _incident_lines(incidents: Sequence[Incident], canvas: Canvas) -> list[Line]:
+def _incident_lines(incidents: Sequence[Incident], canvas: Canvas) -> list[StyledLine]:
     """Return the newest incidents that fit as a whole."""
-    lines: list[Line] = []
+    lines: list[StyledLine] = []
     for incident in reversed(incidents):
-        wrapped = _wrapped([Line(incident_line(incident))], canvas.width)
+        wrapped = _wrapped([StyledLine(incident_line(incident))], canvas.width)
         if lines and len(lines) + len(wrapped) > canvas.height:
             break
         lines = wrapped + lines
     return lines
 
 
-def _wrapped(lines: Sequence[Line], width: int, indent: str = "") -> list[Line]:
+def _wrapped(lines: Sequence[StyledLine], width: int, indent: str = "") -> list[StyledLine]:
     wrapper = textwrap.TextWrapper(
         max(width, 2 * len(_BELOW_NODE)), indent, subsequent_indent=indent or _GAP, break_on_hyphens=False
     )
-    return [Line(text, line.styles) for line in lines for text in wrapper.wrap(line.text)]
+    return [StyledLine(text, line.styles) for line in lines for text in wrapper.wrap(line.text)]
 
 
 # The table.
 
 
-def _table_lines(sample: Sample, canvas: Canvas) -> list[Line]:
+def _table_lines(sample: Sample, canvas: Canvas) -> list[StyledLine]:
     """Return the heading, the nodes that fit, and the totals."""
     shards = _shards(sample.status.nodes)
     nodes = [node for shard in shards for node in shard]
@@ -132,9 +138,9 @@ def _table_lines(sample: Sample, canvas: Canvas) -> list[Line]:
     }
     room_for_nodes = canvas.height - len((heading, totals))
     return [
-        Line(with_bar(heading, "") + "HEALTH", _BOLD),
+        StyledLine(with_bar(heading, "") + "HEALTH", _BOLD),
         *_lines_that_fit(shards, lines_of, room_for_nodes),
-        Line(totals, _BOLD),
+        StyledLine(totals, _BOLD),
     ]
 
 
@@ -153,26 +159,26 @@ def _aligned(table: Sequence[Sequence[str]], width: int) -> list[str]:
     return rows
 
 
-def _node_lines(figures: str, health: str, width: int) -> list[Line]:
+def _node_lines(figures: str, health: str, width: int) -> list[StyledLine]:
     """Return the row of a node. A diagnosis that does not fit beside the figures stands below them."""
     styles = {} if health == "ok" else _RED
     if len(figures + health) <= width or health == "ok":
-        return [Line(figures + health, styles)]
-    return [Line(figures.rstrip(), styles), *_wrapped([Line(health, styles)], width, _BELOW_NODE)]
+        return [StyledLine(figures + health, styles)]
+    return [StyledLine(figures.rstrip(), styles), *_wrapped([StyledLine(health, styles)], width, _BELOW_NODE)]
 
 
 def _lines_that_fit(
-    shards: Sequence[Sequence[NodeStatus]], lines_of: Mapping[str, Sequence[Line]], room: int
-) -> list[Line]:
+    shards: Sequence[Sequence[NodeStatus]], lines_of: Mapping[str, Sequence[StyledLine]], room: int
+) -> list[StyledLine]:
     """Return the lines of as many nodes as fit. Then the last line counts the other ones."""
     if sum(map(len, lines_of.values())) <= room:
         return [line for lines in lines_of.values() for line in lines]
     with_problems_first = sorted(shards, key=lambda shard: all(node.health == "ok" for node in shard))
     left = [node.name for shard in with_problems_first for node in shard]
-    shown: list[Line] = []
+    shown: list[StyledLine] = []
     while left and len(shown) + len(lines_of[left[0]]) < room:
         shown += lines_of[left.pop(0)]
-    return [*shown, Line(f"and {len(left)} more")]
+    return [*shown, StyledLine(f"and {len(left)} more")]
 
 
 def _shards(nodes: Sequence[NodeStatus]) -> list[list[NodeStatus]]:
@@ -188,7 +194,7 @@ def _shards(nodes: Sequence[NodeStatus]) -> list[list[NodeStatus]]:
 
 
 def _memory_bars(
-    shards: Sequence[Sequence[NodeStatus]], loads: Mapping[str, Load], width: int, block: str
+    shards: Sequence[Sequence[NodeStatus]], loads: Mapping[str, NodeLoad], width: int, block: str
 ) -> dict[str, str]:
     """Return primary -> the bar of its shard. The largest shard fills the width. A replica stands in for a lost one."""
     memories = {}
@@ -200,7 +206,7 @@ def _memory_bars(
     return {name: block * max(1, round(width * memory / largest)) for name, memory in memories.items()}
 
 
-def _node_cells(node: NodeStatus, load: Load | None) -> tuple[str, ...]:
+def _node_cells(node: NodeStatus, load: NodeLoad | None) -> tuple[str, ...]:
     name = f"  {node.name}" if node.primary else node.name
     return (name, node.role or "?", str(count(node.slots) or ""), *_figures(load))
 
@@ -211,7 +217,7 @@ def _total_cells(sample: Sample) -> tuple[str, ...]:
     primaries = [node for node in sample.status.nodes if (node.slots or node is leader) and node.name in sample.loads]
     loads = [sample.loads[node.name] for node in primaries]
     all_have_limits = all(load.limit for load in loads)
-    total = Load(
+    total = NodeLoad(
         commands_per_second=sum(load.commands_per_second for load in loads),
         memory=sum(load.memory for load in loads),
         limit=sum(load.limit for load in loads) if all_have_limits else 0,
@@ -223,7 +229,7 @@ def _total_cells(sample: Sample) -> tuple[str, ...]:
     return ("total", "", str(slots) if sample.status.discovery.has_slots else "", *_figures(total))
 
 
-def _figures(load: Load | None) -> tuple[str, ...]:
+def _figures(load: NodeLoad | None) -> tuple[str, ...]:
     """Return the cells from CMD/S to MEMORY."""
     texts = ("", "", "", "")
     if load is not None:

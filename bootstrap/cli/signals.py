@@ -51,7 +51,7 @@ def until_ctrl_c() -> Iterator[None]:
             raise
 
 
-def run_async(work: Callable[[], Awaitable[T]], interruption: Interruption) -> T:
+def run_async(work: Callable[[], Awaitable[T]], interruption: SignalHandler) -> T:
     """Run the work in an event loop. The first signal cancels it, and lets it clean up.
 
     Raises:
@@ -98,7 +98,7 @@ def _signals_wake_the_loop() -> Iterator[None]:
             signal.set_wakeup_fd(before)
 
 
-class Interruption:
+class SignalHandler:
     """Handles signals: the first one cancels the work, the second one ends the process at once.
 
     At the second signal, `progress` is closed, so that the terminal is restored. Then `leave_hint` says what to do with

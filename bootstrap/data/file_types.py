@@ -18,7 +18,7 @@ from typing import IO
 
 from valkey_bootstrap.data.mapped_file import APPEND_ONLY_ADVICE, PIECE, unusable
 from valkey_bootstrap.data.rdb_format import format_of
-from valkey_bootstrap.data.resp_script import ProtocolScript
+from valkey_bootstrap.data.resp_script import RespScript
 from valkey_bootstrap.data.script import Script
 from valkey_bootstrap.data.snapshot import Snapshot
 from valkey_bootstrap.errors import UsageError
@@ -109,7 +109,7 @@ def _reader_for(name: str, beginning: bytes) -> type[Snapshot | Script]:
         if re.match(magic, text, re.DOTALL):
             raise unusable(name, f"cannot be loaded: it is {kind}", hint)
     # Comments and plain lines may come before the first command of the protocol.
-    return ProtocolScript if re.search(rb"^\*\d+\r?\n\$", text, re.MULTILINE) else Script
+    return RespScript if re.search(rb"^\*\d+\r?\n\$", text, re.MULTILINE) else Script
 
 
 def _beginning(file: IO[bytes]) -> bytes:

@@ -77,8 +77,8 @@ class Opcode:
     MODULE_STATE = 247
     IDLE_TIME = 248
     USE_FREQUENCY = 249
-    SERVER_FACT = 250
-    TABLE_SIZES = 251
+    AUX = 250
+    RESIZEDB = 251
     EXPIRY_MILLISECONDS = 252
     EXPIRY_SECONDS = 253
     DATABASE = 254
@@ -253,7 +253,7 @@ SKIPPED_RECORDS: dict[int, Shape] = {
     Opcode.MODULE_STATE: (NUMBER, MODULE_DATA),
     Opcode.IDLE_TIME: (NUMBER,),
     Opcode.USE_FREQUENCY: (1,),
-    Opcode.TABLE_SIZES: (NUMBER, NUMBER),
+    Opcode.RESIZEDB: (NUMBER, NUMBER),
 }
 """The records that are not loaded."""
 

@@ -12,7 +12,7 @@ HEAD_BYTES = 4096
 
 
 @dataclass(frozen=True, slots=True)
-class SnapshotHead:
+class RdbHeader:
     """What a server has noted in a snapshot before the data.
 
     Args:
@@ -22,41 +22,41 @@ class SnapshotHead:
         has_data: whether keys or functions follow.
     """
 
-    history: str
+    repl_id: str
     offset: int
     saved_at: int
     has_data: bool
 
 
-UNKNOWN_MOMENT = SnapshotHead(history="", offset=0, saved_at=0, has_data=True)
+UNKNOWN_MOMENT = RdbHeader(repl_id="", offset=0, saved_at=0, has_data=True)
 """The head of a snapshot that is compressed as a whole."""
 
 
-class _HeadReader(RdbReader[bytes]):
+class _HeaderReader(RdbReader[bytes]):
     def __init__(self, content: bytes) -> None:
         self.content = content
 
-    def read(self) -> SnapshotHead:
+    def read(self) -> RdbHeader:
         facts: dict[bytes, bytes] = {}
         at = HEADER_BYTES
-        while self.content[at] == Opcode.SERVER_FACT:
+        while self.content[at] == Opcode.AUX:
             name, at = self._read_text(at + 1)
             facts[name], at = self._read_text(at)
-        return SnapshotHead(
-            history=facts.get(b"repl-id", b"").decode(),
+        return RdbHeader(
+            repl_id=facts.get(b"repl-id", b"").decode(),
             offset=int(facts.get(b"repl-offset", 0)),
             saved_at=int(facts.get(b"ctime", 0)),
             has_data=self.content[at] != Opcode.END,
         )
 
 
-def read_head(beginning: bytes) -> SnapshotHead | None:
+def read_head(beginning: bytes) -> RdbHeader | None:
     """Return the head of a snapshot. Return None if the file is missing or damaged: its server reports that."""
     if beginning.startswith(COMPRESSED_MAGIC):
         return UNKNOWN_MOMENT
     if not MAGIC.match(beginning):
         return None
     try:
-        return _HeadReader(beginning).read()
+        return _HeaderReader(beginning).read()
     except (LookupError, ValueError):
         return None

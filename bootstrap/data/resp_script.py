@@ -5,14 +5,14 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 
-from valkey_bootstrap.data.script import Line, Script
+from valkey_bootstrap.data.script import Script, ScriptLine
 
 _COMMAND_HEAD = re.compile(rb"\*(\d{1,9})\r?\n")
 _WORD_HEAD = re.compile(rb"\$(\d{1,12})\r?\n")
 _LINE_END = re.compile(rb"\r?\n|\Z")
 
 
-class ProtocolScript(Script):
+class RespScript(Script):
     """Each command is the number of its words, and then each word after its length.
 
     As for a server, plain lines may stand between such commands. Numbers count the lines of the file, so that `tail`
@@ -21,7 +21,7 @@ class ProtocolScript(Script):
 
     many_at_once = True
 
-    def lines(self) -> Iterator[Line]:
+    def lines(self) -> Iterator[ScriptLine]:
         content = self.content
         at = self._start
         number = 1
@@ -37,7 +37,7 @@ class ProtocolScript(Script):
                 yield line
             number = line.last + 1
 
-    def _command_at(self, at: int, word_count: int, number: int) -> tuple[Line, int]:
+    def _command_at(self, at: int, word_count: int, number: int) -> tuple[ScriptLine, int]:
         """Return the command whose first word begins here, and the position after it."""
         content = self.content
         words = []
@@ -57,4 +57,4 @@ class ProtocolScript(Script):
             words.append(word)
             last += 2 + word.count(b"\n")
             at = line_end.end()
-        return Line(number, words, last), at
+        return ScriptLine(number, words, last), at

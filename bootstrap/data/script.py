@@ -34,7 +34,7 @@ _TYPE_ADDED_TO = {b"LPUSH": b"list", b"RPUSH": b"list", b"SADD": b"set"}
 
 # A script has one for each line: a frozen class or a `NamedTuple` takes longer to create.
 @dataclass(slots=True)
-class Line:
+class ScriptLine:
     """A command, with the numbers of its first and its last line in the file."""
 
     number: int
@@ -43,7 +43,7 @@ class Line:
 
 
 @dataclass(slots=True)
-class Outline:
+class ScriptSummary:
     """What a script holds.
 
     Args:
@@ -54,7 +54,7 @@ class Outline:
     """
 
     total: int = 0
-    examples: list[Line] = field(default_factory=list)
+    examples: list[ScriptLine] = field(default_factory=list)
     largest_word: int = 0
     largest_line: int = 0
     largest_command: int = 0
@@ -77,7 +77,7 @@ class Script(MappedFile):
         self._line_end = b"\n" if self.content.find(b"\n") >= 0 else b"\r"
         self._doubtful: dict[str, list[int]] = {}
 
-    def lines(self) -> Iterator[Line]:
+    def lines(self) -> Iterator[ScriptLine]:
         at = self._start
         number = 0
         while at < len(self.content):
@@ -95,14 +95,14 @@ class Script(MappedFile):
             end = len(self.content)
         return self.content[at:end].strip(), end + 1
 
-    def _plain_line(self, number: int, text: bytes) -> Line:
+    def _plain_line(self, number: int, text: bytes) -> ScriptLine:
         if not text or text[0] == _HASH:
-            return Line(number, (), number)
+            return ScriptLine(number, (), number)
         if _HASH in text or _SEMICOLON in text or not text.isascii():
             self._note_doubts(number, text)
         if _DOUBLE_QUOTE in text or _SINGLE_QUOTE in text:
-            return Line(number, self._split_quoted(number, text), number)
-        return Line(number, text.split(), number)
+            return ScriptLine(number, self._split_quoted(number, text), number)
+        return ScriptLine(number, text.split(), number)
 
     def _note_doubts(self, number: int, text: bytes) -> None:
         for doubt in doubts_about(text):
@@ -116,9 +116,9 @@ class Script(MappedFile):
         except ValueError:
             raise self.unusable(*misplaced_quote(number, text)) from None
 
-    def survey(self) -> Outline:
+    def survey(self) -> ScriptSummary:
         """Check the form of all lines."""
-        outline = Outline()
+        outline = ScriptSummary()
         seen = set()
         for line in self.lines():
             words = line.words
@@ -128,7 +128,7 @@ class Script(MappedFile):
                 if mistake is not None:
                     raise self.unusable(*mistake)
                 seen.add((words[0], len(words)))
-                outline.examples.append(Line(line.number, [word[:_EXAMPLE_BYTES] for word in words], line.last))
+                outline.examples.append(ScriptLine(line.number, [word[:_EXAMPLE_BYTES] for word in words], line.last))
             size = sum(map(len, words))
             if size > outline.largest_word:
                 _note_size(outline, line, size)
@@ -145,7 +145,7 @@ class Script(MappedFile):
             yield f"`{self.name}` is only one of a server's append-only files; to get all, {APPEND_ONLY_ADVICE}"
 
 
-def _note_size(outline: Outline, line: Line, size: int) -> None:
+def _note_size(outline: ScriptSummary, line: ScriptLine, size: int) -> None:
     outline.largest_command = max(outline.largest_command, size)
     longest = max(map(len, line.words))
     if longest > outline.largest_word:
@@ -153,7 +153,7 @@ def _note_size(outline: Outline, line: Line, size: int) -> None:
         outline.largest_line = line.number
 
 
-def next_lines(remaining: Iterator[Line]) -> list[Line]:
+def next_lines(remaining: Iterator[ScriptLine]) -> list[ScriptLine]:
     """Read `LINES_AT_ONCE` lines, or fewer if they are long."""
     lines = []
     size = 0

@@ -24,7 +24,7 @@ _DOUBTS = {
 }
 
 
-class Mistake(NamedTuple):
+class ScriptProblem(NamedTuple):
     """Why a file cannot be loaded, in words that follow its name, and what helps."""
 
     reason: str
@@ -37,33 +37,33 @@ def doubts_about(text: bytes) -> list[str]:
     return [doubt for pattern, doubt in _DOUBTS.items() if re.search(pattern, unquoted)]
 
 
-def misplaced_quote(number: int, text: bytes) -> Mistake:
+def misplaced_quote(number: int, text: bytes) -> ScriptProblem:
     """Explain a line that cannot be split into words."""
     unquoted = _QUOTED.sub(b"x", text)
     is_open = b'"' in unquoted or b"'" in unquoted
     if is_open and _CODE.match(text):
         hint = r"write it on one line, in double quotation marks, with \n between its lines"
-        return Mistake(f"has a Lua script over several lines, from line {number} on", hint)
+        return ScriptProblem(f"has a Lua script over several lines, from line {number} on", hint)
     hint = """write a value with quotation marks in the other kind: '{"a": 1}'"""
     if is_open:
         hint += r"; a command ends with its line, so write \n for a new line in double quotation marks"
     elif text.endswith((b'";', b"';")):
         hint = "remove the `;` at the end: commands end without one"
-    return Mistake(f"has a misplaced quotation mark in line {number}", hint)
+    return ScriptProblem(f"has a misplaced quotation mark in line {number}", hint)
 
 
-def wrong_command(number: int, command: bytes, *, in_protocol: bool) -> Mistake | None:
+def wrong_command(number: int, command: bytes, *, in_protocol: bool) -> ScriptProblem | None:
     """Explain a first word of a line that no cluster could run. Whether a server knows it is checked later."""
     if _PROMPT.fullmatch(command):
         hint = "keep only the commands: remove that from each line, and remove the replies"
-        return Mistake(f"has the prompt `{command.decode()}` in line {number}", hint)
+        return ScriptProblem(f"has the prompt `{command.decode()}` in line {number}", hint)
     if not _COMMAND.fullmatch(command):
-        return Mistake(f"is no snapshot, and its line {number} is no command", _instead_of(command))
+        return ScriptProblem(f"is no snapshot, and its line {number} is no command", _instead_of(command))
     if _FOR_ONE_CONNECTION.fullmatch(command):
         hint = "remove this line"
         if in_protocol:
             hint += f"; if this is an append-only file, {APPEND_ONLY_ADVICE}"
-        return Mistake(f"has {command.decode()} in line {number}, but its commands go to several nodes", hint)
+        return ScriptProblem(f"has {command.decode()} in line {number}, but its commands go to several nodes", hint)
     return None
 
 

@@ -264,7 +264,7 @@ class Snapshot(MappedFile, RdbReader[mmap.mmap]):
             code, at = self._read_text(at)
             self.functions.add(code)
             return at
-        if kind == Opcode.SERVER_FACT:
+        if kind == Opcode.AUX:
             return self._read_fact(at)
         if kind == Opcode.SLOT_IMPORT_OR_KEY_METADATA and self._of_valkey:
             return self._read_import(at)

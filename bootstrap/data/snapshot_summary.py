@@ -28,7 +28,7 @@ class KeyNames:
 
 
 @dataclass(slots=True)
-class Contents:
+class SnapshotSummary:
     """What a snapshot holds.
 
     Args:
@@ -47,9 +47,9 @@ class Contents:
     module_types: defaultdict[str, KeyNames] = field(default_factory=lambda: defaultdict(KeyNames))
 
 
-def survey_snapshot(snapshot: Snapshot, *, enough_slots: int = 0) -> Contents:
+def survey_snapshot(snapshot: Snapshot, *, enough_slots: int = 0) -> SnapshotSummary:
     """Read all keys. Their slots are only collected until there are `enough_slots`, which saves time."""
-    contents = Contents()
+    contents = SnapshotSummary()
     slots = contents.slots
     # Counting in a `Counter` is slower.
     key_counts: defaultdict[int, int] = defaultdict(int)
@@ -75,7 +75,7 @@ def survey_snapshot(snapshot: Snapshot, *, enough_slots: int = 0) -> Contents:
     return contents
 
 
-def _note_kinds(keys: SmallKeys, contents: Contents) -> int:
+def _note_kinds(keys: SmallKeys, contents: SnapshotSummary) -> int:
     """Add the types of some keys, and return their number."""
     kinds = keys.kinds()
     for kind in set(kinds) - {ValueType.STRING}:

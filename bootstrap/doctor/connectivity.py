@@ -10,12 +10,12 @@ from itertools import islice
 
 import anyio
 
-from valkey_bootstrap.concurrency import together
-from valkey_bootstrap.doctor.evidence import Dial, Port
+from valkey_bootstrap.concurrency import run_concurrently
+from valkey_bootstrap.doctor.evidence import Port, PortProbe
 from valkey_bootstrap.planning.addressing import Address, NodeAddresses
 from valkey_bootstrap.planning.spec import BUS_OFFSET
-from valkey_bootstrap.reconcile.rules.views import NO_NAME, Views, answering_nodes
-from valkey_bootstrap.runtimes.base import Ask, Vantage
+from valkey_bootstrap.reconcile.rules.views import NO_NAME, Views, responding_servers
+from valkey_bootstrap.runtimes.base import ProbeOrigin, ProbeTransport
 
 DIAL_SECONDS = 1.0
 """How long a port may take to answer. On the same machine it answers within a millisecond."""
@@ -33,7 +33,7 @@ PLACES_EACH = 3
 
 
 @dataclass(frozen=True, slots=True)
-class DialTarget:
+class ProbeTarget:
     """One address of a node that other nodes or clients are told to use."""
 
     node: str
@@ -42,7 +42,7 @@ class DialTarget:
     for_nodes: bool  # otherwise it is for clients
 
 
-def targets(nodes: Mapping[str, NodeAddresses], views: Views) -> tuple[DialTarget, ...]:
+def targets(nodes: Mapping[str, NodeAddresses], views: Views) -> tuple[ProbeTarget, ...]:
     """Return every address that other nodes or clients are told to use for a node, each once, in the nodes' order."""
     found = list(_reported_targets(nodes, views))
     known = {target.node for target in found}
@@ -55,9 +55,9 @@ def targets(nodes: Mapping[str, NodeAddresses], views: Views) -> tuple[DialTarge
     return tuple(sorted(dict.fromkeys(found), key=lambda target: order.get(target.node, len(order))))
 
 
-def _reported_targets(nodes: Mapping[str, NodeAddresses], views: Views) -> Iterator[DialTarget]:
+def _reported_targets(nodes: Mapping[str, NodeAddresses], views: Views) -> Iterator[ProbeTarget]:
     """Yield the addresses at which the nodes know each other (CLUSTER NODES)."""
-    answered = answering_nodes(views)
+    answered = responding_servers(views)
     names = {view.id: name for name, view in answered.items()}
     # Equal lines of CLUSTER NODES are one object in all views, so each is read only once.
     peers = {id(peer): peer for view in answered.values() for peer in view.peers.values()}
@@ -73,9 +73,9 @@ def _reported_targets(nodes: Mapping[str, NodeAddresses], views: Views) -> Itera
             yield from _data_and_bus(name, peer.address, bus)
 
 
-def _client_targets(nodes: Mapping[str, NodeAddresses], views: Views) -> Iterator[DialTarget]:
+def _client_targets(nodes: Mapping[str, NodeAddresses], views: Views) -> Iterator[ProbeTarget]:
     """Yield the addresses to which the nodes send clients, each once."""
-    answered = answering_nodes(views)
+    answered = responding_servers(views)
     names = {view.id: name for name, view in answered.items()}
     listed = dict.fromkeys(entry for view in answered.values() for entry in view.listed.items())
     for node_id, address in listed:
@@ -84,12 +84,12 @@ def _client_targets(nodes: Mapping[str, NodeAddresses], views: Views) -> Iterato
         # Addresses for clients on other machines need not work here.
         where = nodes.get(names[node_id])
         if not (where and where.outward):
-            yield DialTarget(names[node_id], "data", address, for_nodes=False)
+            yield ProbeTarget(names[node_id], "data", address, for_nodes=False)
 
 
-def _data_and_bus(name: str, data: Address, bus: Address) -> tuple[DialTarget, ...]:
+def _data_and_bus(name: str, data: Address, bus: Address) -> tuple[ProbeTarget, ...]:
     """The data address and the bus address that other nodes are told to use for a node."""
-    return DialTarget(name, "data", data, for_nodes=True), DialTarget(name, "bus", bus, for_nodes=True)
+    return ProbeTarget(name, "data", data, for_nodes=True), ProbeTarget(name, "bus", bus, for_nodes=True)
 
 
 def _for_clients(address: Address, where: NodeAddresses) -> bool:
@@ -98,8 +98,8 @@ def _for_clients(address: Address, where: NodeAddresses) -> bool:
 
 
 def choose_dials(
-    found: Sequence[DialTarget], vantages: Sequence[Vantage], unlinked: Iterable[tuple[str, str]]
-) -> Iterator[tuple[Vantage, DialTarget]]:
+    found: Sequence[ProbeTarget], vantages: Sequence[ProbeOrigin], unlinked: Iterable[tuple[str, str]]
+) -> Iterator[tuple[ProbeOrigin, ProbeTarget]]:
     """Choose which targets are dialled from which places.
 
     In an `unlinked` pair, the first node has no link to the second, does not know it, or reports it as failing. These
@@ -131,23 +131,23 @@ def choose_dials(
 
 
 async def dial_all(
-    pairs: Iterable[tuple[Vantage, DialTarget]], encryption: ssl.SSLContext | None = None
-) -> tuple[Dial, ...]:
+    pairs: Iterable[tuple[ProbeOrigin, ProbeTarget]], encryption: ssl.SSLContext | None = None
+) -> tuple[PortProbe, ...]:
     """Dial targets, many at the same time. The results are in the order of the pairs, without repeated ones."""
     # Clients and other nodes may be told the same address. It is dialled once.
     distinct = {(id(vantage), target.node, target.port, target.address): (vantage, target) for vantage, target in pairs}
     limit = anyio.CapacityLimiter(DIALS_AT_ONCE)
-    question: Ask = encryption or "plain"
-    results: dict[int, Dial] = {}
+    question: ProbeTransport = encryption or "plain"
+    results: dict[int, PortProbe] = {}
 
-    async def dial(index: int, vantage: Vantage, target: DialTarget) -> None:
+    async def dial(index: int, vantage: ProbeOrigin, target: ProbeTarget) -> None:
         where = target.address
         ask = question if target.port == "data" else None
         async with limit:
             contact = await vantage.dial(where.host, where.port, timeout=DIAL_SECONDS, ask=ask)
-        results[index] = Dial(
+        results[index] = PortProbe(
             target.node, target.port, where, vantage.name, contact, vantage.node, vantage.among_servers
         )
 
-    await together(partial(dial, index, *pair) for index, pair in enumerate(distinct.values()))
+    await run_concurrently(partial(dial, index, *pair) for index, pair in enumerate(distinct.values()))
     return tuple(results[index] for index in sorted(results))

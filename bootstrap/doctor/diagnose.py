@@ -11,8 +11,8 @@ from functools import partial
 
 from valkey_bootstrap.doctor.evidence import Evidence, Finding
 from valkey_bootstrap.doctor.planner import with_advice
-from valkey_bootstrap.doctor.repair_actions import Complete
-from valkey_bootstrap.doctor.replication_evidence import ReplicatedEvidence
+from valkey_bootstrap.doctor.repair_actions import CompleteFormation
+from valkey_bootstrap.doctor.replication_evidence import ReplicationEvidence
 from valkey_bootstrap.doctor.rules import error_replies, full_sync, server_health
 from valkey_bootstrap.doctor.rules.cluster import (
     membership,
@@ -37,7 +37,7 @@ EVIDENCE_LINES = 3
 
 def diagnose(evidence: Evidence) -> tuple[Finding, ...]:
     """Find everything that is wrong, errors first. What the repair of another finding settles is not reported."""
-    found = _replicated_findings(evidence) if isinstance(evidence, ReplicatedEvidence) else _cluster_findings(evidence)
+    found = _replicated_findings(evidence) if isinstance(evidence, ReplicationEvidence) else _cluster_findings(evidence)
     advised = [with_advice(finding, evidence) for finding in _merge(found)]
     return tuple(sorted(advised, key=lambda finding: (finding.level == "warning", finding.turn)))
 
@@ -71,7 +71,7 @@ def _cluster_findings(evidence: Evidence) -> list[Finding]:
     if evidence.cluster and evidence.finishing and never_met(evidence.views):
         # All other faults of these servers follow from that.
         words = "the creation of this cluster was interrupted"
-        return [*found, Finding("", "unfinished", words, needs=(Complete("finish it"),))]
+        return [*found, Finding("", "unfinished", words, needs=(CompleteFormation("finish it"),))]
     two_clusters = membership.other_cluster(evidence, agreement)
     if two_clusters:
         # What these nodes say of each other is right.
@@ -107,7 +107,7 @@ def _cluster_findings(evidence: Evidence) -> list[Finding]:
     return [*found, *unexplained(evidence, agreement, found)]
 
 
-def _replicated_findings(evidence: ReplicatedEvidence) -> list[Finding]:
+def _replicated_findings(evidence: ReplicationEvidence) -> list[Finding]:
     # 1. What is wrong with single nodes, and with the way to them.
     found = [*addresses.unusable_addresses(evidence), *addresses.vanished_names(evidence)]
     found += [

@@ -8,23 +8,23 @@ from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar, Literal, NamedTuple, TypeVar
 
 from valkey_bootstrap._compat_arguments import takes_old
-from valkey_bootstrap.doctor.repair_actions import Complete, Direct, Need, Restart, Turn
+from valkey_bootstrap.doctor.repair_actions import CompleteFormation, ManualAction, RepairAction, Restart, Turn
 from valkey_bootstrap.errors import BootstrapError
 from valkey_bootstrap.planning.addressing import Address, NodeAddresses
-from valkey_bootstrap.planning.placement import Place
+from valkey_bootstrap.planning.placement import FailureDomain
 from valkey_bootstrap.planning.spec import DEFAULT_USER
 from valkey_bootstrap.reconcile.nodes import Credentials
 from valkey_bootstrap.reconcile.rules.cluster_health import judge
-from valkey_bootstrap.reconcile.rules.convergence import Agreement, agree
+from valkey_bootstrap.reconcile.rules.convergence import HealthReport, check_converged
 from valkey_bootstrap.reconcile.rules.topology import is_at
 from valkey_bootstrap.reconcile.rules.users import Users
-from valkey_bootstrap.reconcile.rules.views import Peer, Views, answering_members, answering_nodes
+from valkey_bootstrap.reconcile.rules.views import Peer, Views, responding_nodes, responding_servers
 from valkey_bootstrap.redaction import guarded
-from valkey_bootstrap.runtimes.servers import OUTCOME_WORDS, Contact, Outcome, Server
+from valkey_bootstrap.runtimes.servers import OUTCOME_WORDS, ProbeOutcome, ProbeResult, Server
 
 Port = Literal["data", "bus"]
 
-WrongLogin = Literal["refused", "needless", "no-user"]
+AuthFailure = Literal["refused", "needless", "no-user"]
 """Why a replica cannot log in to its primary.
 
 ``needless``: it has a password, but its primary needs none. ``no-user``: its primary does not have its `masteruser`, or
@@ -37,19 +37,19 @@ LostFiles = Literal["data", "all", "damaged"]
 
 
 @dataclass(frozen=True, slots=True)
-class Dial:
+class PortProbe:
     """One attempt to connect to a port of a node, and its result."""
 
     node: str
     port: Port
     address: Address  # as the node announces it, or as other nodes know it
     vantage: str  # the place from which it was dialled, in words
-    contact: Contact
+    contact: ProbeResult
     source: str = ""  # the node in whose network that place is, if any
     among_servers: bool = True  # whether that place sees the network as the servers do, and not as clients do
 
     @property
-    def outcome(self) -> Outcome:
+    def outcome(self) -> ProbeOutcome:
         return self.contact.outcome
 
     def __str__(self) -> str:
@@ -71,41 +71,41 @@ class NodeDetails:
         return int(text) if text.isdecimal() else 0
 
 
-class CopyLook(NamedTuple):
+class SyncSample(NamedTuple):
     """What a replica without a link and its primary report at one moment."""
 
     replica: NodeDetails
     primary: NodeDetails
 
 
-class CopyWatch(NamedTuple):
+class SyncObservation(NamedTuple):
     """Two looks at a replica without a link, some seconds apart."""
 
     primary: str
-    first: CopyLook
-    last: CopyLook
+    first: SyncSample
+    last: SyncSample
 
 
 @dataclass(frozen=True, slots=True)
 class Evidence:
     """Everything that is known about a cluster. The keys of all mappings are node names.
 
-    `ReplicatedEvidence` extends it for the modes ``standalone`` and ``sentinel``.
+    `ReplicationEvidence` extends it for the modes ``standalone`` and ``sentinel``.
     """
 
     cluster_mode: ClassVar[bool] = True
 
     views: Views = field(default_factory=dict)
-    dials: tuple[Dial, ...] = ()
+    dials: tuple[PortProbe, ...] = ()
     before: Views = field(default_factory=dict)  # of an earlier poll, if any; a fault in both polls lasts
     nodes: Mapping[str, NodeAddresses] = field(default_factory=dict)
     refusals: Mapping[str, str] = field(default_factory=dict)  # of writes, in the servers' words
     holders: Mapping[int, str] = field(default_factory=dict)  # slot without an owner -> the primary with its keys
     barred: Mapping[str, str] = field(default_factory=dict)  # replica -> its user, if that may not replicate
-    wrong_logins: Mapping[str, WrongLogin] = field(default_factory=dict)
+    wrong_logins: Mapping[str, AuthFailure] = field(default_factory=dict)
     details: Mapping[str, NodeDetails] = field(default_factory=dict)
     servers: Mapping[str, Server] = field(default_factory=dict)  # those that the runtime knows
-    places: Mapping[str, Place] = field(default_factory=dict)  # the declared ones
+    places: Mapping[str, FailureDomain] = field(default_factory=dict)  # the declared ones
     untried: tuple[str, ...] = ()  # the checks that could not be made, in words
     announced: Mapping[str, Address] = field(default_factory=dict)  # where clients should be sent, if known
     expected: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
@@ -116,7 +116,7 @@ class Evidence:
     watcher: str = ""  # see `Deployment`
     saves_nothing: bool = False
     users: Mapping[str, Users] = field(default_factory=dict, repr=False)  # of the nodes that tell them
-    copies: Mapping[str, CopyWatch] = field(default_factory=dict)  # by replica
+    copies: Mapping[str, SyncObservation] = field(default_factory=dict)  # by replica
     stray_keys: Mapping[str, Mapping[int, int]] = field(default_factory=dict)  # primary -> another's slot -> number
     logs: Mapping[str, str] = field(default_factory=dict, repr=False)  # of external servers that are no `servers`
     lost_files: Mapping[str, LostFiles] = field(default_factory=dict)  # as far as that is seen before a start
@@ -139,13 +139,13 @@ class Evidence:
         """What clients have to know, although it is no fault."""
         return ()
 
-    def judge(self) -> Agreement:
+    def judge(self) -> HealthReport:
         """Judge the health as `status` does: what ends by itself is no fault."""
         return judge(self.views, self.announced, self.refusals, self.before)
 
-    def agree(self) -> Agreement:
+    def agree(self) -> HealthReport:
         """Judge strictly, as a command does that waits for the nodes."""
-        return agree(self.views)
+        return check_converged(self.views)
 
     def kind_of(self, node: str) -> str:
         """Return the word for a node in a finding."""
@@ -155,7 +155,7 @@ class Evidence:
     @property
     def unlinked(self) -> dict[str, str]:
         """The replicas whose replication link is down, each with its primary. Both of them answer."""
-        nodes = answering_nodes(self.views)
+        nodes = responding_servers(self.views)
         names = {view.id: name for name, view in nodes.items()}
         followed = {name: view.primary for name, view in nodes.items() if view.link != "up"}
         return {name: names[primary] for name, primary in followed.items() if primary in names}
@@ -179,16 +179,16 @@ class Evidence:
     def without_directory(self) -> list[str]:
         """The local processes that answer, although their directory was deleted."""
         missing = [name for name, server in self.servers.items() if server.state == "missing" and not server.container]
-        return [name for name in missing if name in answering_members(self.views)]
+        return [name for name in missing if name in responding_nodes(self.views)]
 
-    def start_again(self, node: str) -> Need:
+    def start_again(self, node: str) -> RepairAction:
         """Return the need to start a stopped server. Of external servers, only containers have a known command."""
         if self.cluster:
-            return Complete("start it again")
+            return CompleteFormation("start it again")
         server = self.servers.get(node)
         if server is not None and server.container:
-            return Direct(f"start it again: `docker start {server.container}`")
-        return Direct("start it again")
+            return ManualAction(f"start it again: `docker start {server.container}`")
+        return ManualAction("start it again")
 
     def if_managed(self, turn: Turn) -> Turn:
         """Return the turn of a repair that is a command for a cluster of this tool, and work by hand for others."""
@@ -212,7 +212,7 @@ class Evidence:
 
     def shard_of(self, primary: str) -> tuple[str, ...]:
         """Return a primary, and those of its replicas that answer."""
-        nodes = answering_nodes(self.views)
+        nodes = responding_servers(self.views)
         if primary not in nodes:
             return (primary,)
         return (primary, *(name for name, view in nodes.items() if view.myself.primary == nodes[primary].id))
@@ -232,7 +232,7 @@ class Evidence:
 
     def address_to_meet(self, node: str) -> str:
         """Return the address at which other nodes can meet an external server. Its name is the address given for it."""
-        view = answering_nodes(self.views).get(node)
+        view = responding_servers(self.views).get(node)
         # Containers cannot meet at the ports that are published on this machine.
         hosts = self.addresses_now(node)
         if view is None or not hosts:
@@ -261,7 +261,7 @@ class Evidence:
 
     def silent_at(self, peer: Peer) -> str:
         """Return the node that a line of CLUSTER NODES is about, if it does not answer, otherwise ""."""
-        silent = self.nodes.keys() - answering_nodes(self.views).keys()
+        silent = self.nodes.keys() - responding_servers(self.views).keys()
         return next((name for name in sorted(silent) if is_at(peer, self.nodes[name])), "")
 
     def call(self, command: str, *arguments: str, nodes: Sequence[str] = (), last: str = "") -> str:
@@ -270,7 +270,7 @@ class Evidence:
         `command` is split into words at blanks, `arguments` are not. `last` is a further argument in the language of
         the shell. One that the user has to fill in is written as ``<NAME>``, which a shell refuses.
         """
-        answering = answering_nodes(self.views)
+        answering = responding_servers(self.views)
         if not nodes and len(answering) < len(self.views):
             # `call` fails if a node does not answer.
             nodes = list(answering)
@@ -321,7 +321,7 @@ class Evidence:
         """Return the flags with which a command finds this cluster and logs in; see `command`."""
         if self.cluster:
             return ("-c", self.cluster)
-        nodes = answering_nodes(self.views)
+        nodes = responding_servers(self.views)
         widest = max(nodes, key=lambda name: len(nodes[name].peers), default=next(iter(self.views), ""))
         if at in nodes or not widest:
             return self.credentials.flags
@@ -375,7 +375,7 @@ class Finding:
     evidence: tuple[str, ...] = ()
     level: Level = "error"
     turn: Turn = field(default=Turn.FIRST, compare=False, repr=False)
-    needs: tuple[Need, ...] = field(default=(), compare=False, repr=False)
+    needs: tuple[RepairAction, ...] = field(default=(), compare=False, repr=False)
 
     def __post_init__(self) -> None:
         # These may quote a log.

@@ -7,23 +7,23 @@ from dataclasses import replace
 
 import anyio
 
-from valkey_bootstrap.doctor.connectivity import DialTarget, choose_dials, dial_all, targets
+from valkey_bootstrap.doctor.connectivity import ProbeTarget, choose_dials, dial_all, targets
 from valkey_bootstrap.doctor.evidence import AnyEvidence, Evidence, NodeDetails
 from valkey_bootstrap.doctor.query_nodes import read_barred, read_node_details, read_wrong_logins
-from valkey_bootstrap.doctor.replication_evidence import ReplicatedEvidence, watched_by
+from valkey_bootstrap.doctor.replication_evidence import ReplicationEvidence, watched_by
 from valkey_bootstrap.doctor.rules.cluster.replica_sync import differences
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.probe import check_health, read_holders
-from valkey_bootstrap.reconcile.rules.convergence import Agreement, DoubtKind
-from valkey_bootstrap.reconcile.rules.views import answering_nodes
-from valkey_bootstrap.runtimes.base import Vantage
+from valkey_bootstrap.reconcile.rules.convergence import HealthIssueKind, HealthReport
+from valkey_bootstrap.reconcile.rules.views import responding_servers
+from valkey_bootstrap.runtimes.base import ProbeOrigin
 
 SETTLE_SECONDS = 1.5
 """Seconds before unhealthy nodes are asked again. Handshakes and flags that end by themselves end within this time."""
 
-GOSSIP_SECONDS: Mapping[DoubtKind, float] = {"unknown": 5.0, "state": 6.0, "address": 6.0, "belief": 8.0}
+GOSSIP_SECONDS: Mapping[HealthIssueKind, float] = {"unknown": 5.0, "state": 6.0, "address": 6.0, "belief": 8.0}
 """Doubt -> seconds for which nodes are asked again while they lack news of each other, as in a new cluster.
 
 A Redis node announces a new role only with its next pings: up to 7.5 seconds later on a busy machine. A primary that
@@ -31,7 +31,9 @@ had lost the majority reports ok up to 5 seconds later (`CLUSTER_MAX_REJOIN_DELA
 """
 
 
-async def gather(clients: Clients, known: AnyEvidence, vantages: Sequence[Vantage], reporter: Reporter) -> AnyEvidence:
+async def gather(
+    clients: Clients, known: AnyEvidence, vantages: Sequence[ProbeOrigin], reporter: Reporter
+) -> AnyEvidence:
     """Ask every node, and dial its addresses from every place. Nothing is changed.
 
     This takes about a second, and longer if something does not answer.
@@ -57,7 +59,7 @@ async def gather_reports(clients: Clients, known: AnyEvidence, reporter: Reporte
             evidence = replace(evidence, holders=await read_holders(clients, evidence.views))
             if quick and not (evidence.refusals or unlinked or differences(evidence.views)):
                 return evidence
-        details = await read_node_details(clients, answering_nodes(evidence.views), links=evidence.cluster_mode)
+        details = await read_node_details(clients, responding_servers(evidence.views), links=evidence.cluster_mode)
         return replace(
             evidence,
             details=details,
@@ -86,7 +88,7 @@ async def _poll_until_settled(clients: Clients, known: AnyEvidence) -> AnyEviden
     return evidence
 
 
-def _seconds_to_keep_asking(agreement: Agreement) -> float:
+def _seconds_to_keep_asking(agreement: HealthReport) -> float:
     if agreement.of("silent"):
         return SETTLE_SECONDS
     kinds = {doubt.kind for doubt in agreement.doubts}
@@ -97,17 +99,17 @@ def _seconds_to_keep_asking(agreement: Agreement) -> float:
     return min(gossip_waits, default=SETTLE_SECONDS)
 
 
-def _dials_to_make(evidence: Evidence, places: Sequence[Vantage]) -> Iterable[tuple[Vantage, DialTarget]]:
-    if isinstance(evidence, ReplicatedEvidence):
+def _dials_to_make(evidence: Evidence, places: Sequence[ProbeOrigin]) -> Iterable[tuple[ProbeOrigin, ProbeTarget]]:
+    if isinstance(evidence, ReplicationEvidence):
         return [(place, target) for place in places for target in _handed_out(evidence)]
     unlinked = [(doubt.node, doubt.about) for doubt in evidence.agree().of("link", "unknown", "flag")]
     return choose_dials(targets(evidence.nodes, evidence.views), places, unlinked)
 
 
-def _handed_out(evidence: ReplicatedEvidence) -> list[DialTarget]:
+def _handed_out(evidence: ReplicationEvidence) -> list[ProbeTarget]:
     """Return the addresses that Sentinels hand out to clients."""
     return [
-        DialTarget(name, "data", watched.address, for_nodes=False)
+        ProbeTarget(name, "data", watched.address, for_nodes=False)
         for sentinel in evidence.answering_sentinels.values()
         for name, watched in watched_by(sentinel).items()
         # Addresses for clients on other machines need not work here.

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from valkey_bootstrap.concurrency import in_thread
 from valkey_bootstrap.doctor.evidence import AnyEvidence, NodeDetails
-from valkey_bootstrap.reconcile.rules.views import LATE, Silent
+from valkey_bootstrap.reconcile.rules.views import LATE, PollFailure
 from valkey_bootstrap.runtimes.base import LOG_LINES
 from valkey_bootstrap.runtimes.servers import Server
 
@@ -28,7 +28,7 @@ def _with_local_facts(evidence: AnyEvidence) -> AnyEvidence:
     ports = {name: where.control.port for name, where in evidence.nodes.items() if where.control.loopback}
     local = {name: port for name, port in ports.items() if name not in evidence.servers}
     logs = {name: _own_log(details) for name, details in evidence.details.items() if name in local}
-    late = {name for name, view in evidence.views.items() if isinstance(view, Silent) and view.code in LATE}
+    late = {name for name, view in evidence.views.items() if isinstance(view, PollFailure) and view.code in LATE}
     frozen = _frozen({name: port for name, port in local.items() if name in late})
     return replace(evidence, logs=logs, servers={**evidence.servers, **frozen})
 

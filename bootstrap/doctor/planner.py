@@ -14,30 +14,30 @@ from typing import Generic
 
 from valkey_bootstrap.doctor.evidence import AnyEvidence, Evidence, Finding
 from valkey_bootstrap.doctor.repair_actions import (
-    Change,
-    Complete,
+    CompleteFormation,
     Configure,
-    Direct,
+    ForceFullSync,
+    ManualAction,
     Promote,
-    Refill,
-    Regroup,
+    ReassignReplicas,
     ReplaceDead,
     Restart,
     Resume,
+    RunCommand,
     Turn,
     Wait,
     turn_of,
 )
-from valkey_bootstrap.doctor.steps import Asked, RepairStep, Steps, grouped
+from valkey_bootstrap.doctor.steps import RepairStep, RequestedAction, StepList, grouped
 from valkey_bootstrap.planning.settings import set_command
-from valkey_bootstrap.reconcile.rules.views import Silent
+from valkey_bootstrap.reconcile.rules.views import PollFailure
 
 THEN = "; then "
 """What stands between the steps of one repair."""
 
 
 class Preflight:
-    """Says whether unfinished work lets a command begin. This class knows of none; `Rehearsal` asks the state table."""
+    """Says whether unfinished work lets a command begin. This base class always does; see `PreflightCheck`."""
 
     def may_run(self, row: str) -> bool:
         """`row` names the command as the table of commands and states does."""
@@ -49,7 +49,7 @@ class Preflight:
         return True
 
 
-class Obstacle(Exception):
+class RepairBlocked(Exception):
     """The plan cannot go on. The message says why, or what the user has to do."""
 
 
@@ -60,7 +60,7 @@ def with_advice(finding: Finding, evidence: Evidence) -> Finding:
     """
     needs = finding.needs
     if finding.repair:
-        needs = (Direct(finding.repair, finding.turn), *needs)
+        needs = (ManualAction(finding.repair, finding.turn), *needs)
     finding = replace(finding, needs=needs, turn=max(map(turn_of, needs), default=finding.turn))
     steps = Planner([finding], evidence, Preflight()).plan()
     return replace(finding, repair=THEN.join(step.text for step in steps))
@@ -70,12 +70,12 @@ class Planner(Generic[AnyEvidence]):
     """Adds the steps of a plan, and keeps what they lead to."""
 
     def __init__(self, findings: Sequence[Finding], evidence: AnyEvidence, preflight: Preflight) -> None:
-        self.steps = Steps(findings)
+        self.steps = StepList(findings)
         self._evidence: AnyEvidence = evidence
         self._preflight = preflight
-        self._completing = self.steps.asked(Complete)
-        self._stopping: list[Asked[Restart]] = []  # the nodes that stop right before all are started
-        self._settings_for_later: list[Asked[Configure]] = []
+        self._completing = self.steps.asked(CompleteFormation)
+        self._stopping: list[RequestedAction[Restart]] = []  # the nodes that stop right before all are started
+        self._settings_for_later: list[RequestedAction[Configure]] = []
         self._is_proven = False  # whether the last step ends with a readiness check
 
     def plan(self) -> tuple[RepairStep, ...]:
@@ -98,7 +98,7 @@ class Planner(Generic[AnyEvidence]):
             self._set(self._settings_for_later)
             self._change()
             self._add_direct(Turn.GROW)
-        except Obstacle as obstacle:
+        except RepairBlocked as obstacle:
             self._end_early(str(obstacle))
         return tuple(self.steps.found)
 
@@ -108,18 +108,20 @@ class Planner(Generic[AnyEvidence]):
         self._add_direct(Turn.RESCUE)
 
     def _replace_nodes(self) -> None:
-        self._refer_to_doctor([*self.steps.asked(ReplaceDead), *self.steps.asked(Refill), *self.steps.asked(Promote)])
+        self._refer_to_doctor(
+            [*self.steps.asked(ReplaceDead), *self.steps.asked(ForceFullSync), *self.steps.asked(Promote)]
+        )
 
     def _completing_command(self, flags: Sequence[str]) -> str:
-        """Return `start` or `form`. Raises `Obstacle` if it would refuse."""
+        """Return `start` or `form`. Raises `RepairBlocked` if it would refuse."""
         return self._evidence.repair_command(*flags)
 
     def _regroup(self) -> None:
-        self._refer_to_doctor(self.steps.asked(Regroup))
+        self._refer_to_doctor(self.steps.asked(ReassignReplicas))
 
     # The steps of all modes.
 
-    def _refer_to_doctor(self, asked: Sequence[Asked[object]]) -> None:
+    def _refer_to_doctor(self, asked: Sequence[RequestedAction[object]]) -> None:
         """Changes of roles depend on all findings, so a plan for a single one leaves them out."""
         if asked:
             self.steps.add(f"see which commands repair it: {self._evidence.doctor_command}", asked)
@@ -131,10 +133,10 @@ class Planner(Generic[AnyEvidence]):
         again = "run the doctor again"
         if not self._evidence.has_commands:
             again += f", with all addresses: {self._evidence.doctor_command}"
-        self.steps.add(f"{reason}{THEN}{again}", (Asked(None, position) for position in left))
+        self.steps.add(f"{reason}{THEN}{again}", (RequestedAction(None, position) for position in left))
 
     def _add_direct(self, turn: Turn, *, only_cause: str = "") -> None:
-        asked = [each for each in self.steps.asked(Direct) if each.need.turn is turn]
+        asked = [each for each in self.steps.asked(ManualAction) if each.need.turn is turn]
         if only_cause:
             asked = [each for each in asked if self.steps.findings[each.finding].cause == only_cause]
         for alike in grouped(asked, lambda need: need.words):
@@ -158,8 +160,8 @@ class Planner(Generic[AnyEvidence]):
             return
 
         # Case 2: one later command starts them all. Without cluster mode, that one also gives each server its role.
-        self._completing += [Asked(Complete(each.need.words), each.finding) for each in resumes]
-        self._completing += [Asked(Complete("start it again"), each.finding) for each in restarts]
+        self._completing += [RequestedAction(CompleteFormation(each.need.words), each.finding) for each in resumes]
+        self._completing += [RequestedAction(CompleteFormation("start it again"), each.finding) for each in restarts]
         self._stopping = restarts
         self._configure()
 
@@ -172,15 +174,15 @@ class Planner(Generic[AnyEvidence]):
         else:
             self._set(asked)
 
-    def _may_set(self, asked: Sequence[Asked[Configure]]) -> bool:
+    def _may_set(self, asked: Sequence[RequestedAction[Configure]]) -> bool:
         """Return whether `set` can begin now. It needs an answer from all servers, and no step ends their loading."""
-        if any(isinstance(view, Silent) and view.loading for view in self._evidence.views.values()):
+        if any(isinstance(view, PollFailure) and view.loading for view in self._evidence.views.values()):
             return False
         if self._completing and not self._evidence.cluster_mode:
             return False
         return self._preflight.may_set(_settings(asked))
 
-    def _set(self, asked: Sequence[Asked[Configure]]) -> None:
+    def _set(self, asked: Sequence[RequestedAction[Configure]]) -> None:
         """Add the commands after which servers keep these settings, also when they restart."""
         evidence = self._evidence
         if not evidence.cluster:
@@ -204,17 +206,17 @@ class Planner(Generic[AnyEvidence]):
 
     def _finish_for_changes(self) -> None:
         """Have an interrupted change finished, if the commands of the last turn would refuse because of it."""
-        refused = [each.finding for each in self.steps.asked(Change) if not self._preflight.may_run(each.need.row)]
+        refused = [each.finding for each in self.steps.asked(RunCommand) if not self._preflight.may_run(each.need.row)]
         refused += [each.finding for each in self._settings_for_later if not self._preflight.may_set(_settings([each]))]
         if refused and not self._completing:
-            self._completing = [Asked(Complete("finish the interrupted change first"), refused[0])]
+            self._completing = [RequestedAction(CompleteFormation("finish the interrupted change first"), refused[0])]
 
     def _wait(self) -> None:
         asked = [] if self._completing else self.steps.asked(Wait)
-        changes = [*self.steps.asked(Change), *self._settings_for_later]
+        changes = [*self.steps.asked(RunCommand), *self._settings_for_later]
         has_errors = any(finding.level == "error" for finding in self.steps.findings)
         if not asked and changes and has_errors and not self._is_proven:
-            asked = [Asked(Wait("wait until the cluster is healthy"), changes[0].finding)]
+            asked = [RequestedAction(Wait("wait until the cluster is healthy"), changes[0].finding)]
         if not self._evidence.has_commands:
             for alike in grouped(asked, lambda need: need.words):
                 self.steps.add(f"{alike[0].need.words}, and run the doctor again", alike)
@@ -222,22 +224,25 @@ class Planner(Generic[AnyEvidence]):
             self.steps.add_command(self._evidence.for_cluster("wait"), asked)
 
     def _change(self) -> None:
-        asked = self.steps.asked(Change)
+        asked = self.steps.asked(RunCommand)
         scaling = [each for each in asked if each.need.verb == "scale"]
         if scaling:
             # It gives every primary its replicas.
-            asked = [Asked(scaling[0].need, each.finding) if each.need.verb == "add-node" else each for each in asked]
+            asked = [
+                RequestedAction(scaling[0].need, each.finding) if each.need.verb == "add-node" else each
+                for each in asked
+            ]
         for alike in grouped(asked, lambda need: (need.verb, need.arguments)):
             self.steps.add_command(self._evidence.for_cluster(alike[0].need.verb, *alike[0].need.arguments), alike)
 
 
-def _settings(asked: Iterable[Asked[Configure]]) -> dict[str, str]:
+def _settings(asked: Iterable[RequestedAction[Configure]]) -> dict[str, str]:
     return {each.need.key: each.need.value for each in asked}
 
 
-def _config_words(asked: Iterable[Asked[Configure]]) -> list[str]:
+def _config_words(asked: Iterable[RequestedAction[Configure]]) -> list[str]:
     return [word for pair in _settings(asked).items() for word in pair]
 
 
-def _nodes_of(asked: Iterable[Asked[Restart | Resume]]) -> list[str]:
+def _nodes_of(asked: Iterable[RequestedAction[Restart | Resume]]) -> list[str]:
     return list(dict.fromkeys(each.need.node for each in asked))

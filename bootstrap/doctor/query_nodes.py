@@ -7,7 +7,7 @@ from hashlib import sha256
 from typing import Any
 
 from valkey_bootstrap.concurrency import run_per_node
-from valkey_bootstrap.doctor.evidence import NodeDetails, WrongLogin
+from valkey_bootstrap.doctor.evidence import AuthFailure, NodeDetails
 from valkey_bootstrap.planning.spec import DEFAULT_USER
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.nodes import Reply, ServerError
@@ -50,10 +50,10 @@ async def read_barred(
     return {name: users[name] for name, barred in results.items() if barred}
 
 
-async def read_wrong_logins(clients: Clients, replicas: Mapping[str, str]) -> dict[str, WrongLogin]:
+async def read_wrong_logins(clients: Clients, replicas: Mapping[str, str]) -> dict[str, AuthFailure]:
     """Return those of `replicas` (replica -> primary) that cannot log in to their primary, and why not."""
 
-    async def check_login(replica: str) -> WrongLogin | None:
+    async def check_login(replica: str) -> AuthFailure | None:
         (reply,) = await clients.run(replica, ("CONFIG", "GET", "masteruser", "masterauth"))
         settings = _table(reply)
         if "masterauth" not in settings:
@@ -68,7 +68,7 @@ async def read_wrong_logins(clients: Clients, replicas: Mapping[str, str]) -> di
     return {name: wrong for name, wrong in results.items() if wrong is not None}
 
 
-def judge_login(user: str, password: str, known: Reply) -> WrongLogin | None:
+def judge_login(user: str, password: str, known: Reply) -> AuthFailure | None:
     """Return why a primary refuses the login of a replica, None if it accepts it.
 
     `known` is the primary's reply to ``ACL GETUSER``, with the SHA-256 hashes of the passwords. `user` is "" for the

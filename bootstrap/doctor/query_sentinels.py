@@ -10,7 +10,7 @@ from functools import partial
 import anyio
 
 from valkey_bootstrap.concurrency import run_per_node
-from valkey_bootstrap.doctor.replication_evidence import ReplicatedEvidence, SentinelAccess
+from valkey_bootstrap.doctor.replication_evidence import ReplicationEvidence, SentinelAccess
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.planning.spec import DEFAULT_USER
 from valkey_bootstrap.reconcile.clients import Clients
@@ -39,7 +39,7 @@ _Client = Mapping[str, str]
 """The fields of a line of CLIENT LIST."""
 
 
-async def with_sentinel_access(clients: Clients, evidence: ReplicatedEvidence) -> ReplicatedEvidence:
+async def with_sentinel_access(clients: Clients, evidence: ReplicationEvidence) -> ReplicationEvidence:
     """Add the ids of the Sentinels, and what each server lets them do."""
     if not evidence.answering_sentinels:
         return evidence
@@ -64,7 +64,7 @@ async def _read_active_clients(clients: Clients, server: str) -> list[_Client]:
     return [each for each in listed if each.get("idle", "").isdecimal() and int(each["idle"]) <= _IDLE_SECONDS]
 
 
-def _sentinel_users(evidence: ReplicatedEvidence, connected: Mapping[str, Sequence[_Client]]) -> set[str]:
+def _sentinel_users(evidence: ReplicationEvidence, connected: Mapping[str, Sequence[_Client]]) -> set[str]:
     """Return the users as which the Sentinels have authenticated. A Sentinel does not tell its `auth-user`."""
     if evidence.cluster and not evidence.watcher:
         return {evidence.user}
@@ -80,7 +80,7 @@ def _sentinel_users(evidence: ReplicatedEvidence, connected: Mapping[str, Sequen
 
 
 async def _read_access(
-    clients: Clients, evidence: ReplicatedEvidence, server: str, connected: Sequence[_Client], users: Collection[str]
+    clients: Clients, evidence: ReplicationEvidence, server: str, connected: Sequence[_Client], users: Collection[str]
 ) -> SentinelAccess:
     names = (_CONNECTION_NAME.fullmatch(each.get("name", "")) for each in connected)
     commands = MANAGED_SENTINEL_COMMANDS if evidence.cluster else SENTINEL_COMMANDS
@@ -118,7 +118,7 @@ async def _read_unknown_commands(clients: Clients, server: str) -> tuple[list[st
     return [name for name in unknown if name not in disabled], disabled
 
 
-async def watch_sentinels(clients: Clients, evidence: ReplicatedEvidence, reporter: Reporter) -> ReplicatedEvidence:
+async def watch_sentinels(clients: Clients, evidence: ReplicationEvidence, reporter: Reporter) -> ReplicationEvidence:
     """Poll until the Sentinels know all nodes, or have had the time for it. Nothing else shows whether they will."""
     with reporter.phase("watch", "Watching the Sentinels", "Watched the Sentinels"):
         with anyio.move_on_after(DISCOVERY_SECONDS):

@@ -21,7 +21,7 @@ class Turn(IntEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Direct:
+class ManualAction:
     """Work by hand, or a command that goes to servers without any decision. The `words` name it."""
 
     words: str
@@ -60,7 +60,7 @@ class ReplaceDead:
 
 
 @dataclass(frozen=True, slots=True)
-class Refill:
+class ForceFullSync:
     """A replica has to be emptied, so that it gets a full copy. If `node` is a primary, its `successor` takes over."""
 
     words: str
@@ -85,7 +85,7 @@ class AwaitFailover:
 
 
 @dataclass(frozen=True, slots=True)
-class Complete:
+class CompleteFormation:
     """All servers have to run and know each other, and each needs its slots or its primary: `start` or `form`."""
 
     words: str
@@ -93,12 +93,12 @@ class Complete:
 
 
 @dataclass(frozen=True, slots=True)
-class Regroup:
+class ReassignReplicas:
     """Replicas have to follow other primaries. The plan says which, since that depends on all of them."""
 
 
 @dataclass(frozen=True, slots=True)
-class Change:
+class RunCommand:
     """A command that only changes a healthy cluster. `verb` and `arguments` are its words, without the cluster."""
 
     words: str
@@ -120,18 +120,18 @@ class Wait:
     words: str
 
 
-Need = (
-    Direct
+RepairAction = (
+    ManualAction
     | Restart
     | Resume
     | Configure
     | ReplaceDead
-    | Refill
+    | ForceFullSync
     | Promote
     | AwaitFailover
-    | Complete
-    | Regroup
-    | Change
+    | CompleteFormation
+    | ReassignReplicas
+    | RunCommand
     | Wait
 )
 
@@ -140,17 +140,17 @@ _TURNS = {
     Resume: Turn.FIRST,
     Configure: Turn.FIRST,
     ReplaceDead: Turn.STOP,
-    Refill: Turn.START,
+    ForceFullSync: Turn.START,
     Promote: Turn.RESCUE,
     AwaitFailover: Turn.RESCUE,
-    Complete: Turn.START,
-    Regroup: Turn.GROW,
-    Change: Turn.GROW,
+    CompleteFormation: Turn.START,
+    ReassignReplicas: Turn.GROW,
+    RunCommand: Turn.GROW,
     Wait: Turn.WAIT,
 }
 
 
-def turn_of(need: Need) -> Turn:
-    if isinstance(need, Direct):
+def turn_of(need: RepairAction) -> Turn:
+    if isinstance(need, ManualAction):
         return need.turn
     return _TURNS[type(need)]

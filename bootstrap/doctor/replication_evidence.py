@@ -8,16 +8,16 @@ from dataclasses import dataclass, field
 from typing import ClassVar, NamedTuple
 
 from valkey_bootstrap.doctor.evidence import Evidence
-from valkey_bootstrap.doctor.repair_actions import Complete, Direct, Need, Restart, Wait
+from valkey_bootstrap.doctor.repair_actions import CompleteFormation, ManualAction, RepairAction, Restart, Wait
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.reconcile.nodes import Credentials
 from valkey_bootstrap.reconcile.rules.choose_primary import ShardState, choose_primary
-from valkey_bootstrap.reconcile.rules.convergence import Agreement
+from valkey_bootstrap.reconcile.rules.convergence import HealthReport
 from valkey_bootstrap.reconcile.rules.replication_health import agree_replicated, judge_replicated, present_primary
 from valkey_bootstrap.reconcile.rules.replication_views import (
+    MonitoredInstance,
     SentinelView,
     ServerView,
-    Watched,
     sentinels_of,
     servers_of,
 )
@@ -37,7 +37,7 @@ class SentinelAccess(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class ReplicatedEvidence(Evidence):
+class ReplicationEvidence(Evidence):
     """Everything that is known about a deployment without cluster mode. `details` and `users` are of servers only."""
 
     cluster_mode: ClassVar[bool] = False
@@ -51,10 +51,10 @@ class ReplicatedEvidence(Evidence):
     sentinel_ids: Mapping[str, str] = field(default_factory=dict)  # the `myid` of each Sentinel that tells it
     waited_for_sentinels: bool = False  # whether they have had the time to learn of all nodes
 
-    def judge(self) -> Agreement:
+    def judge(self) -> HealthReport:
         return judge_replicated(self.views, self.refusals)
 
-    def agree(self) -> Agreement:
+    def agree(self) -> HealthReport:
         return agree_replicated(self.views)
 
     def kind_of(self, node: str) -> str:
@@ -94,7 +94,7 @@ class ReplicatedEvidence(Evidence):
             return named
         return present_primary(self.views)
 
-    def reports_on(self, node: str) -> dict[str, Watched]:
+    def reports_on(self, node: str) -> dict[str, MonitoredInstance]:
         """Return what each Sentinel that knows a node reports about it."""
         known = {name: watched_by(view) for name, view in self.answering_sentinels.items()}
         return {name: watched[node] for name, watched in known.items() if node in watched}
@@ -146,15 +146,15 @@ class ReplicatedEvidence(Evidence):
         where = self.handed_out(primary)
         return self.call("REPLICAOF", where.host, str(where.port), nodes=nodes)
 
-    def start_or(self, words: str, by_hand: str) -> Need:
+    def start_or(self, words: str, by_hand: str) -> RepairAction:
         """Return the need for `start`, which does what the `words` say. For external nodes, it is work `by_hand`."""
-        return Complete(words) if self.cluster else Direct(by_hand)
+        return CompleteFormation(words) if self.cluster else ManualAction(by_hand)
 
-    def rewrite_or(self, sentinel: str, by_hand: str | Wait) -> Need:
+    def rewrite_or(self, sentinel: str, by_hand: str | Wait) -> RepairAction:
         """Return the need to start a Sentinel with a new file. For an external one, it is work `by_hand`."""
         if self.cluster:
             return Restart("restart it, which writes its configuration anew", sentinel)
-        return by_hand if isinstance(by_hand, Wait) else Direct(by_hand)
+        return by_hand if isinstance(by_hand, Wait) else ManualAction(by_hand)
 
     @property
     def notes(self) -> tuple[str, ...]:
@@ -175,7 +175,7 @@ class ReplicatedEvidence(Evidence):
         return answers.pop() if len(answers) == 1 else None
 
 
-def watched_by(sentinel: SentinelView) -> dict[str, Watched]:
+def watched_by(sentinel: SentinelView) -> dict[str, MonitoredInstance]:
     """Return all servers and peers that a Sentinel knows, by their names."""
     leader = {sentinel.leader.name: sentinel.leader} if sentinel.leader else {}
     return {**sentinel.replicas, **sentinel.others, **leader}

@@ -33,7 +33,7 @@ class RepairStep:
 
 
 @dataclass(frozen=True, slots=True)
-class Asked(Generic[N_co]):
+class RequestedAction(Generic[N_co]):
     """A need, and the position of the finding that has it."""
 
     need: N_co
@@ -46,25 +46,25 @@ class Worded(Protocol):
 
 
 @dataclass(slots=True)
-class Steps:
+class StepList:
     """The steps so far. A report shows each finding above the first step that is for it."""
 
     findings: Sequence[Finding]
     found: list[RepairStep] = field(default_factory=list)
 
-    def asked(self, kind: type[N]) -> list[Asked[N]]:
+    def asked(self, kind: type[N]) -> list[RequestedAction[N]]:
         """Return all needs of one kind."""
         return [
-            Asked(need, position)
+            RequestedAction(need, position)
             for position, finding in enumerate(self.findings)
             for need in finding.needs
             if isinstance(need, kind)
         ]
 
-    def add(self, text: str, asked: Iterable[Asked[object]]) -> None:
+    def add(self, text: str, asked: Iterable[RequestedAction[object]]) -> None:
         self.found.append(RepairStep(text, tuple(dict.fromkeys(each.finding for each in asked))))
 
-    def add_command(self, command: str, asked: Sequence[Asked[Worded]]) -> None:
+    def add_command(self, command: str, asked: Sequence[RequestedAction[Worded]]) -> None:
         """Add one step for several needs. It has the words of each, and names the nodes wherever "it" is not clear.
 
         A need without words is met along the way. At least one must have some.
@@ -89,8 +89,8 @@ class Steps:
         return positions == last
 
 
-def grouped(asked: Iterable[Asked[N]], key: Callable[[N], Hashable]) -> list[list[Asked[N]]]:
-    groups: dict[Hashable, list[Asked[N]]] = {}
+def grouped(asked: Iterable[RequestedAction[N]], key: Callable[[N], Hashable]) -> list[list[RequestedAction[N]]]:
+    groups: dict[Hashable, list[RequestedAction[N]]] = {}
     for each in asked:
         groups.setdefault(key(each.need), []).append(each)
     return list(groups.values())

@@ -9,22 +9,22 @@ from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.doctor.evidence import Evidence
 from valkey_bootstrap.planning.slots import expand, gaps
 from valkey_bootstrap.reconcile.clients import Clients
-from valkey_bootstrap.reconcile.rules.convergence import agree
-from valkey_bootstrap.reconcile.rules.views import NodeView, answering_nodes
+from valkey_bootstrap.reconcile.rules.convergence import check_converged
+from valkey_bootstrap.reconcile.rules.views import NodeView, responding_servers
 
 
 async def with_stray_keys(clients: Clients, evidence: Evidence) -> Evidence:
     """Add the stray keys of database 0, unless slots move meanwhile, or nodes do not agree who has them."""
-    agreement = agree(evidence.views)
+    agreement = check_converged(evidence.views)
     if not agreement.only("hidden"):
         return evidence
-    nodes = answering_nodes(evidence.views)
+    nodes = responding_servers(evidence.views)
     asked = [name for name, view in nodes.items() if view.keys and view.myself.role == "primary"]
     results, _ = await run_per_node(asked, lambda name: _stray_keys(name, nodes[name], clients))
     found = {name: slots for name, slots in results.items() if slots}
     if not found:
         return evidence
-    afterwards = agree(await clients.poll())
+    afterwards = check_converged(await clients.poll())
     if afterwards.layout != agreement.layout or not afterwards.only("hidden"):
         return evidence
     return replace(evidence, stray_keys=found)

@@ -7,13 +7,13 @@ from dataclasses import replace
 
 import anyio
 
-from valkey_bootstrap.doctor.evidence import AnyEvidence, CopyLook, CopyWatch, Evidence
+from valkey_bootstrap.doctor.evidence import AnyEvidence, Evidence, SyncObservation, SyncSample
 from valkey_bootstrap.doctor.query_nodes import read_node_details
 from valkey_bootstrap.doctor.rules.full_sync import is_certain
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.reconcile.clients import Clients
-from valkey_bootstrap.reconcile.rules.views import Silent, answering_nodes
+from valkey_bootstrap.reconcile.rules.views import PollFailure, responding_servers
 
 LOOK_SECONDS = 1.2
 """The pause between two looks. A primary counts the keys that it has written once a second."""
@@ -33,7 +33,7 @@ async def watch_copies(clients: Clients, evidence: AnyEvidence, reporter: Report
         for _ in range(MOST_LOOKS):
             await anyio.sleep(LOOK_SECONDS)
             last = last | await _look(clients, primaries)
-            copies = {name: CopyWatch(primaries[name], first[name], last[name]) for name in first}
+            copies = {name: SyncObservation(primaries[name], first[name], last[name]) for name in first}
             evidence = replace(evidence, copies=copies)
             if all(is_certain(evidence, name) for name in copies):
                 break
@@ -42,11 +42,11 @@ async def watch_copies(clients: Clients, evidence: AnyEvidence, reporter: Report
 
 def _copying(evidence: Evidence) -> dict[str, str]:
     """Return replica -> primary for the replicas that may log in to a primary that answers, but are not in sync."""
-    nodes = answering_nodes(evidence.views)
+    nodes = responding_servers(evidence.views)
     names = {view.id: name for name, view in nodes.items()}
     followed = {name: view.primary for name, view in nodes.items() if view.link == "down"}
     # A replica that loads its copy does not say whose it is.
-    loading = {name for name, view in evidence.views.items() if isinstance(view, Silent) and view.loading}
+    loading = {name for name, view in evidence.views.items() if isinstance(view, PollFailure) and view.loading}
     if loading:
         lines = [peer for view in nodes.values() for peer in view.peers.values() if peer.id not in names]
         followed |= {evidence.silent_at(peer): peer.primary for peer in lines if evidence.silent_at(peer) in loading}
@@ -54,10 +54,10 @@ def _copying(evidence: Evidence) -> dict[str, str]:
     return {name: names[primary] for name, primary in followed.items() if primary in names and name not in refused}
 
 
-async def _look(clients: Clients, primaries: Mapping[str, str]) -> dict[str, CopyLook]:
+async def _look(clients: Clients, primaries: Mapping[str, str]) -> dict[str, SyncSample]:
     details = await read_node_details(clients, {*primaries, *primaries.values()})
     return {
-        replica: CopyLook(details[replica], details[primary])
+        replica: SyncSample(details[replica], details[primary])
         for replica, primary in primaries.items()
         if replica in details and primary in details
     }

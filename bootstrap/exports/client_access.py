@@ -8,9 +8,9 @@ from typing import Any, Protocol, runtime_checkable
 
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.planning.addressing import Address, Audience, NodeAddresses
-from valkey_bootstrap.planning.modes import Discovery, contacts_of
+from valkey_bootstrap.planning.modes import ModeInfo, contacts_of
 from valkey_bootstrap.planning.plan import Plan
-from valkey_bootstrap.reconcile._compat_credentials import LoginFields, takes_login_fields
+from valkey_bootstrap.reconcile._compat_credentials import LegacyCredentialFields, takes_login_fields
 from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.nodes import Credentials
 
@@ -59,7 +59,7 @@ class _Observed(Protocol):
     def nodes(self) -> Sequence[_Member]: ...
 
     @property
-    def discovery(self) -> Discovery: ...
+    def discovery(self) -> ModeInfo: ...
 
     @property
     def primary(self) -> _Member | None: ...
@@ -67,7 +67,7 @@ class _Observed(Protocol):
 
 @takes_login_fields
 @dataclass(frozen=True, slots=True)
-class ClientAccess(LoginFields):
+class ClientAccess(LegacyCredentialFields):
     """What an example program for a client needs to know.
 
     Args:
@@ -87,7 +87,7 @@ class ClientAccess(LoginFields):
     credentials: Credentials = field(default_factory=Credentials)
     planned: bool = False
     elsewhere: bool = False
-    discovery: Discovery = field(default_factory=Discovery, repr=False)
+    discovery: ModeInfo = field(default_factory=ModeInfo, repr=False)
 
     @property
     def own_authority(self) -> bool:
@@ -143,20 +143,20 @@ def make_client_access(
     )
 
 
-def _contacts_of(source: Plan | Reachable | Deployment, primary: str) -> tuple[Discovery, Sequence[Addressed]]:
+def _contacts_of(source: Plan | Reachable | Deployment, primary: str) -> tuple[ModeInfo, Sequence[Addressed]]:
     """Return how clients find the server that has a key, and the nodes with which they begin."""
     if isinstance(source, Plan):
         return source.spec.discovery, _first_nodes(source.spec.discovery, source.nodes, primary)
     if isinstance(source, Deployment):
         return source.discovery, _first_nodes(source.discovery, source.nodes, primary)
     if not isinstance(source, _Observed):
-        return Discovery(), source.nodes
+        return ModeInfo(), source.nodes
     if not primary and source.primary is not None:
         primary = source.primary.name
     return source.discovery, _first_nodes(source.discovery, source.nodes, primary)
 
 
-def _first_nodes(discovery: Discovery, nodes: Sequence[_Member], primary: str) -> Sequence[_Member]:
+def _first_nodes(discovery: ModeInfo, nodes: Sequence[_Member], primary: str) -> Sequence[_Member]:
     if discovery.mode == "standalone":
         return [next((node for node in nodes if node.name == primary), nodes[0])]
     return contacts_of(nodes)

@@ -47,7 +47,7 @@ _MEBIBYTE = 2**20
 
 
 @dataclass(frozen=True, slots=True)
-class Hosting:
+class KubernetesOptions:
     """What only Kubernetes needs to know. `flags` print the same file again, together with ``--nodes``."""
 
     flags: tuple[str, ...] = ()
@@ -58,7 +58,7 @@ class Hosting:
     openshift: bool = False
 
 
-def kubernetes_file(spec: ClusterSpec, hosting: Hosting) -> str:
+def kubernetes_file(spec: ClusterSpec, hosting: KubernetesOptions) -> str:
     """Return the manifests of a new cluster. Each copy of the data is a StatefulSet, with one pod for each shard."""
     _check(spec, hosting)
     shards = [
@@ -88,7 +88,7 @@ def kubernetes_file(spec: ClusterSpec, hosting: Hosting) -> str:
     )
 
 
-def _check(spec: ClusterSpec, hosting: Hosting) -> None:
+def _check(spec: ClusterSpec, hosting: KubernetesOptions) -> None:
     if not spec.discovery.has_slots:
         message = f"--format kubernetes is only for clusters, not for --mode {spec.mode}"
         raise UsageError(message, code="only-for-clusters")

@@ -21,13 +21,13 @@ from typing import Generic, Self, TypeVar, Unpack, cast
 
 import anyio
 
-from valkey_bootstrap.concurrency import beside
+from valkey_bootstrap.concurrency import background_task
 from valkey_bootstrap.errors import BootstrapError, NotConverged, RuntimeUnavailable
 from valkey_bootstrap.events import Reporter
-from valkey_bootstrap.operations.observe.polling import Tell, poll_until, raise_if_refused
+from valkey_bootstrap.operations.observe.polling import ProgressCallback, poll_until, raise_if_refused
 from valkey_bootstrap.operations.security.protection import checked_secrets, load_secrets
 from valkey_bootstrap.operations.state.cluster_state import ClusterState, describe_state, read_state
-from valkey_bootstrap.operations.state.data_loss_check import KeyProof
+from valkey_bootstrap.operations.state.data_loss_check import DataLossCheck
 from valkey_bootstrap.operations.state.fault_kinds import KINDS
 from valkey_bootstrap.operations.state.locking import claim_in_turn
 from valkey_bootstrap.operations.state.table import (
@@ -42,8 +42,8 @@ from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.spec import SpecFields
 from valkey_bootstrap.reconcile.clients import Clients
-from valkey_bootstrap.reconcile.deployment import Deployment, Managed, managed
-from valkey_bootstrap.reconcile.rules.views import Silent, Views
+from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment, managed
+from valkey_bootstrap.reconcile.rules.views import PollFailure, Views
 from valkey_bootstrap.reconcile.stalls import StallDetector
 from valkey_bootstrap.runtimes.base import Secrets
 from valkey_bootstrap.runtimes.stored_state import InjectedFault, StoredState
@@ -80,7 +80,7 @@ class _Shared:
 
     state: ClusterState = field(default_factory=ClusterState)
     admission: Admission = field(default_factory=Admission)
-    key_proof: KeyProof | None = None
+    key_proof: DataLossCheck | None = None
     connections: AsyncExitStack = field(default_factory=AsyncExitStack)
 
 
@@ -99,7 +99,7 @@ class OperationContext(Generic[D]):
     """
 
     def __init__(self, cluster: D, reporter: Reporter, deadline: Deadline, *, dry_run: bool = False) -> None:
-        self.cluster = cluster
+        self.deployment = cluster
         self.reporter = reporter
         self.deadline = deadline
         self.dry_run = dry_run
@@ -117,20 +117,20 @@ class OperationContext(Generic[D]):
 
     def as_managed(self) -> ManagedContext:
         """Return this context. Raises `UsageError` if its servers are external."""
-        managed(self.cluster)
+        managed(self.deployment)
         return cast("ManagedContext", self)
 
     def locked(self: ManagedContext) -> AbstractAsyncContextManager[None]:
         """Hold the lock during a check that needs it. Except in a dry run, the command has it already."""
-        return self.cluster.runtime.claim(self.cluster.name) if self.dry_run else nullcontext()
+        return self.deployment.runtime.claim(self.deployment.name) if self.dry_run else nullcontext()
 
     # Connections.
 
     @property
     def clients(self) -> Clients:
         """The connections to the servers, without Sentinels."""
-        if self.cluster.sentinels:
-            return self.all_clients.only(self.cluster.addresses)
+        if self.deployment.sentinels:
+            return self.all_clients.only(self.deployment.addresses)
         return self.all_clients
 
     @asynccontextmanager
@@ -141,12 +141,12 @@ class OperationContext(Generic[D]):
             yield
 
     async def _open_clients(self) -> None:
-        self.all_clients = await self._shared.connections.enter_async_context(self.cluster.all_clients())
+        self.all_clients = await self._shared.connections.enter_async_context(self.deployment.all_clients())
 
     async def switch_to(self, cluster: D) -> None:
         """Continue with a newer record, or with other credentials. Clients are replaced if they no longer fit."""
-        clients_fit = cluster.nodes == self.cluster.nodes and cluster.logins == self.cluster.logins
-        self.cluster = cluster
+        clients_fit = cluster.nodes == self.deployment.nodes and cluster.logins == self.deployment.logins
+        self.deployment = cluster
         self.running = set(cluster.running_nodes)
         self.secrets = None
         self._site = None
@@ -171,7 +171,7 @@ class OperationContext(Generic[D]):
         from valkey_bootstrap.operations.plan_inputs import prepared, survey
         from valkey_bootstrap.planning.build import build_plan
 
-        cluster = self.cluster
+        cluster = self.deployment
         if self._site is None:
             if not (cluster.record.running or self.dry_run):
                 # The image may have been removed, since no container uses it.
@@ -185,11 +185,11 @@ class OperationContext(Generic[D]):
         """Load the secret files, once, with valid certificates for the `starting` nodes. A wrong password raises."""
         if self.dry_run:
             return checked_secrets(
-                self.plan, self.cluster, await self.cluster.runtime.stored_secrets(self.cluster.name)
+                self.plan, self.deployment, await self.deployment.runtime.stored_secrets(self.deployment.name)
             )
         if self.secrets is None:
             self.secrets = await load_secrets(
-                self.plan, self.cluster, self.clients.only(self.running), starting=starting
+                self.plan, self.deployment, self.clients.only(self.running), starting=starting
             )
         return self.secrets
 
@@ -198,14 +198,14 @@ class OperationContext(Generic[D]):
     async def refreshed(self) -> Self:
         """Return a copy with the record as it is now."""
         other = copy(self)
-        await other.switch_to(await self.cluster.refreshed())
+        await other.switch_to(await self.deployment.refreshed())
         return other
 
     def with_plan(self, plan: Plan, cluster: D | None = None) -> Self:
         """Return a copy that starts servers as this plan says. `cluster` may have a runtime with another binary."""
         other = copy(self)
         other._plan = plan  # noqa: SLF001 - a copy of this object
-        other.cluster = cluster or self.cluster
+        other.deployment = cluster or self.deployment
         other.secrets = None
         return other
 
@@ -219,7 +219,9 @@ class OperationContext(Generic[D]):
 
     # Waiting.
 
-    async def wait_until(self, names: Collection[str], find_missing: Callable[[Views], str], tell: Tell) -> Views:
+    async def wait_until(
+        self, names: Collection[str], find_missing: Callable[[Views], str], tell: ProgressCallback
+    ) -> Views:
         """Poll some nodes until `find_missing` finds nothing, and return their views.
 
         Raises:
@@ -240,33 +242,33 @@ class OperationContext(Generic[D]):
         # Without their primary, the replicas that were waited for would seem to have none.
         views = await self.all_clients.only(self.running).poll()
         raise NotConverged(
-            f'"{self.cluster.name}" was not ready after {self.timeout:g} s: {last.missing}',
-            nodes=self.cluster.topology.agree(views).by_node(),
-            hint=f"see what is wrong: {self.cluster.command('doctor')}",
+            f'"{self.deployment.name}" was not ready after {self.timeout:g} s: {last.missing}',
+            nodes=self.deployment.topology.agree(views).by_node(),
+            hint=f"see what is wrong: {self.deployment.command('doctor')}",
         )
 
     def failing_early(self, stalls: StallDetector, names: Collection[str]) -> AbstractAsyncContextManager[None]:
         """End the block with `NotConverged` if it stalls, and waiting cannot cure what holds up these nodes."""
-        return beside(partial(self._fail_on_permanent_cause, names, stalls))
+        return background_task(partial(self._fail_on_permanent_cause, names, stalls))
 
     async def _fail_on_permanent_cause(self, names: Collection[str], stalls: StallDetector) -> None:
         await stalls.wait_for_stall()
         # Imported here, because most waits do not need the doctor.
         from valkey_bootstrap.operations.observe.timeout_causes import wait_for_permanent_failure
 
-        what = f'"{self.cluster.name}" cannot become ready'
+        what = f'"{self.deployment.name}" cannot become ready'
         # Without the container engine there is no diagnosis, but the nodes may still become ready.
         with suppress(RuntimeUnavailable):
-            raise await wait_for_permanent_failure(self.cluster, self.all_clients, stalls, what, names)
+            raise await wait_for_permanent_failure(self.deployment, self.all_clients, stalls, what, names)
 
     async def _check_responding(self, views: Views) -> None:
-        silent = {name: view for name, view in views.items() if isinstance(view, Silent)}
+        silent = {name: view for name, view in views.items() if isinstance(view, PollFailure)}
         unreachable = {name for name, view in silent.items() if view.code in ("unreachable", "no-connection")}
-        if unreachable and self.cluster.runtime is not None:
+        if unreachable and self.deployment.runtime is not None:
             from valkey_bootstrap.operations.observe.liveness import check_alive
 
-            await check_alive(self.plan, unreachable, self.cluster.runtime, fresh=self.fresh)
-        raise_if_refused(self.cluster, silent)
+            await check_alive(self.plan, unreachable, self.deployment.runtime, fresh=self.fresh)
+        raise_if_refused(self.deployment, silent)
 
     # The recorded state.
 
@@ -284,7 +286,7 @@ class OperationContext(Generic[D]):
 
     async def admit(self, intent: Intent) -> None:
         """Do steps 2 and 3. Raises `Conflict` if the command may not begin."""
-        cluster = self.cluster
+        cluster = self.deployment
         refuse_in_mode(intent.row, cluster.name, cluster.discovery.mode)
         self._shared.state = await read_state(cluster)
         self._shared.admission = decide(intent, self.state.lasting)
@@ -294,12 +296,12 @@ class OperationContext(Generic[D]):
             return
         await self._record_checked_state(cluster)
         if intent.row not in WITHOUT_KEY_PROOF:
-            self._shared.key_proof = await KeyProof.begin(cluster, self.state.lost_nodes)
+            self._shared.key_proof = await DataLossCheck.begin(cluster, self.state.lost_nodes)
 
     async def record(self, stored: StoredState) -> None:
         """Replace the recorded state of a managed cluster."""
-        cluster = self.cluster
-        assert isinstance(cluster, Managed), "external servers have no record"
+        cluster = self.deployment
+        assert isinstance(cluster, ManagedDeployment), "external servers have no record"
         assert not self.dry_run, "a dry run records nothing"
         await cluster.runtime.store_state(cluster.name, stored)
         if self.state.old_files:
@@ -308,7 +310,7 @@ class OperationContext(Generic[D]):
 
     async def _record_checked_state(self, cluster: Deployment) -> None:
         """Record what the check has found. Otherwise a fault that is over would be back when its node stops again."""
-        if not isinstance(cluster, Managed):
+        if not isinstance(cluster, ManagedDeployment):
             return
         outdated = self.stored != cluster.record.state or self.state.old_files
         # Containers may have been pruned with their parts of the record. These are planned again, and must not be lost.
@@ -332,8 +334,8 @@ class OperationContext(Generic[D]):
         await self._end([fault for fault in self.stored.faults if set(fault.nodes) <= set(nodes)])
 
     async def _end(self, faults: list[InjectedFault]) -> list[InjectedFault]:
-        cluster = self.cluster
-        if not faults or not isinstance(cluster, Managed):
+        cluster = self.deployment
+        if not faults or not isinstance(cluster, ManagedDeployment):
             return []
         async with cluster.clients() as clients:
             # Newer faults end first. So nodes answer again before they get their oldest settings back.
@@ -345,7 +347,7 @@ class OperationContext(Generic[D]):
     async def final_state(self) -> ClusterState:
         """Return the state at the end of the command. A step such as a restart may have ended a fault."""
         if self.state.lasting or self.stored.faults:
-            cluster = await self.cluster.refreshed()
+            cluster = await self.deployment.refreshed()
             self._shared.state = await read_state(cluster)
             await self._record_checked_state(cluster)
         return self.state
@@ -353,7 +355,7 @@ class OperationContext(Generic[D]):
     # The check for lost keys.
 
     @property
-    def key_proof(self) -> KeyProof | None:
+    def key_proof(self) -> DataLossCheck | None:
         return self._shared.key_proof
 
     def skip_key_proof(self) -> None:
@@ -362,13 +364,13 @@ class OperationContext(Generic[D]):
     async def check_keys(self) -> None:
         """Raise `NodeFailed` if a shard has lost its keys so far. A command calls this before it stops a server."""
         if self.key_proof is not None:
-            await self.key_proof.check(self.cluster)
+            await self.key_proof.check(self.deployment)
 
     async def prove_keys(self) -> None:
         """Do step 5."""
         if self.key_proof is not None:
             try:
-                await self.key_proof.check(self.cluster)
+                await self.key_proof.check(self.deployment)
             finally:
                 self.key_proof.warn_of_evictions(self.reporter)
 
@@ -382,7 +384,7 @@ class OperationContext(Generic[D]):
                 self.reporter.warn(error.message)
 
 
-ManagedContext = OperationContext[Managed]
+ManagedContext = OperationContext[ManagedDeployment]
 
 
 @asynccontextmanager

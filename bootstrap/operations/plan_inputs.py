@@ -14,7 +14,7 @@ from valkey_bootstrap.planning.plan import Plan, fill_symbols
 from valkey_bootstrap.planning.settings import set_command
 from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.spec import SPEC_FLAGS, ClusterSpec, SpecFields
-from valkey_bootstrap.reconcile.deployment import Managed
+from valkey_bootstrap.reconcile.deployment import ManagedDeployment
 from valkey_bootstrap.runtimes.base import Record, Runtime
 from valkey_bootstrap.runtimes.records import differences, spec_of
 
@@ -42,7 +42,7 @@ async def plan_here(
     return build_plan(spec, site, kept=record.kept if record else None)
 
 
-async def plan_with(cluster: Managed, **changes: Unpack[SpecFields]) -> Plan:
+async def plan_with(cluster: ManagedDeployment, **changes: Unpack[SpecFields]) -> Plan:
     """Return the plan of an existing cluster, with other values in its specification."""
     spec = replace(cluster.spec, **changes)
     site = await survey(spec, cluster.runtime, cluster.record)

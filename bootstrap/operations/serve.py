@@ -9,7 +9,7 @@ from typing import NoReturn
 
 import anyio
 
-from valkey_bootstrap.concurrency import to_the_end
+from valkey_bootstrap.concurrency import run_shielded
 from valkey_bootstrap.errors import Conflict, NodeFailed, NotConverged
 from valkey_bootstrap.events import Observer, Reporter
 from valkey_bootstrap.operations.context import (
@@ -21,7 +21,7 @@ from valkey_bootstrap.operations.context import (
 )
 from valkey_bootstrap.operations.drivers.dispatch import start_if_stopped, stop_nodes
 from valkey_bootstrap.operations.lifecycle.create import CreateOptions, create
-from valkey_bootstrap.operations.lifecycle.create_result import Created
+from valkey_bootstrap.operations.lifecycle.create_result import CreateResult
 from valkey_bootstrap.operations.lifecycle.start import start
 from valkey_bootstrap.operations.maintain.config_checks import NewSettings, weigh
 from valkey_bootstrap.operations.nodes.unsaved_users import warn_of_lost_users
@@ -39,7 +39,7 @@ from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.reconcile.deployment import (
     Access,
     Deployment,
-    Managed,
+    ManagedDeployment,
     existing_record,
     managed,
     record_of,
@@ -63,7 +63,7 @@ POLL_SECONDS = 1.0
 @asynccontextmanager
 async def served(
     spec: ClusterSpec, access: Access, *, observer: Observer | None, options: CreateOptions
-) -> AsyncIterator[Created]:
+) -> AsyncIterator[CreateResult]:
     """Create a cluster for the block, or start it again. At the end of the block stop its servers, and keep their data.
 
     A cluster that is started again keeps its number of nodes, and gets the announced host, the modules and the settings
@@ -94,7 +94,7 @@ async def served(
             spared = frozenset()
             yield made
         finally:
-            await to_the_end(lambda: _stop_others(spared, runtime, access, reporter))
+            await run_shielded(lambda: _stop_others(spared, runtime, access, reporter))
 
 
 async def _bring_up(
@@ -104,7 +104,7 @@ async def _bring_up(
     access: Access,
     observer: Observer | None,
     options: CreateOptions,
-) -> Created:
+) -> CreateResult:
     reporter = Reporter(spec.name, observer)
     try:
         if record is None or record.underway is None:
@@ -118,7 +118,7 @@ async def _bring_up(
             from valkey_bootstrap.operations.maintain.upgrade import finish_upgrade
 
             # The old server may not be able to read the files of the nodes that have the new one.
-            await finish_upgrade(ctx.cluster, reporter, timeout=options.timeout)
+            await finish_upgrade(ctx.deployment, reporter, timeout=options.timeout)
             return await start(cluster, observer, timeout=options.timeout)
     except (NodeFailed, NotConverged) as error:
         # With the servers that run, users can find out what is wrong, and repair it. Some may only need more time to
@@ -158,7 +158,9 @@ def _warn_of_other_shape(spec: ClusterSpec, record: Record, fields: frozenset[st
         reporter.warn(f"the cluster keeps its {nodes}: {flags} counted only when it was created")
 
 
-async def _reconfigure(spec: ClusterSpec, cluster: Managed, reporter: Reporter, options: CreateOptions) -> None:
+async def _reconfigure(
+    spec: ClusterSpec, cluster: ManagedDeployment, reporter: Reporter, options: CreateOptions
+) -> None:
     """Record what may be new at each start of a cluster: its announced host, its modules and most settings."""
     record = cluster.record
     runtime = cluster.runtime
@@ -185,7 +187,7 @@ async def _reconfigure(spec: ClusterSpec, cluster: Managed, reporter: Reporter, 
     await runtime.amend(build_plan(new, await runtime.survey(record), kept=replace(record.kept, nodes=nodes)))
 
 
-async def _weigh_settings(cluster: Managed, new: ClusterSpec, reporter: Reporter, timeout: float) -> None:
+async def _weigh_settings(cluster: ManagedDeployment, new: ClusterSpec, reporter: Reporter, timeout: float) -> None:
     """Weigh the settings that differ from the last start. Those that the cluster ran with only cause warnings."""
     old_values = as_servers_read(cluster.spec.settings)
     new_values = as_servers_read(new.settings)
@@ -203,20 +205,20 @@ async def _weigh_settings(cluster: Managed, new: ClusterSpec, reporter: Reporter
 
 async def _start_as_recorded(ctx: ManagedContext) -> None:
     """Start the servers of a cluster whose last change was interrupted. The command that finishes it needs them."""
-    cluster = ctx.cluster
+    cluster = ctx.deployment
     plan = await prepared(await plan_with(cluster), cluster.runtime)
     await ctx.finish_other_work()
     await start_if_stopped(ctx.with_plan(plan).for_step())
 
 
-async def _as_it_is(name: str, runtime: Runtime, access: Access, reporter: Reporter) -> Created:
+async def _as_it_is(name: str, runtime: Runtime, access: Access, reporter: Reporter) -> CreateResult:
     """Return a cluster of which servers run, but which may not be ready."""
     record = await existing_record(name, runtime)
     deployment = await open_deployment(record, runtime, access)
     plan = await plan_with(deployment)
     async with deployment.all_clients() as clients:
         views = await clients.poll_patiently()
-    return Created(
+    return CreateResult(
         deployment,
         plan,
         views,
@@ -251,7 +253,7 @@ async def watch(deployment: Deployment, report: Callable[[Poll], None]) -> NoRet
                 reap_orphans()
                 record = await _running_record(deployment.name, runtime)
                 # Other commands may have added nodes, or changed the password.
-                latest = await with_stored_login(Managed.of(record, runtime, deployment.access))
+                latest = await with_stored_login(ManagedDeployment.of(record, runtime, deployment.access))
                 if (latest.addresses, latest.access) != (deployment.addresses, deployment.access):
                     break
                 health = await check_health(clients)

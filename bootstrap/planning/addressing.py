@@ -198,7 +198,7 @@ class Announcement:
 
 
 @dataclass(frozen=True, slots=True)
-class Reach:
+class Reachability:
     """The consequences of a strategy for one node.
 
     Args:
@@ -244,7 +244,7 @@ def ports_used(chosen: Announcement | None, *, publish: bool) -> PortUse:
 
 def reach(
     chosen: Announcement, node: str, port: int, container: str, gateway: str, *, publish: bool = True, tls: bool = False
-) -> Reach:
+) -> Reachability:
     """Return what a strategy means for one node: its addresses, its settings and its published ports.
 
     Containers on the cluster's network can resolve the name `node`, and `container` is its fixed address there. With
@@ -262,7 +262,7 @@ def reach(
             return _reach_at_client_address(chosen, inside)
 
 
-def _reach_at_fixed_address(chosen: Announcement, node: str, inside: Address, *, publish: bool) -> Reach:
+def _reach_at_fixed_address(chosen: Announcement, node: str, inside: Address, *, publish: bool) -> Reachability:
     local = Address(LOOPBACK, inside.port)
     addresses = NodeAddresses(
         host=local if publish else inside,
@@ -273,10 +273,10 @@ def _reach_at_fixed_address(chosen: Announcement, node: str, inside: Address, *,
         announced=inside,
     )
     published = (local,) if publish else ()
-    return Reach(addresses, (("cluster-announce-ip", inside.host),), published)
+    return Reachability(addresses, (("cluster-announce-ip", inside.host),), published)
 
 
-def _reach_at_gateway(outside: Address, *, publish: bool, tls: bool) -> Reach:
+def _reach_at_gateway(outside: Address, *, publish: bool, tls: bool) -> Reachability:
     bus = Address(outside.host, outside.port + BUS_OFFSET)
     published = [outside, bus]
     host = outside
@@ -289,10 +289,10 @@ def _reach_at_gateway(outside: Address, *, publish: bool, tls: bool) -> Reach:
     # These settings include the replica's own address: because of the address translation, a primary sees every replica
     # connect from the gateway.
     settings = _announce_settings(outside.host, outside.port, bus.port, tls=tls)
-    return Reach(addresses, settings, tuple(published))
+    return Reachability(addresses, settings, tuple(published))
 
 
-def _reach_by_host_name(chosen: Announcement, port: int, *, tls: bool) -> Reach:
+def _reach_by_host_name(chosen: Announcement, port: int, *, tls: bool) -> Reachability:
     bus = port + BUS_OFFSET
     named = Address(chosen.name, port)
     control = Address(chosen.address, port)
@@ -300,10 +300,10 @@ def _reach_by_host_name(chosen: Announcement, port: int, *, tls: bool) -> Reach:
     meet = Address(chosen.inside, port)
     addresses = NodeAddresses(host=named, network=named, control=control, meet=meet, bus_port=bus, announced=named)
     published = tuple(dict.fromkeys((Address(chosen.gateway, port), Address(chosen.gateway, bus), control)))
-    return Reach(addresses, _announce_settings(chosen.name, port, bus, tls=tls), published, chosen.mapping)
+    return Reachability(addresses, _announce_settings(chosen.name, port, bus, tls=tls), published, chosen.mapping)
 
 
-def _reach_at_client_address(chosen: Announcement, inside: Address) -> Reach:
+def _reach_at_client_address(chosen: Announcement, inside: Address) -> Reachability:
     published = Address(chosen.address or LOOPBACK, inside.port)
     announced = Address(chosen.name or published.host, inside.port)
     addresses = NodeAddresses(
@@ -314,7 +314,7 @@ def _reach_at_client_address(chosen: Announcement, inside: Address) -> Reach:
         bus_port=inside.port + BUS_OFFSET,
         announced=announced,
     )
-    return Reach(addresses, (("cluster-announce-ip", inside.host),), (published,), for_clients=announced)
+    return Reachability(addresses, (("cluster-announce-ip", inside.host),), (published,), for_clients=announced)
 
 
 def _announce_settings(host: str, port: int, bus: int, *, tls: bool) -> tuple[tuple[str, str], ...]:

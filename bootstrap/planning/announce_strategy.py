@@ -7,7 +7,7 @@ from ipaddress import ip_address, ip_network
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.planning.addressing import HOST_GATEWAY, LOOPBACK, Announcement, Strategy, ports_used, serves
 from valkey_bootstrap.planning.field_values import looks_like_an_address
-from valkey_bootstrap.planning.site import Engine, Resolved, Site
+from valkey_bootstrap.planning.site import Engine, ResolvedAddress, Site
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.planning.subnets import network_name
 
@@ -206,7 +206,7 @@ def _named(name: str, site: Site, engine: Engine, why: str) -> Announcement:
     return Announcement("host-name", why, name, resolved.address, gateway, inside)
 
 
-def _refuse_elsewhere(name: str, resolved: Resolved, engine: Engine) -> None:
+def _refuse_elsewhere(name: str, resolved: ResolvedAddress, engine: Engine) -> None:
     """Raise `UsageError` if the name does not resolve to the machine or container in which Docker publishes ports."""
     away = resolved.whose == "elsewhere"
     if away == (engine.place in ("nested", "remote", "dind")):

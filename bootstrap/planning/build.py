@@ -27,8 +27,8 @@ from valkey_bootstrap.planning.build_replication import replicated_plan
 from valkey_bootstrap.planning.configuration import server_modules, server_settings
 from valkey_bootstrap.planning.layout import FAILOVER_PRIMARIES, failover_needs
 from valkey_bootstrap.planning.members import check_members, deal, new_node, with_epochs
-from valkey_bootstrap.planning.placement import Place, as_given, describe, place
-from valkey_bootstrap.planning.plan import Kept, Plan, PlannedNode
+from valkey_bootstrap.planning.placement import FailureDomain, as_given, describe, place
+from valkey_bootstrap.planning.plan import Plan, PlannedNode, RetainedChoices
 from valkey_bootstrap.planning.ports import choose_block
 from valkey_bootstrap.planning.site import ServerInfo, Site
 from valkey_bootstrap.planning.spec import ClusterSpec, replica_counts
@@ -39,7 +39,7 @@ _SEARCH_ALL = "--use-coordinator"
 """The argument with which the module valkey-search searches the keys of all nodes."""
 
 
-def build_plan(spec: ClusterSpec, site: Site, *, kept: Kept | None = None) -> Plan:
+def build_plan(spec: ClusterSpec, site: Site, *, kept: RetainedChoices | None = None) -> Plan:
     """Return the plan for a new cluster, or with `kept` for an existing one that is started or changed.
 
     For an existing cluster, the counts of `spec` must be those of its nodes.
@@ -48,7 +48,7 @@ def build_plan(spec: ClusterSpec, site: Site, *, kept: Kept | None = None) -> Pl
     return build(spec, site, kept)
 
 
-def _cluster_plan(spec: ClusterSpec, site: Site, kept: Kept | None) -> Plan:
+def _cluster_plan(spec: ClusterSpec, site: Site, kept: RetainedChoices | None) -> Plan:
     if kept is None:
         spec.check()
         costs = weigh_settings(spec)
@@ -82,7 +82,7 @@ def _cluster_plan(spec: ClusterSpec, site: Site, kept: Kept | None) -> Plan:
 
 
 def plan_members(
-    members: Sequence[tuple[NodeAddresses, Place]],
+    members: Sequence[tuple[NodeAddresses, FailureDomain]],
     replicas: int | None,
     server: ServerInfo,
     *,
@@ -122,12 +122,12 @@ def plan_members(
 class _Decisions(NamedTuple):
     """The decisions that all nodes share, with notes and warnings about them."""
 
-    kept: Kept
+    kept: RetainedChoices
     notes: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
 
 
-def _decide(spec: ClusterSpec, site: Site, kept: Kept | None) -> _Decisions:
+def _decide(spec: ClusterSpec, site: Site, kept: RetainedChoices | None) -> _Decisions:
     """Return the decisions that all nodes share. An existing cluster keeps its own."""
     if kept is None:
         return _decide_for_new_cluster(spec, site)
@@ -160,10 +160,10 @@ def _decide_for_new_cluster(spec: ClusterSpec, site: Site) -> _Decisions:
     if block.warning:
         warnings = (block.warning, *warnings)
     warnings += _module_warnings(spec, site.server)
-    return _Decisions(Kept(block.base, announcement, network), notes, warnings)
+    return _Decisions(RetainedChoices(block.base, announcement, network), notes, warnings)
 
 
-def _members(spec: ClusterSpec, site: Site, decided: Kept) -> list[PlannedNode]:
+def _members(spec: ClusterSpec, site: Site, decided: RetainedChoices) -> list[PlannedNode]:
     nodes = list(decided.nodes)
     if len(nodes) < spec.nodes:
         # Either the cluster is new, or some nodes were pruned away together with their records. Nodes without a record
@@ -181,7 +181,7 @@ def _new_members(spec: ClusterSpec, site: Site, base: int) -> tuple[PlannedNode,
     return deal(nodes, placement)
 
 
-def _configured(node: PlannedNode, spec: ClusterSpec, site: Site, decided: Kept) -> PlannedNode:
+def _configured(node: PlannedNode, spec: ClusterSpec, site: Site, decided: RetainedChoices) -> PlannedNode:
     modules = server_modules(spec, site.server)
     if decided.announcement is None or decided.network is None:
         node = replace(node, addresses=process_addresses(node, spec), modules=modules, container=None)
@@ -192,16 +192,16 @@ def _configured(node: PlannedNode, spec: ClusterSpec, site: Site, decided: Kept)
     return replace(node, settings=server_settings(spec, site.server, node, reached))
 
 
-def _shards(nodes: Sequence[PlannedNode]) -> list[list[Place]]:
+def _shards(nodes: Sequence[PlannedNode]) -> list[list[FailureDomain]]:
     """Return the places of each shard's nodes, that of its primary first."""
-    shards = {node.name: [Place(node.host, node.zone)] for node in nodes if node.primary is None}
+    shards = {node.name: [FailureDomain(node.host, node.zone)] for node in nodes if node.primary is None}
     for node in nodes:
         if node.primary is not None:
-            shards[node.primary].append(Place(node.host, node.zone))
+            shards[node.primary].append(FailureDomain(node.host, node.zone))
     return list(shards.values())
 
 
-def _arithmetic(shards: Sequence[Sequence[Place]]) -> str:
+def _arithmetic(shards: Sequence[Sequence[FailureDomain]]) -> str:
     """Return text such as ``5 nodes = 2 primaries + 2 replicas + 1 extra replica``."""
     nodes = sum(map(len, shards))
     primaries = len(shards)
@@ -225,7 +225,7 @@ def _module_warnings(spec: ClusterSpec, server: ServerInfo) -> tuple[str, ...]:
     )
 
 
-def _failover_warning(shards: Sequence[Sequence[Place]], how_to_grow: str) -> tuple[str, ...]:
+def _failover_warning(shards: Sequence[Sequence[FailureDomain]], how_to_grow: str) -> tuple[str, ...]:
     """Return a warning if there are fewer than 3 primaries: if one fails, no majority is left to elect its replica.
 
     `how_to_grow` says how to get enough nodes, with ``{nodes}`` and ``{flags}`` for what `failover_needs` returns.

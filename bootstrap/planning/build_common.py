@@ -10,15 +10,15 @@ from valkey_bootstrap.planning.addressing import (
     Address,
     Announcement,
     NodeAddresses,
-    Reach,
+    Reachability,
     local_addresses,
     reach,
 )
 from valkey_bootstrap.planning.announce_strategy import demand_password
 from valkey_bootstrap.planning.config_risks import as_flags, costs_of_start
 from valkey_bootstrap.planning.field_values import memory_bytes
-from valkey_bootstrap.planning.placement import Place
-from valkey_bootstrap.planning.plan import Container, Creation, PlannedNode
+from valkey_bootstrap.planning.placement import FailureDomain
+from valkey_bootstrap.planning.plan import Container, PlannedNode, PlannedResource
 from valkey_bootstrap.planning.reserved_settings import warned_settings
 from valkey_bootstrap.planning.settings import refuse_unwritable
 from valkey_bootstrap.planning.site import Site
@@ -27,26 +27,26 @@ from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.planning.subnets import Network
 
 
-def place_in_turn(spec: ClusterSpec, site: Site, index: int) -> Place:
+def place_in_turn(spec: ClusterSpec, site: Site, index: int) -> FailureDomain:
     """Return the place with this index. Hosts and simulated zones are taken in turn."""
     host = site.hosts[index % len(site.hosts)]
     if spec.zones:
-        return Place(host.name, spec.zones[index % len(spec.zones)])
-    return Place(host.name, host.zone)
+        return FailureDomain(host.name, spec.zones[index % len(spec.zones)])
+    return FailureDomain(host.name, host.zone)
 
 
-def creations(spec: ClusterSpec, network: Network | None, nodes: Sequence[PlannedNode]) -> tuple[Creation, ...]:
+def creations(spec: ClusterSpec, network: Network | None, nodes: Sequence[PlannedNode]) -> tuple[PlannedResource, ...]:
     if network is None:
-        folder = Creation("folder", spec.name, "configuration, data and logs of the servers")
-        return (folder, *(Creation("server", node.name, _server_detail(node)) for node in nodes))
+        folder = PlannedResource("folder", spec.name, "configuration, data and logs of the servers")
+        return (folder, *(PlannedResource("server", node.name, _server_detail(node)) for node in nodes))
     return (
-        Creation("network", network.name, f"{network.subnet}, gateway {network.gateway}"),
+        PlannedResource("network", network.name, f"{network.subnet}, gateway {network.gateway}"),
         *(
-            Creation("volume", node.container.volume, f"data of {node.name}")
+            PlannedResource("volume", node.container.volume, f"data of {node.name}")
             for node in nodes
             if node.container and node.container.volume
         ),
-        *(Creation("container", node.name, _server_detail(node)) for node in nodes),
+        *(PlannedResource("container", node.name, _server_detail(node)) for node in nodes),
     )
 
 
@@ -93,7 +93,9 @@ def process_addresses(node: PlannedNode, spec: ClusterSpec) -> NodeAddresses:
     return local_addresses(node.port, announced)
 
 
-def reach_container(node: PlannedNode, spec: ClusterSpec, site: Site, chosen: Announcement, network: Network) -> Reach:
+def reach_container(
+    node: PlannedNode, spec: ClusterSpec, site: Site, chosen: Announcement, network: Network
+) -> Reachability:
     # A command in a container publishes nothing on 127.0.0.1, where it could not connect. Nodes that it created stay as
     # they are, even if the cluster is planned again on the machine itself.
     local = site.engine is not None and site.engine.place != "nested" and node.addresses.host.loopback
@@ -102,7 +104,9 @@ def reach_container(node: PlannedNode, spec: ClusterSpec, site: Site, chosen: An
     return reach(chosen, node.name, node.port, own, network.gateway, publish=publish, tls=spec.tls)
 
 
-def container_of(node: PlannedNode, spec: ClusterSpec, site: Site, network: Network, reached: Reach) -> Container:
+def container_of(
+    node: PlannedNode, spec: ClusterSpec, site: Site, network: Network, reached: Reachability
+) -> Container:
     return Container(
         image=site.server.path,
         program=site.server.program,

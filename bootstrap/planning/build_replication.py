@@ -30,7 +30,7 @@ from valkey_bootstrap.planning.configuration import (
 )
 from valkey_bootstrap.planning.members import new_node
 from valkey_bootstrap.planning.modes import DEFAULT_SENTINEL_PORT, SETTINGS_OF_THE_PRIMARY, SETTINGS_OF_THE_SENTINEL
-from valkey_bootstrap.planning.plan import Kept, Plan, PlannedNode
+from valkey_bootstrap.planning.plan import Plan, PlannedNode, RetainedChoices
 from valkey_bootstrap.planning.ports import DEFAULT_BASE_PORT, choose_plain_block
 from valkey_bootstrap.planning.sentinel_exposure import open_sentinel_warnings
 from valkey_bootstrap.planning.settings import refuse_unwritable
@@ -43,7 +43,7 @@ _SHARED_SETTINGS = "tls-"
 """How the names of those settings of the servers begin that the Sentinels get, too."""
 
 
-def replicated_plan(spec: ClusterSpec, site: Site, kept: Kept | None) -> Plan:
+def replicated_plan(spec: ClusterSpec, site: Site, kept: RetainedChoices | None) -> Plan:
     """See `build_plan`."""
     spec.check()
     spec = replace(spec, replicas=spec.replicas_each)
@@ -89,7 +89,7 @@ def _refuse_useless_requests(spec: ClusterSpec) -> None:
         raise SpecError([Problem("sentinel_auth", "Sentinels ask for the servers' password, but there is none", hint)])
 
 
-def _decide(spec: ClusterSpec, site: Site, remarks: _Remarks) -> Kept:
+def _decide(spec: ClusterSpec, site: Site, remarks: _Remarks) -> RetainedChoices:
     """Return the decisions for a new deployment, with its nodes."""
     announcement = None
     network = None
@@ -116,7 +116,7 @@ def _decide(spec: ClusterSpec, site: Site, remarks: _Remarks) -> Kept:
     remarks.notes += [block.note for block in blocks if block.note]
     remarks.warnings += [block.warning for block in blocks if block.warning]
     nodes = (*_new_servers(spec, site, servers.base), *_new_sentinels(spec, site, blocks[-1].base))
-    return Kept(servers.base, announcement, network, nodes)
+    return RetainedChoices(servers.base, announcement, network, nodes)
 
 
 def _reserving(site: Site, ports: Iterable[int], holder: str) -> Site:
@@ -149,7 +149,7 @@ def _new_sentinels(spec: ClusterSpec, site: Site, first_port: int) -> list[Plann
     return nodes
 
 
-def _members(spec: ClusterSpec, site: Site, kept: Kept) -> list[PlannedNode]:
+def _members(spec: ClusterSpec, site: Site, kept: RetainedChoices) -> list[PlannedNode]:
     """Return the recorded nodes. Those whose records were pruned with their containers are planned as they were."""
     first_ports = [node.port - (node.index - spec.nodes) for node in kept.nodes if node.sentinel]
     if isinstance(spec.sentinel_port, int):
@@ -160,7 +160,7 @@ def _members(spec: ClusterSpec, site: Site, kept: Kept) -> list[PlannedNode]:
     return [recorded.get(node.index, node) for node in planned]
 
 
-def _configured(node: PlannedNode, spec: ClusterSpec, site: Site, kept: Kept) -> PlannedNode:
+def _configured(node: PlannedNode, spec: ClusterSpec, site: Site, kept: RetainedChoices) -> PlannedNode:
     container = None
     if kept.announcement is None or kept.network is None:
         addresses = process_addresses(node, spec)

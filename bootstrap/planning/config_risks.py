@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from valkey_bootstrap.planning.configuration import DEFAULT_SETTINGS, saves_every_write, saves_nothing
 from valkey_bootstrap.planning.modes import Mode
-from valkey_bootstrap.planning.resource_usage import Usage
+from valkey_bootstrap.planning.resource_usage import ResourceUsage
 from valkey_bootstrap.planning.settings import BUFFER_LIMITS, as_servers_read, limits_by_class, usual_name
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.planning.text import MEGABYTE, listing, megabytes, plural
@@ -58,7 +58,7 @@ def as_flags(settings: Mapping[str, str]) -> str:
     return " ".join(f"--set {key}={value}" for key, value in settings.items())
 
 
-class Stake(Enum):
+class RiskKind(Enum):
     """What a setting can cost."""
 
     KEYS = "keys"
@@ -67,7 +67,7 @@ class Stake(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Cost:
+class Risk:
     """What a value costs.
 
     Args:
@@ -97,7 +97,7 @@ class Cost:
 
 
 @dataclass(frozen=True, slots=True)
-class Case:
+class ConfigChange:
     """One server that is to get some settings.
 
     Args:
@@ -116,7 +116,7 @@ class Case:
     nodes: int
     replicas: int
     node: str = ""
-    usage: Usage | None = None
+    usage: ResourceUsage | None = None
     stopped: bool = False
     new: bool = False
     mode: Mode = "cluster"
@@ -124,7 +124,7 @@ class Case:
     selected: Collection[int] = ()
 
     @classmethod
-    def of(cls, spec: ClusterSpec) -> Case:
+    def of(cls, spec: ClusterSpec) -> ConfigChange:
         """Return the case that stands for all servers of a specification."""
         return cls(spec.settings, spec.nodes, spec.replicas_each, mode=spec.mode, sentinels=spec.sentinel_count)
 
@@ -146,7 +146,7 @@ class Case:
 # Keys.
 
 
-def _memory_limit(case: Case) -> Cost | None:
+def _memory_limit(case: ConfigChange) -> Risk | None:
     limit = case.number("maxmemory")
     usage = case.usage
     # Replicas leave it to their primaries to evict keys.
@@ -161,34 +161,34 @@ def _memory_limit(case: Case) -> Cost | None:
         return None
     too_small = f"maxmemory is less than the {megabytes(usage.used_bytes)} that {case.node} uses"
     if not _evictable_keys(case, usage):
-        return Cost(f"{too_small}: it will refuse writes")
+        return Risk(f"{too_small}: it will refuse writes")
     if case.stopped:
-        return Cost(f"{too_small}: it will evict keys when it starts")
+        return Risk(f"{too_small}: it will evict keys when it starts")
     # The command says afterwards how many keys were evicted.
     return None
 
 
-def _no_room_for_keys(case: Case, limit: int, needed: int) -> Cost:
+def _no_room_for_keys(case: ConfigChange, limit: int, needed: int) -> Risk:
     """Return the cost of a limit that even a server without keys exceeds."""
     meant = _meant_for_memory(case, limit, needed)
     usage = case.usage
     if usage is None:
         text = f"maxmemory of {megabytes(limit)} is less than an empty server needs: it can hold no key"
         # The proof of a new cluster writes a key.
-        return Cost(text, fatal=case.new, meant=meant)
+        return Risk(text, fatal=case.new, meant=meant)
     too_small = f"maxmemory of {megabytes(limit)} is less than the {megabytes(needed)} that {case.node} needs"
     too_small += " without keys"
     if usage.backlog_bytes > MEGABYTE:
         too_small += ", with its backlog for replicas"
     evictable = _evictable_keys(case, usage)
     if evictable == usage.keys > 0:
-        return Cost(f"{too_small}: it would evict every key", fatal=True, meant=meant)
+        return Risk(f"{too_small}: it would evict every key", fatal=True, meant=meant)
     if evictable:
-        return Cost(f"{too_small}: it will evict every key with an expiry time, and refuse writes", meant=meant)
-    return Cost(f"{too_small}: it will refuse writes", meant=meant)
+        return Risk(f"{too_small}: it will evict every key with an expiry time, and refuse writes", meant=meant)
+    return Risk(f"{too_small}: it will refuse writes", meant=meant)
 
 
-def _meant_for_memory(case: Case, limit: int, needed: int) -> dict[str, str]:
+def _meant_for_memory(case: ConfigChange, limit: int, needed: int) -> dict[str, str]:
     """Return the values that the user probably meant with a limit that leaves no room for keys."""
     # Case 1: the unit is missing or too small.
     typed = re.fullmatch(r"(?P<number>\d+)(b|k|kb)?", case.settings.get("maxmemory", "").lower())
@@ -201,7 +201,7 @@ def _meant_for_memory(case: Case, limit: int, needed: int) -> dict[str, str]:
     return {"maxmemory": f"{2 * used // MEGABYTE + 1}mb"}
 
 
-def _growing_backlog(case: Case) -> Cost | None:
+def _growing_backlog(case: ConfigChange) -> Risk | None:
     """The backlog for replicas grows with the writes, and counts against the limit."""
     limit = case.number("maxmemory")
     backlog = case.number("repl-backlog-size")
@@ -209,15 +209,15 @@ def _growing_backlog(case: Case) -> Cost | None:
     if not case.replicas or not needed_now <= limit < _USUAL_SERVER_BYTES + backlog:
         return None
     text = f"maxmemory of {megabytes(limit)} leaves no room for keys once the backlog has grown to {megabytes(backlog)}"
-    return Cost(text, meant=_SMALL_BACKLOG if backlog > MEGABYTE else {})
+    return Risk(text, meant=_SMALL_BACKLOG if backlog > MEGABYTE else {})
 
 
-def evicts(case: Case) -> bool:
+def evicts(case: ConfigChange) -> bool:
     """Return whether a server deletes keys when its memory is full."""
     return case.number("maxmemory") > 0 and case.value("maxmemory-policy") != "noeviction"
 
 
-def _evictable_keys(case: Case, usage: Usage) -> int:
+def _evictable_keys(case: ConfigChange, usage: ResourceUsage) -> int:
     policy = case.value("maxmemory-policy")
     if policy.startswith("allkeys"):
         return usage.keys
@@ -226,14 +226,14 @@ def _evictable_keys(case: Case, usage: Usage) -> int:
     return 0
 
 
-def _fewer_databases(case: Case) -> Cost | None:
+def _fewer_databases(case: ConfigChange) -> Risk | None:
     databases = case.number(case.databases_setting)
     if case.usage is None or databases == 0:
         return None
     beyond = [f"db{number}" for number in case.usage.databases if number >= databases]
     if not beyond:
         return None
-    return Cost(
+    return Risk(
         f"{case.node} has keys in {listing(beyond)}, which would be gone",
         fatal=True,
         meant={case.databases_setting: str(max(case.usage.databases) + 1)},
@@ -241,29 +241,29 @@ def _fewer_databases(case: Case) -> Cost | None:
     )
 
 
-def _selected_databases(case: Case) -> Cost | None:
+def _selected_databases(case: ConfigChange) -> Risk | None:
     """A database can be empty and in use, as that of a queue. Restarted servers would apply its writes to db0."""
     databases = case.number(case.databases_setting)
     beyond = [f"db{number}" for number in sorted(case.selected) if number >= databases]
     if databases == 0 or not beyond:
         return None
-    return Cost(
+    return Risk(
         f"{case.node} has clients in {listing(beyond)}, whose writes would end up in db0",
         meant={case.databases_setting: str(max(case.selected) + 1)},
         advice="disconnect them first",
     )
 
 
-def _evicting_replicas(case: Case) -> Cost | None:
+def _evicting_replicas(case: ConfigChange) -> Risk | None:
     if case.value("replica-ignore-maxmemory") == "no" and evicts(case):
-        return Cost("replica-ignore-maxmemory no lets replicas evict keys that their primaries keep")
+        return Risk("replica-ignore-maxmemory no lets replicas evict keys that their primaries keep")
     return None
 
 
 # The way in.
 
 
-def _internal_connections(case: Case) -> dict[str, int]:
+def _internal_connections(case: ConfigChange) -> dict[str, int]:
     """Return the connections of other nodes that count against a primary's `maxclients`, by their kind."""
     if case.mode == "cluster":
         # Each node has two cluster bus links to every other one.
@@ -271,7 +271,7 @@ def _internal_connections(case: Case) -> dict[str, int]:
     return {"Sentinels": _SENTINEL_CONNECTIONS * case.sentinels, "replicas": case.replicas}
 
 
-def _too_few_clients(case: Case) -> Cost | None:
+def _too_few_clients(case: ConfigChange) -> Risk | None:
     limit = case.number("maxclients")
     internal = _internal_connections(case)
     of_cluster = sum(internal.values())
@@ -286,46 +286,46 @@ def _too_few_clients(case: Case) -> Cost | None:
     reason = f"it needs {_OWN_CONNECTIONS} connections"
     if users:
         reason = f"{' and '.join(users)} take {taken}, and it needs {_OWN_CONNECTIONS} more"
-    return Cost(
+    return Risk(
         f"maxclients {limit} would lock this tool out: {reason}",
         fatal=True,
         meant={"maxclients": str(max(limit + of_cluster, taken) + _OWN_CONNECTIONS)},
     )
 
 
-def _short_node_timeout(case: Case) -> Cost | None:
+def _short_node_timeout(case: ConfigChange) -> Risk | None:
     timeout = case.number("cluster-node-timeout")
     if 0 < timeout < _SHORTEST_NODE_TIMEOUT:
         text = f"cluster-node-timeout {timeout} is in milliseconds: nodes will take each other for dead"
-        return Cost(text, meant={"cluster-node-timeout": str(timeout * 1000)})
+        return Risk(text, meant={"cluster-node-timeout": str(timeout * 1000)})
     return None
 
 
-def _short_replication_timeout(case: Case) -> Cost | None:
+def _short_replication_timeout(case: ConfigChange) -> Risk | None:
     period = case.number("repl-ping-replica-period")
     if case.replicas and 0 < case.number("repl-timeout") <= period:
-        return Cost(f"repl-timeout is not above the {period} s between two pings: idle replicas will lose their link")
+        return Risk(f"repl-timeout is not above the {period} s between two pings: idle replicas will lose their link")
     return None
 
 
-def _too_few_replicas(case: Case) -> Cost | None:
+def _too_few_replicas(case: ConfigChange) -> Risk | None:
     needed = case.number("min-replicas-to-write")
     if needed > case.replicas:
         has = plural(case.replicas, "replica")
-        return Cost(f"min-replicas-to-write {needed} makes a primary with {has} refuse all writes")
+        return Risk(f"min-replicas-to-write {needed} makes a primary with {has} refuse all writes")
     return None
 
 
-def _unpromotable_replicas(case: Case) -> Cost | None:
+def _unpromotable_replicas(case: ConfigChange) -> Risk | None:
     if case.replicas and case.value("replica-priority") == "0":
-        return Cost("no automatic failover: Sentinels promote no replica with replica-priority 0")
+        return Risk("no automatic failover: Sentinels promote no replica with replica-priority 0")
     return None
 
 
-def _small_reply_buffer(case: Case) -> Cost | None:
+def _small_reply_buffer(case: ConfigChange) -> Risk | None:
     match limits_by_class(case.value(BUFFER_LIMITS)).get("normal", "").split():
         case [_, hard_limit, *_] if hard_limit.isdecimal() and 0 < int(hard_limit) < MEGABYTE:
-            return Cost(f"{BUFFER_LIMITS} of {megabytes(int(hard_limit))} disconnects clients with long replies")
+            return Risk(f"{BUFFER_LIMITS} of {megabytes(int(hard_limit))} disconnects clients with long replies")
         case _:
             return None
 
@@ -333,39 +333,39 @@ def _small_reply_buffer(case: Case) -> Cost | None:
 # What is on disk.
 
 
-def _unsaved_writes(case: Case) -> Cost | None:
+def _unsaved_writes(case: ConfigChange) -> Risk | None:
     if case.new:
         return None
     if saves_nothing(case.settings):
-        return Cost("these servers save nothing from now on: they lose their keys when they stop")
+        return Risk("these servers save nothing from now on: they lose their keys when they stop")
     if not saves_every_write(case.settings):
-        return Cost("without appendonly, a server that crashes loses the writes since its last snapshot")
+        return Risk("without appendonly, a server that crashes loses the writes since its last snapshot")
     return None
 
 
 # The table.
 
-Judge = Callable[[Case], Cost | None]
+RiskCheck = Callable[[ConfigChange], Risk | None]
 
 
-def _if_word(setting: str, word: str, effect: str) -> Judge:
+def _if_word(setting: str, word: str, effect: str) -> RiskCheck:
     """Return the judge of a setting that costs something if its value has this word."""
 
-    def judge(case: Case) -> Cost | None:
+    def judge(case: ConfigChange) -> Risk | None:
         if word in case.value(setting).split():
-            return Cost(f"{setting} {word} {effect}")
+            return Risk(f"{setting} {word} {effect}")
         return None
 
     return judge
 
 
-def _if_tiny(setting: str, effect: str) -> Judge:
+def _if_tiny(setting: str, effect: str) -> RiskCheck:
     """Return the judge of a size at which the unit was probably forgotten."""
 
-    def judge(case: Case) -> Cost | None:
+    def judge(case: ConfigChange) -> Risk | None:
         size = case.number(setting)
         if 0 < size < MEGABYTE:
-            return Cost(f"{setting} of {megabytes(size)} {effect}")
+            return Risk(f"{setting} of {megabytes(size)} {effect}")
         return None
 
     return judge
@@ -376,49 +376,49 @@ PLAIN: tuple[Mode, ...] = ("standalone", "sentinel")
 SENTINEL: tuple[Mode, ...] = ("sentinel",)
 
 
-class Row(NamedTuple):
+class RiskRule(NamedTuple):
     """Settings that cost something together, and the modes in which they do."""
 
     settings: tuple[str, ...]
-    stake: Stake
-    judge: Judge
+    stake: RiskKind
+    judge: RiskCheck
     modes: tuple[Mode, ...] = (*CLUSTER, *PLAIN)
 
 
-KEYS, ACCESS, DISK = Stake
+KEYS, ACCESS, DISK = RiskKind
 
 # fmt: off
 COSTS = (
-    Row(("maxmemory", "maxmemory-policy"), KEYS, _memory_limit),
-    Row(("maxmemory", "repl-backlog-size"), KEYS, _growing_backlog),
-    Row(("cluster-databases",), KEYS, _fewer_databases, CLUSTER),
-    Row(("cluster-databases",), KEYS, _selected_databases, CLUSTER),
-    Row(("databases",), KEYS, _fewer_databases, PLAIN),
-    Row(("databases",), KEYS, _selected_databases, PLAIN),
-    Row(("replica-ignore-maxmemory",), KEYS, _evicting_replicas),
-    Row(("repl-diskless-load",), KEYS,
+    RiskRule(("maxmemory", "maxmemory-policy"), KEYS, _memory_limit),
+    RiskRule(("maxmemory", "repl-backlog-size"), KEYS, _growing_backlog),
+    RiskRule(("cluster-databases",), KEYS, _fewer_databases, CLUSTER),
+    RiskRule(("cluster-databases",), KEYS, _selected_databases, CLUSTER),
+    RiskRule(("databases",), KEYS, _fewer_databases, PLAIN),
+    RiskRule(("databases",), KEYS, _selected_databases, PLAIN),
+    RiskRule(("replica-ignore-maxmemory",), KEYS, _evicting_replicas),
+    RiskRule(("repl-diskless-load",), KEYS,
         _if_word("repl-diskless-load", "flush-before-load", "empties a replica before its new copy has arrived")),
-    Row(("replica-read-only",), KEYS,
+    RiskRule(("replica-read-only",), KEYS,
         _if_word("replica-read-only", "no", "lets a demoted primary acknowledge writes that are lost"), PLAIN),
 
-    Row(("maxclients",), ACCESS, _too_few_clients),
-    Row(("maxmemory-clients",), ACCESS, _if_tiny("maxmemory-clients", "disconnects clients with long requests")),
-    Row((BUFFER_LIMITS,), ACCESS, _small_reply_buffer),
-    Row(("min-replicas-to-write",), ACCESS, _too_few_replicas),
-    Row(("cluster-node-timeout",), ACCESS, _short_node_timeout, CLUSTER),
-    Row(("cluster-link-sendbuf-limit",), ACCESS,
+    RiskRule(("maxclients",), ACCESS, _too_few_clients),
+    RiskRule(("maxmemory-clients",), ACCESS, _if_tiny("maxmemory-clients", "disconnects clients with long requests")),
+    RiskRule((BUFFER_LIMITS,), ACCESS, _small_reply_buffer),
+    RiskRule(("min-replicas-to-write",), ACCESS, _too_few_replicas),
+    RiskRule(("cluster-node-timeout",), ACCESS, _short_node_timeout, CLUSTER),
+    RiskRule(("cluster-link-sendbuf-limit",), ACCESS,
         _if_tiny("cluster-link-sendbuf-limit", "can cut the links between the nodes"), CLUSTER),
-    Row(("repl-timeout", "repl-ping-replica-period"), ACCESS, _short_replication_timeout),
-    Row(("replica-priority",), ACCESS, _unpromotable_replicas, SENTINEL),
-    Row(("replica-announced",), ACCESS,
+    RiskRule(("repl-timeout", "repl-ping-replica-period"), ACCESS, _short_replication_timeout),
+    RiskRule(("replica-priority",), ACCESS, _unpromotable_replicas, SENTINEL),
+    RiskRule(("replica-announced",), ACCESS,
         _if_word("replica-announced", "no", "makes Sentinels hide the replicas: readiness checks will fail"), SENTINEL),
 
-    Row(("appendonly", "save", "shutdown-on-sigterm"), DISK, _unsaved_writes),
-    Row(("shutdown-on-sigterm",), DISK,
+    RiskRule(("appendonly", "save", "shutdown-on-sigterm"), DISK, _unsaved_writes),
+    RiskRule(("shutdown-on-sigterm",), DISK,
         _if_word("shutdown-on-sigterm", "force", "lets a server stop although it cannot save its keys")),
-    Row(("shutdown-on-sigterm",), DISK,
+    RiskRule(("shutdown-on-sigterm",), DISK,
         _if_word("shutdown-on-sigterm", "safe", "keeps `stop` from stopping primaries"), CLUSTER),
-    Row(("aof-load-truncated",), DISK,
+    RiskRule(("aof-load-truncated",), DISK,
         _if_word("aof-load-truncated", "no", "keeps a server from starting if it crashed in the middle of a write")),
 )
 # fmt: on
@@ -429,7 +429,7 @@ def judged_settings() -> set[str]:
     return {*_DEFAULTS, *(name for row in COSTS for name in row.settings)}
 
 
-def find_costs(cases: Iterable[Case], keys: Collection[str]) -> list[tuple[Stake, Cost]]:
+def find_costs(cases: Iterable[ConfigChange], keys: Collection[str]) -> list[tuple[RiskKind, Risk]]:
     """Return what the settings with these names cost. Each row gives at most one cost: a fatal one, if it has any."""
     names = set(map(usual_name, keys))
     servers = list(cases)
@@ -444,13 +444,13 @@ def find_costs(cases: Iterable[Case], keys: Collection[str]) -> list[tuple[Stake
     return found
 
 
-def costs_of_start(spec: ClusterSpec, keys: Collection[str]) -> list[Cost]:
+def costs_of_start(spec: ClusterSpec, keys: Collection[str]) -> list[Risk]:
     """Return what some settings of a specification cost, whatever its servers hold."""
-    case = replace(Case.of(spec), new=True)
+    case = replace(ConfigChange.of(spec), new=True)
     return [cost for _, cost in find_costs([case], keys)]
 
 
-def tightened(before: Case, after: Case) -> set[str]:
+def tightened(before: ConfigChange, after: ConfigChange) -> set[str]:
     """Return the settings whose new values may cost keys, depending on what the servers hold."""
     found = set()
     databases = after.databases_setting

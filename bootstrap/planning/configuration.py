@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping, Sequence
 
-from valkey_bootstrap.planning.addressing import EVERYWHERE, LOOPBACK, Address, Reach
+from valkey_bootstrap.planning.addressing import EVERYWHERE, LOOPBACK, Address, Reachability
 from valkey_bootstrap.planning.field_values import looks_like_an_address, module_words
 from valkey_bootstrap.planning.modes import Mode
 from valkey_bootstrap.planning.plan import Node, PlannedNode
@@ -108,7 +108,7 @@ def render_config(node: PlannedNode, secret: Sequence[ConfigLine] = ()) -> bytes
 
 
 def server_settings(
-    spec: ClusterSpec, server: ServerInfo, node: PlannedNode, reached: Reach | None = None
+    spec: ClusterSpec, server: ServerInfo, node: PlannedNode, reached: Reachability | None = None
 ) -> tuple[tuple[str, str], ...]:
     """Return the settings of a node in the order of its file. `reached` is None for a local process."""
     if reached is None:

@@ -13,13 +13,13 @@ from itertools import count as count_up
 from valkey_bootstrap.errors import Conflict
 from valkey_bootstrap.planning import slots as slot_math
 from valkey_bootstrap.planning.addressing import local_addresses
-from valkey_bootstrap.planning.placement import Place, Placement
+from valkey_bootstrap.planning.placement import FailureDomain, Placement
 from valkey_bootstrap.planning.plan import PlannedNode
 from valkey_bootstrap.planning.spec import ClusterSpec, node_name
 from valkey_bootstrap.planning.text import listing
 
 
-def new_node(cluster: str, index: int, port: int, where: Place) -> PlannedNode:
+def new_node(cluster: str, index: int, port: int, where: FailureDomain) -> PlannedNode:
     """Return a node without a role. `build_plan` replaces its addresses."""
     return PlannedNode(node_name(cluster, index), index, where.host, where.zone, local_addresses(port))
 

@@ -55,7 +55,7 @@ RESERVED_SENTINEL_SETTINGS: Mapping[str, str] = {
 
 
 @dataclass(frozen=True, slots=True)
-class Discovery:
+class ModeInfo:
     """How clients find the server that has a key.
 
     Args:
@@ -69,7 +69,7 @@ class Discovery:
     sentinel_auth: bool = False
 
     @classmethod
-    def of(cls, mode: Mode, primary_name: str | None, *, sentinel_auth: bool) -> Discovery:
+    def of(cls, mode: Mode, primary_name: str | None, *, sentinel_auth: bool) -> ModeInfo:
         """Return the discovery for these fields of a specification."""
         if mode != "sentinel":
             return cls(mode)

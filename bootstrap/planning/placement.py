@@ -23,7 +23,7 @@ class _Seat(NamedTuple):
     rank: int  # in its shard: 0 for the primary, and from 1 on for the replicas
 
 
-_Shards = list[list["Place | None"]]
+_Shards = list[list["FailureDomain | None"]]
 """The places of the nodes in all shards, None for an empty seat."""
 
 
@@ -49,14 +49,14 @@ _PRIMARY_AND_REPLICA = _MANY**3 + _MANY**4
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class FailureDomain:
     """The declared host of a node, and its zone. The zone "" is unknown: no two nodes share it."""
 
     host: str
     zone: str = ""
 
 
-_NOBODY = Place("")
+_NOBODY = FailureDomain("")
 """Takes a seat that stays empty. Two of them in one shard cost more than anything else."""
 
 
@@ -73,7 +73,7 @@ class Placement:
     primary_of: tuple[int, ...]
 
 
-def place(places: Sequence[Place], replicas: Sequence[int]) -> Placement:
+def place(places: Sequence[FailureDomain], replicas: Sequence[int]) -> Placement:
     """Return the best placement that was found for primaries with these numbers of replicas.
 
     With up to 8 nodes there is no better one. If that of `valkey-cli --cluster create` is as good, it is returned
@@ -103,7 +103,7 @@ def as_given(shard_of: Sequence[int]) -> Placement:
     return Placement((*primaries, *replicas), tuple(shard_of[node] for node in replicas))
 
 
-def attach(shards: Sequence[Sequence[Place]], replicas: Sequence[Place]) -> list[int]:
+def attach(shards: Sequence[Sequence[FailureDomain]], replicas: Sequence[FailureDomain]) -> list[int]:
     """Return the index of the shard that each new replica joins. No other node changes its shard.
 
     The smallest shards get the replicas. Where that leaves a choice, it is made by the rules of `place`.
@@ -122,14 +122,14 @@ def attach(shards: Sequence[Sequence[Place]], replicas: Sequence[Place]) -> list
     return [seats[node].shard for node in range(len(replicas))]
 
 
-def choose_zone(zones: Sequence[str], host: str, shard: Sequence[Place]) -> str:
+def choose_zone(zones: Sequence[str], host: str, shard: Sequence[FailureDomain]) -> str:
     """Return the first of the zones that suit a new replica of a shard best, by the rules of `place`."""
     found = _Arrangement([shard])
     seat = _Seat(0, len(shard))
-    return min(zones, key=lambda zone: found.price(seat, Place(host, zone)))
+    return min(zones, key=lambda zone: found.price(seat, FailureDomain(host, zone)))
 
 
-def clash(one: Place, other: Place) -> int:
+def clash(one: FailureDomain, other: FailureDomain) -> int:
     """Return what it costs that two nodes share a host or a zone, 0 if they share neither. A host costs more."""
     if one.host == other.host == _NOBODY.host:
         return _EMPTY
@@ -141,7 +141,7 @@ def clash(one: Place, other: Place) -> int:
     return cost
 
 
-def interleave(places: Sequence[Place]) -> list[int]:
+def interleave(places: Sequence[FailureDomain]) -> list[int]:
     """Return the indexes of the places in another order: one place of each host in turn, one host of each zone in turn.
 
     Hosts and zones keep the order in which they first appear. Without zones this is the order of valkey-cli.
@@ -158,7 +158,7 @@ def interleave(places: Sequence[Place]) -> list[int]:
     return _in_turn(by_host[host] for host in _in_turn(by_zone.values()))
 
 
-def describe(shards: Sequence[Sequence[Place]]) -> tuple[str, ...]:
+def describe(shards: Sequence[Sequence[FailureDomain]]) -> tuple[str, ...]:
     """Return sentences about what the loss of a host, or of a zone, would mean."""
     places = [spot for shard in shards for spot in shard]
     pairs = [(shard[0], replica) for shard in shards for replica in shard[1:]]
@@ -183,7 +183,7 @@ def _in_turn(groups: Iterable[Sequence[_T]]) -> list[_T]:
     return [item for row in zip_longest(*groups) for item in row if item is not None]
 
 
-def _dealt(places: Sequence[Place], replicas: Sequence[int], *, strict: bool) -> _Arrangement:
+def _dealt(places: Sequence[FailureDomain], replicas: Sequence[int], *, strict: bool) -> _Arrangement:
     """Return the arrangement of valkey-cli. The places of the primaries come first.
 
     First, each primary takes the number of replicas that all primaries get. Each time it takes the first remaining node
@@ -214,7 +214,7 @@ def _dealt(places: Sequence[Place], replicas: Sequence[int], *, strict: bool) ->
 class _Arrangement:
     """The places of nodes by shard, and what they cost. The nodes that it is made with keep their seats."""
 
-    def __init__(self, shards: Iterable[Sequence[Place]]) -> None:
+    def __init__(self, shards: Iterable[Sequence[FailureDomain]]) -> None:
         self.shards: _Shards = [list(shard) for shard in shards]
         self.seats: list[_Seat] = []
         """The seats whose nodes can change."""
@@ -222,13 +222,13 @@ class _Arrangement:
         self._hosts: Counter[str] = Counter()
         self._zones: Counter[str] = Counter()
 
-    def add(self, seat: _Seat, place: Place) -> None:
+    def add(self, seat: _Seat, place: FailureDomain) -> None:
         """Add a seat to the end of a shard, and put a node there."""
         self.shards[seat.shard].append(None)
         self.seats.append(seat)
         self._put(seat, place)
 
-    def price(self, seat: _Seat, place: Place) -> int:
+    def price(self, seat: _Seat, place: FailureDomain) -> int:
         """Return what a node at this place would add to the cost in a seat that is empty, or does not exist yet."""
         cost = 0
         for rank, other in enumerate(self.shards[seat.shard]):
@@ -255,9 +255,9 @@ class _Arrangement:
             unseated = [self._take(seat) for seat in self.seats]
             self.cost, self.shards = self._cheapest(unseated, present)
 
-    def assign(self, places: Sequence[Place], nodes: Iterable[int]) -> dict[int, _Seat]:
+    def assign(self, places: Sequence[FailureDomain], nodes: Iterable[int]) -> dict[int, _Seat]:
         """Return the seat of each index in `nodes`. In this order, each takes the first seat left for its place."""
-        left: dict[Place, deque[_Seat]] = {}
+        left: dict[FailureDomain, deque[_Seat]] = {}
         for seat in self.seats:
             left.setdefault(self._place(seat), deque()).append(seat)
         return {node: left[places[node]].popleft() for node in nodes}
@@ -265,29 +265,29 @@ class _Arrangement:
     def _snapshot(self) -> _Snapshot:
         return _Snapshot(self.cost, [list(shard) for shard in self.shards])
 
-    def _place(self, seat: _Seat) -> Place:
+    def _place(self, seat: _Seat) -> FailureDomain:
         place = self.shards[seat.shard][seat.rank]
         assert place is not None
         return place
 
-    def _put(self, seat: _Seat, place: Place) -> None:
+    def _put(self, seat: _Seat, place: FailureDomain) -> None:
         self.cost += self.price(seat, place)
         self.shards[seat.shard][seat.rank] = place
         self._count(seat, place, 1)
 
-    def _take(self, seat: _Seat) -> Place:
+    def _take(self, seat: _Seat) -> FailureDomain:
         place = self._place(seat)
         self.shards[seat.shard][seat.rank] = None
         self._count(seat, place, -1)
         self.cost -= self.price(seat, place)
         return place
 
-    def _count(self, seat: _Seat, place: Place, change: int) -> None:
+    def _count(self, seat: _Seat, place: FailureDomain, change: int) -> None:
         if seat.rank == 0:
             self._hosts[place.host] += change
             self._zones[place.zone] += change
 
-    def _improve(self, seat: _Seat, kinds: Iterable[Place]) -> bool:
+    def _improve(self, seat: _Seat, kinds: Iterable[FailureDomain]) -> bool:
         """Exchange the node in this seat with another one if that lowers the cost, and return whether it does."""
         before = self.cost
         place = self._take(seat)
@@ -312,7 +312,7 @@ class _Arrangement:
         self._put(one, second)
         self._put(other, first)
 
-    def _cheapest(self, left: Sequence[Place], best: _Snapshot) -> _Snapshot:
+    def _cheapest(self, left: Sequence[FailureDomain], best: _Snapshot) -> _Snapshot:
         """Return the cheapest way to give the empty seats to the nodes that are left, or `best` if none is cheaper."""
         if self.cost >= best.cost:
             return best

@@ -145,7 +145,7 @@ class PlannedNode(Node):
 
 
 @dataclass(frozen=True, slots=True)
-class Creation:
+class PlannedResource:
     """One thing that the plan would create: its kind (folder, server ...), its name, and a detail for people."""
 
     kind: str
@@ -170,7 +170,7 @@ class UnfinishedChange:
 
 
 @dataclass(frozen=True, slots=True)
-class Kept:
+class RetainedChoices:
     """The decisions that a cluster keeps when it is planned again: the fields of the same names in `Plan`."""
 
     base_port: int
@@ -205,7 +205,7 @@ class Plan:
     server: ServerInfo
     runtime: str
     nodes: tuple[PlannedNode, ...]
-    creations: tuple[Creation, ...]
+    creations: tuple[PlannedResource, ...]
     arithmetic: str
     placement: tuple[str, ...]
     warnings: tuple[str, ...] = ()
@@ -286,17 +286,17 @@ class Plan:
 
 
 @dataclass(frozen=True, slots=True)
-class Facts:
+class SymbolValues:
     """The facts that are known only after preparation: symbol -> value. See `fill_symbols`."""
 
     values: Mapping[str, str]
 
 
-def fill_symbols(plan: Plan, facts: Facts) -> Plan:
+def fill_symbols(plan: Plan, facts: SymbolValues) -> Plan:
     return replace(plan, nodes=tuple(_fill_node(node, facts) for node in plan.nodes))
 
 
-def _fill_node(node: PlannedNode, facts: Facts) -> PlannedNode:
+def _fill_node(node: PlannedNode, facts: SymbolValues) -> PlannedNode:
     settings = []
     for key, value in node.settings:
         # Only settings that the plan itself decides have symbols. A user's value stays as it is, even if it has ``${``.
@@ -313,9 +313,9 @@ def _fill_node(node: PlannedNode, facts: Facts) -> PlannedNode:
     return replace(node, settings=tuple(settings), container=container, addresses=addresses)
 
 
-def _fill_address(address: Address, facts: Facts) -> Address:
+def _fill_address(address: Address, facts: SymbolValues) -> Address:
     return replace(address, host=_fill_text(address.host, facts))
 
 
-def _fill_text(text: str, facts: Facts) -> str:
+def _fill_text(text: str, facts: SymbolValues) -> str:
     return re.sub(r"\$\{(?P<symbol>\w+)\}", lambda match: facts.values[match["symbol"]], text)

@@ -18,7 +18,7 @@ _LOWEST_RANDOM = 10000
 
 
 @dataclass(frozen=True, slots=True)
-class Block:
+class PortBlock:
     """A block of ports, by its first data port, with a note and a warning about the choice (empty if there is none)."""
 
     base: int
@@ -41,23 +41,25 @@ def block_ports(base: int, nodes: int, use: PortUse = "all") -> tuple[int, ...]:
     return (*data, *bus)
 
 
-def choose_block(spec: ClusterSpec, site: Site, use: PortUse = "all") -> Block:
+def choose_block(spec: ClusterSpec, site: Site, use: PortUse = "all") -> PortBlock:
     """Choose the block of ports for a new cluster, as `ClusterSpec.base_port` describes it."""
     if spec.base_port == "auto":
-        return Block(_first_free(_random_bases(spec.nodes, site), spec.nodes, site, use))
+        return PortBlock(_first_free(_random_bases(spec.nodes, site), spec.nodes, site, use))
     if spec.base_port is None:
         return _preferred_block(DEFAULT_BASE_PORT, spec.nodes, site, use)
     ports = block_ports(spec.base_port, spec.nodes, use)
     taken = lasting_holders(_in_use(ports, site.taken_ports))
     if taken:
         raise taken_error(taken, hint="choose another --base-port, or leave it out to take the next free block")
-    return Block(spec.base_port, warning=_ephemeral_warning(ports, site))
+    return PortBlock(spec.base_port, warning=_ephemeral_warning(ports, site))
 
 
-def choose_plain_block(wanted: int | Literal["auto"] | None, count: int, usual: int, site: Site, flag: str) -> Block:
+def choose_plain_block(
+    wanted: int | Literal["auto"] | None, count: int, usual: int, site: Site, flag: str
+) -> PortBlock:
     """Choose ports in a row for nodes without a cluster bus. `wanted` is the value of the `flag`."""
     if wanted == "auto":
-        return Block(_first_free(_random_bases(count, site), count, site, "data"))
+        return PortBlock(_first_free(_random_bases(count, site), count, site, "data"))
     if wanted is None:
         return _preferred_block(usual, count, site, "data")
     ports = block_ports(wanted, count, "data")
@@ -65,7 +67,7 @@ def choose_plain_block(wanted: int | Literal["auto"] | None, count: int, usual: 
     taken = _in_use(ports, _reserved_for_buses(site)) | lasting_holders(_in_use(ports, site.taken_ports))
     if taken:
         raise taken_error(taken, hint=f"choose another {flag}, or leave it out to take the next free block")
-    return Block(wanted, warning=_ephemeral_warning(ports, site, flag))
+    return PortBlock(wanted, warning=_ephemeral_warning(ports, site, flag))
 
 
 def _reserved_for_buses(site: Site) -> dict[int, str]:
@@ -113,14 +115,14 @@ def taken_error(taken: Mapping[int, str], *, hint: str = "") -> PortTaken:
     return PortTaken("; ".join(words), ports=taken, hint=hint)
 
 
-def _preferred_block(usual: int, nodes: int, site: Site, use: PortUse) -> Block:
+def _preferred_block(usual: int, nodes: int, site: Site, use: PortUse) -> PortBlock:
     base = _first_free(range(usual, MAX_DATA_PORT - nodes + 2), nodes, site, use)
     if base == usual:
-        return Block(base)
+        return PortBlock(base)
     taken = _in_use(block_ports(usual, nodes, use), {**site.reserved_ports, **site.taken_ports})
     # The note names a holder in the default block only: that is why the ports do not start there.
     port, holder = min(taken.items())
-    return Block(base, note=f"ports start at {base}: {port} is held by {holder}")
+    return PortBlock(base, note=f"ports start at {base}: {port} is held by {holder}")
 
 
 def _first_free(bases: Iterable[int], nodes: int, site: Site, use: PortUse) -> int:

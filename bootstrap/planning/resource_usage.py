@@ -9,7 +9,7 @@ _WORKING_BYTES = 768 * 1024
 
 
 @dataclass(frozen=True, slots=True)
-class Usage:
+class ResourceUsage:
     """What a server holds and uses at one moment.
 
     Args:

@@ -15,7 +15,7 @@ from typing import Any, Literal
 from valkey_bootstrap.errors import Conflict, UsageError
 from valkey_bootstrap.planning.layout import Layout, Shard, make_layout
 from valkey_bootstrap.planning.moves import SlotMove, moves_to, rebalance, shares
-from valkey_bootstrap.planning.placement import Place, attach, clash
+from valkey_bootstrap.planning.placement import FailureDomain, attach, clash
 from valkey_bootstrap.planning.slots import SLOTS, SlotRange, common, count, expand, gaps, union
 from valkey_bootstrap.planning.text import listing, plural
 
@@ -25,7 +25,7 @@ class PlacedLayout:
     """The present layout, and the places of its nodes and of those that will join, in the order of their indexes."""
 
     layout: Layout
-    places: Mapping[str, Place]
+    places: Mapping[str, FailureDomain]
 
     def rank(self, name: str) -> int:
         return list(self.places).index(name)

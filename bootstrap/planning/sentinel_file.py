@@ -27,7 +27,7 @@ _CONFIG_EPOCH = re.compile(rb"^sentinel config-epoch \S+ (?P<epoch>\d+)$", re.MU
 _CURRENT_EPOCH = re.compile(rb"^sentinel current-epoch (?P<epoch>\d+)$", re.MULTILINE)
 
 
-class Lead(NamedTuple):
+class PrimaryRecord(NamedTuple):
     """The server that is the primary from a config epoch on. Of two such notes, that with the higher epoch counts."""
 
     primary: str
@@ -48,7 +48,7 @@ def quorum_of(spec: ClusterSpec) -> int:
     return spec.quorum or majority(spec.sentinel_count)
 
 
-def sentinel_lines(plan: Plan, node: PlannedNode, lead: Lead) -> list[ConfigLine]:
+def sentinel_lines(plan: Plan, node: PlannedNode, lead: PrimaryRecord) -> list[ConfigLine]:
     """Return the lines of a Sentinel's file that begin with ``sentinel``, apart from those with a login."""
     name = plan.spec.discovery.primary_name
     lines: list[ConfigLine] = []
@@ -83,14 +83,14 @@ def _id_of(node: Node) -> str:
     return hashlib.sha1(node.name.encode(), usedforsecurity=False).hexdigest()
 
 
-def read_lead(content: bytes, names: Mapping[int, str]) -> Lead | None:
+def read_lead(content: bytes, names: Mapping[int, str]) -> PrimaryRecord | None:
     """Return the primary in a Sentinel's file, None if it is none of these servers. `names` are by their ports."""
     plain = content.replace(b'"', b"")
     monitor = _MONITOR.search(plain)
     epoch = _CONFIG_EPOCH.search(plain)
     if monitor is None or epoch is None or int(monitor["port"]) not in names:
         return None
-    return Lead(names[int(monitor["port"])], int(epoch["epoch"]))
+    return PrimaryRecord(names[int(monitor["port"])], int(epoch["epoch"]))
 
 
 def read_current_epoch(content: bytes) -> int:

@@ -20,7 +20,7 @@ ASSUMED_NEIGHBOURS = 1024
 _MAX_VERSION_DIGITS = 9
 _TAG = r"(?P<flavor>valkey|redis)[^/:@]*:v?(?P<version>\d+(\.\d+){0,2})"
 
-EnginePlace = Literal["local", "desktop", "rootless", "nested", "remote", "dind"]
+EngineLocation = Literal["local", "desktop", "rootless", "nested", "remote", "dind"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,7 +84,7 @@ class Host:
 
 
 @dataclass(frozen=True, slots=True)
-class Resolved:
+class ResolvedAddress:
     """The IPv4 address that a name resolves to on this machine: a loopback address, another of its own, or neither."""
 
     address: str
@@ -111,7 +111,7 @@ class Engine:
             `gc_thresh3` of arp(7), for all network namespaces together.
     """
 
-    place: EnginePlace
+    place: EngineLocation
     version: str
     machine: str = ""
     taken_subnets: tuple[str, ...] = ()
@@ -151,7 +151,7 @@ class Site:
     seed: int = 0
     assumptions: tuple[str, ...] = ()
     engine: Engine | None = None
-    names: Mapping[str, Resolved] = field(default_factory=dict)
+    names: Mapping[str, ResolvedAddress] = field(default_factory=dict)
 
     @classmethod
     def assumed(cls, spec: ClusterSpec | None = None) -> Site:
@@ -172,11 +172,11 @@ class Site:
             )
         image = spec.image or DEFAULT_IMAGE
         server = server_of_tag(image) or ServerInfo("valkey", ASSUMED_SERVER, image)
-        names: dict[str, Resolved] = {}
+        names: dict[str, ResolvedAddress] = {}
         if spec.announce_host:
-            names[spec.announce_host] = Resolved("127.0.0.1", "loopback")
+            names[spec.announce_host] = ResolvedAddress("127.0.0.1", "loopback")
         if spec.expose:
-            names[spec.expose] = Resolved(spec.expose, "own")
+            names[spec.expose] = ResolvedAddress(spec.expose, "own")
         return cls(
             runtime="docker",
             hosts=(Host("localhost"),),

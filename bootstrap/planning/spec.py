@@ -31,8 +31,8 @@ from valkey_bootstrap.planning.modes import (
     DEFAULT_SENTINELS,
     MAX_SENTINELS,
     RESERVED_SENTINEL_SETTINGS,
-    Discovery,
     Mode,
+    ModeInfo,
 )
 from valkey_bootstrap.planning.reserved_settings import RESERVED_SETTINGS
 from valkey_bootstrap.planning.text import plural
@@ -252,9 +252,9 @@ class ClusterSpec:
         return copied
 
     @property
-    def discovery(self) -> Discovery:
+    def discovery(self) -> ModeInfo:
         """How clients find the server that has a key."""
-        return Discovery.of(self.mode, self.primary_name, sentinel_auth=self.sentinel_auth)
+        return ModeInfo.of(self.mode, self.primary_name, sentinel_auth=self.sentinel_auth)
 
     @property
     def sentinel_count(self) -> int:

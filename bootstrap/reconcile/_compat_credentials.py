@@ -20,7 +20,7 @@ def _as_credentials(old: Arguments, others: Arguments) -> Arguments:
 takes_login_fields = takes_old("user", "password_file", "tls", "ca_file", convert=_as_credentials)
 
 
-class LoginFields:
+class LegacyCredentialFields:
     """Gives a class with `credentials` the old fields."""
 
     __slots__ = ()

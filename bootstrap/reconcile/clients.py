@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 
 import anyio
 
-from valkey_bootstrap.concurrency import run_per_node, together
+from valkey_bootstrap.concurrency import run_concurrently, run_per_node
 from valkey_bootstrap.errors import BootstrapError, NodeFailed, see_log
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.reconcile.nodes import (
@@ -20,7 +20,7 @@ from valkey_bootstrap.reconcile.nodes import (
     Unreachable,
 )
 from valkey_bootstrap.reconcile.rules.commands import Command
-from valkey_bootstrap.reconcile.rules.views import LATE, Silent, View, Views, answering_nodes
+from valkey_bootstrap.reconcile.rules.views import LATE, PollFailure, View, Views, responding_servers
 from valkey_bootstrap.redaction import shown_command
 
 POLLED_AT_ONCE = 32
@@ -83,10 +83,10 @@ class Clients:
         Closing one later sends packets to a container that is gone. The failed ARP lookup then delays the first
         connection after its next start by up to a second.
         """
-        await together(client.aclose for client in self._clients.values())
+        await run_concurrently(client.aclose for client in self._clients.values())
 
     async def poll(self) -> Views:
-        """Poll all nodes: ask each one for its state. A node that cannot be asked is `Silent` in the result."""
+        """Poll all nodes: ask each one for its state. A node that cannot be asked is `PollFailure` in the result."""
         return await self._poll(self.names)
 
     async def poll_patiently(self) -> Views:
@@ -96,7 +96,7 @@ class Clients:
         """
         views = await self._poll(self.names)
         for _ in range(TRIES - 1):
-            late = [name for name, view in views.items() if isinstance(view, Silent) and view.code in LATE]
+            late = [name for name, view in views.items() if isinstance(view, PollFailure) and view.code in LATE]
             if not late:
                 break
             views.update(await self._poll(late))
@@ -124,7 +124,7 @@ class Clients:
             async with self._locks[name]:
                 await self._clients[name].acknowledge()
 
-        replicas = [name for name, view in answering_nodes(views).items() if view.link]
+        replicas = [name for name, view in responding_servers(views).items() if view.link]
         await run_per_node(replicas, acknowledge)
 
     async def run(self, name: str, *commands: Command) -> Sequence[Reply]:
@@ -264,4 +264,4 @@ async def open_clients(
         yield Clients(clients, addresses, poller)
     finally:
         with anyio.move_on_after(CLOSE_SECONDS, shield=True):
-            await together(client.aclose for client in clients.values())
+            await run_concurrently(client.aclose for client in clients.values())

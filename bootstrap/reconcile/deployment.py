@@ -13,14 +13,14 @@ from valkey_bootstrap.concurrency import in_thread
 from valkey_bootstrap.errors import NodeFailed, UsageError
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.configuration import NODE_TIMEOUT, default_settings, saves_nothing
-from valkey_bootstrap.planning.modes import Discovery
+from valkey_bootstrap.planning.modes import ModeInfo
 from valkey_bootstrap.planning.plan import Node, PlannedNode
 from valkey_bootstrap.planning.spec import DEFAULT_USER, ClusterSpec
 from valkey_bootstrap.planning.text import listing
-from valkey_bootstrap.reconcile._compat_credentials import LoginFields
+from valkey_bootstrap.reconcile._compat_credentials import LegacyCredentialFields
 from valkey_bootstrap.reconcile.clients import Clients, open_clients
-from valkey_bootstrap.reconcile.health_checkers.base import Topology
-from valkey_bootstrap.reconcile.health_checkers.cluster import ClusterTopology
+from valkey_bootstrap.reconcile.health_checkers.base import HealthChecker
+from valkey_bootstrap.reconcile.health_checkers.cluster import ClusterHealthChecker
 from valkey_bootstrap.reconcile.journal import left_by, read_entries
 from valkey_bootstrap.reconcile.nodes import Connect, Connector, Credentials
 from valkey_bootstrap.reconcile.ownership import verifying_connect
@@ -56,8 +56,8 @@ class Access:
 
 
 @dataclass(frozen=True, slots=True)
-class Deployment(LoginFields):
-    """A cluster that operations can work on. Its servers are external, unless it is `Managed`.
+class Deployment(LegacyCredentialFields):
+    """A cluster that operations can work on. Its servers are external, unless it is `ManagedDeployment`.
 
     `nodes` are in the order of their indexes. `seeds`: address that the user gave -> the node that answered there.
     """
@@ -118,9 +118,9 @@ class Deployment(LoginFields):
         return frozenset(self.names)
 
     @property
-    def discovery(self) -> Discovery:
+    def discovery(self) -> ModeInfo:
         """The mode of the servers, and how clients find them."""
-        return Discovery()
+        return ModeInfo()
 
     @property
     def sentinel_credentials(self) -> Credentials:
@@ -141,12 +141,12 @@ class Deployment(LoginFields):
         return {node.name: node.addresses.announced for node in self.nodes if node.addresses.announced}
 
     @property
-    def topology(self) -> Topology:
+    def topology(self) -> HealthChecker:
         if self.discovery.has_slots:
-            return ClusterTopology(self.nodes, self.announced)
-        from valkey_bootstrap.reconcile.health_checkers.replication import ReplicatedTopology
+            return ClusterHealthChecker(self.nodes, self.announced)
+        from valkey_bootstrap.reconcile.health_checkers.replication import ReplicationHealthChecker
 
-        return ReplicatedTopology(self.nodes, self.discovery.primary_name)
+        return ReplicationHealthChecker(self.nodes, self.discovery.primary_name)
 
     def command(self, verb: str) -> str:
         """Return a command line of this program for this cluster, in backticks. External servers need the login."""
@@ -181,7 +181,7 @@ class Deployment(LoginFields):
 
 
 @dataclass(frozen=True, slots=True)
-class Managed(Deployment):
+class ManagedDeployment(Deployment):
     """A cluster that this package created, with its record as it was read last."""
 
     runtime: Runtime
@@ -201,7 +201,7 @@ class Managed(Deployment):
         return spec_of(self.record)
 
     @property
-    def discovery(self) -> Discovery:
+    def discovery(self) -> ModeInfo:
         return self.record.discovery
 
     @property
@@ -256,9 +256,9 @@ class Managed(Deployment):
         return self.of(record, self.runtime, self.access)
 
 
-def managed(deployment: Deployment, action: str = "stop or start them", *, hint: str = "") -> Managed:
+def managed(deployment: Deployment, action: str = "stop or start them", *, hint: str = "") -> ManagedDeployment:
     """Return a managed cluster as it is. For external servers, raise a `UsageError` that refuses the `action`."""
-    if not isinstance(deployment, Managed):
+    if not isinstance(deployment, ManagedDeployment):
         raise UsageError(f"this tool did not start these servers, so it cannot {action}", code="not-ours", hint=hint)
     return deployment
 
@@ -289,7 +289,7 @@ def deployment_of_others(name: str, access: Access, nodes: tuple[Node, ...]) -> 
 
 
 @dataclass(frozen=True, slots=True)
-class Interrupted:
+class InterruptedCommand:
     """How to repair what an interrupted command may have left.
 
     Args:
@@ -303,26 +303,26 @@ class Interrupted:
     recorded: bool = False
 
 
-async def interrupted(deployment: Deployment, clients: Clients) -> Interrupted:
+async def interrupted(deployment: Deployment, clients: Clients) -> InterruptedCommand:
     """Return how to repair what an interrupted command may have left on this cluster.
 
     For a cluster that this package created, the record says how. For external servers, the journals of this user do.
     """
-    if isinstance(deployment, Managed):
+    if isinstance(deployment, ManagedDeployment):
         unfinished = deployment.record.underway is not None or deployment.record.blank
-        return Interrupted(deployment.finishing, dict.fromkeys(clients.names, deployment.configured), unfinished)
+        return InterruptedCommand(deployment.finishing, dict.fromkeys(clients.names, deployment.configured), unfinished)
     entries = [entry for entry in await in_thread(read_entries) if not entry.working]
     if not entries:
-        return Interrupted()
+        return InterruptedCommand()
     runs = await run_ids(clients)
     mine = [entry for entry in entries if entry.originals.keys() & set(runs.values())]
     if not mine:
-        return Interrupted()
+        return InterruptedCommand()
     left = left_by(mine)
     settings = {name: left[run] for name, run in runs.items() if run in left}
     # The journal has no login, but the same command needs one again.
     login = map(shlex.quote, deployment.access.credentials.flags)
-    return Interrupted(" ".join([mine[0].command, *login]), settings)
+    return InterruptedCommand(" ".join([mine[0].command, *login]), settings)
 
 
 ID_PREFIX = 4

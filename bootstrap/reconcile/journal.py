@@ -23,7 +23,7 @@ PATTERN = ".changed-*.json"
 Values = Mapping[str, str]
 
 
-class Entry(NamedTuple):
+class JournalEntry(NamedTuple):
     """The journal file of one command."""
 
     path: Path
@@ -32,14 +32,14 @@ class Entry(NamedTuple):
     working: bool  # whether the command still runs: it holds a lock on the file, which ends with its process
 
 
-def read_entries() -> list[Entry]:
+def read_entries() -> list[JournalEntry]:
     """Read the journal files of all commands of this user."""
     found = []
     for path in sorted(default_root().glob(PATTERN)):
         # The command may have deleted its file meanwhile, or another version of this package may have written it.
         with suppress(FileNotFoundError, ValueError, KeyError), path.open("rb") as file:
             document = json.load(file)
-            found.append(Entry(path, document["command"], document["originals"], _is_locked(file.fileno())))
+            found.append(JournalEntry(path, document["command"], document["originals"], _is_locked(file.fileno())))
     return found
 
 
@@ -52,7 +52,7 @@ def _is_locked(file: int) -> bool:
     return False
 
 
-def left_by(entries: Sequence[Entry]) -> dict[str, Values]:
+def left_by(entries: Sequence[JournalEntry]) -> dict[str, Values]:
     """Return the original settings that killed commands did not restore, by the `run_id` of the server."""
     return {run: originals for entry in entries if not entry.working for run, originals in entry.originals.items()}
 
@@ -64,7 +64,7 @@ class Journal:
     servers, or if the killed command was the same one. So `originals` must include the settings that it left changed.
     """
 
-    def __init__(self, command: str, originals: Mapping[str, Values], before: Sequence[Entry]) -> None:
+    def __init__(self, command: str, originals: Mapping[str, Values], before: Sequence[JournalEntry]) -> None:
         self._command = command
         self._originals: dict[str, Values] = {}
         self._locked: list[int] = []

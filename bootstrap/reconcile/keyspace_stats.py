@@ -5,13 +5,13 @@ from __future__ import annotations
 from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.nodes import ServerError
-from valkey_bootstrap.reconcile.rules.keyspace_stats import CENSUS_COMMANDS, Stock, read_selected, read_stock
+from valkey_bootstrap.reconcile.rules.keyspace_stats import CENSUS_COMMANDS, NodeStats, read_selected, read_stock
 
 
-async def take_census(clients: Clients) -> dict[str, Stock]:
+async def take_census(clients: Clients) -> dict[str, NodeStats]:
     """Return the stock of each node. Those that cannot tell it now are left out: a poll of them says why."""
 
-    async def ask(name: str) -> Stock | None:
+    async def ask(name: str) -> NodeStats | None:
         info, nodes = await clients.run(name, *CENSUS_COMMANDS)
         if isinstance(info, ServerError):
             return None

@@ -14,10 +14,10 @@ from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.nodes import ServerError
 from valkey_bootstrap.reconcile.rules.commands import AddSlots, Command, Failover, Meet, Replicate, SetEpoch, Step
-from valkey_bootstrap.reconcile.rules.convergence import Agreement, DoubtKind, agree
+from valkey_bootstrap.reconcile.rules.convergence import HealthIssueKind, HealthReport, check_converged
 from valkey_bootstrap.reconcile.rules.next_steps import (
     Goal,
-    Next,
+    NextSteps,
     confirmed,
     may_move_slots,
     may_part,
@@ -30,12 +30,12 @@ from valkey_bootstrap.reconcile.stalls import StallDetector
 
 if TYPE_CHECKING:
     from valkey_bootstrap.planning.moves import SlotMove
-    from valkey_bootstrap.reconcile.tuning import Tempo
+    from valkey_bootstrap.reconcile.tuning import PingTuner
 
 FAILOVER_SECONDS = 6.0
 """Seconds until a failover is requested again. Servers give up after five seconds (`CLUSTER_MF_TIMEOUT`)."""
 
-Tell = Callable[[Agreement, Next, Sequence[Step]], None]
+RoundCallback = Callable[[HealthReport, NextSteps, Sequence[Step]], None]
 """Called after a poll with what the nodes agree on, what is still to do, and the steps that run now."""
 
 MEETING_SECONDS = 1.0
@@ -60,15 +60,15 @@ def look_seconds(nodes: int) -> float:
 
 
 @dataclass(slots=True)
-class Loop:
+class ReconcileLoop:
     """Changes a cluster until it has reached a goal. It has no deadline: the caller sets one."""
 
     clients: Clients  # to all nodes of the goal, including the leaving ones
     reporter: Reporter
-    tell: Tell
+    tell: RoundCallback
     announced: Mapping[str, Address] = field(default_factory=dict)  # where clients should connect, if known
-    tempo: Tempo | None = None  # None leaves the settings as they are
-    may_remain: Collection[DoubtKind] = ()  # when the goal is reached
+    tempo: PingTuner | None = None  # None leaves the settings as they are
+    may_remain: Collection[HealthIssueKind] = ()  # when the goal is reached
     move: Callable[[Sequence[SlotMove]], Awaitable[None]] | None = None  # None if no slot has to move
     remove_servers: Callable[[Sequence[str]], Awaitable[None]] | None = None  # once no member knows them
     progressed: Callable[[], None] = lambda: None  # called when steps were run that had not been run before
@@ -122,24 +122,24 @@ class Loop:
         self.stalls.observe(self.last)
         return self.last
 
-    def report(self, views: Views) -> Agreement:
+    def report(self, views: Views) -> HealthReport:
         """Report the progress that these views show, for a caller that sends steps itself."""
-        agreement = agree(views, self.announced)
-        self.tell(agreement, Next(), ())
+        agreement = check_converged(views, self.announced)
+        self.tell(agreement, NextSteps(), ())
         return agreement
 
-    def agreement(self, goal: Goal) -> Agreement:
+    def agreement(self, goal: Goal) -> HealthReport:
         """Return what the nodes agreed on at the last poll. `members_of` says which leaving and absent nodes count."""
-        return agree(members_of((*goal.leaving, *goal.absent), self.last), self.announced)
+        return check_converged(members_of((*goal.leaving, *goal.absent), self.last), self.announced)
 
-    async def _attach_replicas_early(self, goal: Goal, views: Views, agreement: Agreement, todo: Next) -> None:
+    async def _attach_replicas_early(self, goal: Goal, views: Views, agreement: HealthReport, todo: NextSteps) -> None:
         """Let replicas follow their primaries while the nodes are still meeting; see `soon`."""
         following = soon(goal, views)
         if following:
             self.tell(agreement, todo, following)
             await self.send_when_known(following)
 
-    async def pause(self, goal: Goal, agreement: Agreement, *, met: bool) -> None:
+    async def pause(self, goal: Goal, agreement: HealthReport, *, met: bool) -> None:
         """Adjust the tempo, and wait until the next poll is due."""
         if self.tempo is not None:
             pinged = await self.tempo.keep(self.last, agreement, met=met, round_trip=self.clients.round_trip)

@@ -12,7 +12,7 @@ from typing import NamedTuple, Protocol
 
 import anyio
 
-from valkey_bootstrap.concurrency import run_per_node, to_the_end
+from valkey_bootstrap.concurrency import run_per_node, run_shielded
 from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.planning.moves import SlotMove
 from valkey_bootstrap.planning.slots import count, union
@@ -35,7 +35,7 @@ AGREE_SECONDS = 15.0
 """Seconds after a job's success until the source and the target must both show the target as owner of the slots."""
 
 
-class Tell(Protocol):
+class JobProgressCallback(Protocol):
     def __call__(self, slots: int, text: str, jobs: Sequence[Migration] = (), /) -> None:
         """Report how many slots have arrived since the last call, and a text about the running `jobs`."""
 
@@ -45,7 +45,7 @@ def _longer(pause: float) -> float:
     return min(SLOWEST_POLL, pause * 1.05)
 
 
-async def _ask(clients: Clients, node: str, command: Command, tell: Tell) -> Reply:
+async def _ask(clients: Clients, node: str, command: Command, tell: JobProgressCallback) -> Reply:
     """Return a node's reply to a command that only reads. A node that is late or busy is asked again.
 
     The caller sets a deadline. `tell` is called with the reason for the delay.
@@ -65,7 +65,7 @@ async def _ask(clients: Clients, node: str, command: Command, tell: Tell) -> Rep
         await anyio.sleep(SLOWEST_POLL)
 
 
-async def _jobs_of(clients: Clients, node: str, tell: Tell) -> tuple[Migration, ...]:
+async def _jobs_of(clients: Clients, node: str, tell: JobProgressCallback) -> tuple[Migration, ...]:
     """Return all jobs that a node lists, the newest first."""
     reply = await _ask(clients, node, ("CLUSTER", "GETSLOTMIGRATIONS"), tell)
     try:
@@ -76,7 +76,7 @@ async def _jobs_of(clients: Clients, node: str, tell: Tell) -> tuple[Migration, 
         ) from error
 
 
-async def wait_for_jobs(clients: Clients, ids: Mapping[str, str], tell: Tell) -> bool:
+async def wait_for_jobs(clients: Clients, ids: Mapping[str, str], tell: JobProgressCallback) -> bool:
     """Wait until no job runs on these nodes (name -> id). Return whether one ran. The caller sets a deadline."""
     waited = False
     pause = POLL_SECONDS
@@ -142,7 +142,7 @@ class JobMoves:
     clients: Clients
     ids: Mapping[str, str]
     """Node name -> node id."""
-    tell: Tell
+    tell: JobProgressCallback
     _under_way: SlotMove | None = None
 
     async def run(self, moves: Sequence[SlotMove]) -> None:
@@ -158,7 +158,7 @@ class JobMoves:
                 self._under_way = None
         except BaseException:
             if self._under_way is not None:
-                await to_the_end(self._give_up)
+                await run_shielded(self._give_up)
             raise
 
     async def _run_one(self, move: SlotMove, which: str) -> None:

@@ -22,11 +22,17 @@ from typing import Literal
 import anyio
 from anyio.streams.memory import MemoryObjectReceiveStream, MemoryObjectSendStream
 
-from valkey_bootstrap.concurrency import to_the_end, together
+from valkey_bootstrap.concurrency import run_concurrently, run_shielded
 from valkey_bootstrap.errors import BootstrapError, NodeFailed
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.slots import slots_text
-from valkey_bootstrap.reconcile.move_links import Ends, Link, Links, setslot, tell_dealt
+from valkey_bootstrap.reconcile.move_links import (
+    MigrationConnection,
+    MigrationConnector,
+    MigrationEndpoints,
+    setslot,
+    tell_dealt,
+)
 from valkey_bootstrap.reconcile.nodes import Credentials, RawCommand, Reply, ServerError
 from valkey_bootstrap.reconcile.rules.batches import (
     MOST_BYTES,
@@ -68,12 +74,18 @@ STRAY_KEYS_AT_ONCE = 100
 _TIMEOUT_WORD = 5
 """The position of the timeout in ``MIGRATE host port key database timeout``. The options follow it."""
 
-Tell = Callable[[int, int], None]
+KeyProgressCallback = Callable[[int, int], None]
 """Called with the numbers of slots and of keys that have arrived since the last call."""
 
 
 async def move_keys(
-    links: Links, source: str, target: str, slots: Sequence[int], tell: Tell, *, at_once: int | None = None
+    links: MigrationConnector,
+    source: str,
+    target: str,
+    slots: Sequence[int],
+    tell: KeyProgressCallback,
+    *,
+    at_once: int | None = None,
 ) -> None:
     """Move slots from one primary to another. At most `at_once` of them are open at the same time."""
     most = at_once or SIDE_BY_SIDE * CHUNK
@@ -81,10 +93,10 @@ async def move_keys(
     chunks = batched(slots, min(CHUNK, most // number))
     async with AsyncExitStack() as stack:
         every = [await stack.enter_async_context(links.between(source, target, number)) for _ in range(number)]
-        await together(partial(KeyMove(ends, tell, number).run, chunks) for ends in every)
+        await run_concurrently(partial(KeyMove(ends, tell, number).run, chunks) for ends in every)
 
 
-async def is_replica(link: Link) -> bool:
+async def is_replica(link: MigrationConnection) -> bool:
     (info,) = await link.tell([("INFO", "replication")])
     return parse_info(info.decode()).get("role") == "slave"
 
@@ -95,7 +107,7 @@ def batched(items: Iterable[int], size: int) -> Iterator[tuple[int, ...]]:
         yield batch
 
 
-async def count_keys(link: Link, slots: Sequence[int]) -> dict[int, int]:
+async def count_keys(link: MigrationConnection, slots: Sequence[int]) -> dict[int, int]:
     """Return how many keys a node has in each slot. Slots without keys are left out."""
     replies = await link.tell([("CLUSTER", "COUNTKEYSINSLOT", str(slot)) for slot in slots])
     return {slot: int(count) for slot, count in zip(slots, replies, strict=True) if count}
@@ -172,8 +184,8 @@ class _Chunk:
 class KeyMove:
     """Moves slots from one primary to another, chunk by chunk."""
 
-    ends: Ends
-    tell: Tell
+    ends: MigrationEndpoints
+    tell: KeyProgressCallback
     side_by_side: int
     """How many `KeyMove` objects work on the source at once, this one included."""
     _batch_size: BatchSize = field(default_factory=BatchSize)
@@ -193,7 +205,7 @@ class KeyMove:
         except Exception:
             raise
         except BaseException:
-            await to_the_end(self._finish)
+            await run_shielded(self._finish)
             raise
 
     async def _finish(self) -> None:
@@ -251,7 +263,7 @@ class KeyMove:
     async def _sweep(self, counts: Mapping[int, int]) -> None:
         """Send the keys that the source has now in each slot, at most `MOST_KEYS` of them."""
         bundles, ready = anyio.create_memory_object_stream[_Bundle](1)
-        await together([partial(self._list, counts, bundles), partial(self._send, ready)])
+        await run_concurrently([partial(self._list, counts, bundles), partial(self._send, ready)])
 
     async def _list(self, counts: Mapping[int, int], bundles: MemoryObjectSendStream[_Bundle]) -> None:
         with bundles:
@@ -334,7 +346,7 @@ def _groups(counts: Mapping[int, int]) -> Iterator[dict[int, int]]:
         yield group
 
 
-async def bring_home(ends: Ends, slots: Sequence[int], tell: Tell) -> None:
+async def bring_home(ends: MigrationEndpoints, slots: Sequence[int], tell: KeyProgressCallback) -> None:
     """Move keys of slots from a node that does not own the slots, `ends.source`, to their owner, `ends.target`.
 
     If both nodes have a key, the owner's value stays.
@@ -345,7 +357,7 @@ async def bring_home(ends: Ends, slots: Sequence[int], tell: Tell) -> None:
         await _bring_slot_home(ends, slot, tell)
 
 
-async def _bring_slot_home(ends: Ends, slot: int, tell: Tell) -> None:
+async def _bring_slot_home(ends: MigrationEndpoints, slot: int, tell: KeyProgressCallback) -> None:
     """Send keys of a slot until none is left. Raise `NodeFailed` if a round does not change their number."""
     node = ends.source
     before = None
@@ -362,7 +374,7 @@ async def _bring_slot_home(ends: Ends, slot: int, tell: Tell) -> None:
         tell(0, sent)
 
 
-async def _send_stray_keys(ends: Ends, slot: int) -> int:
+async def _send_stray_keys(ends: MigrationEndpoints, slot: int) -> int:
     """Send some keys of a slot to its owner. Return their number."""
     node = ends.source
     owner = ends.target

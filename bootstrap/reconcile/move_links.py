@@ -9,7 +9,7 @@ from functools import partial
 
 import anyio
 
-from valkey_bootstrap.concurrency import together
+from valkey_bootstrap.concurrency import run_concurrently
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.server_versions import holds_setslot
 from valkey_bootstrap.reconcile.clients import CLOSE_SECONDS
@@ -33,7 +33,7 @@ REPLICA_SECONDS = 20.0
 
 
 @dataclass(slots=True)
-class Link:
+class MigrationConnection:
     """A connection that only one slot move uses. On a shared connection other commands would wait for its replies."""
 
     name: str
@@ -62,7 +62,7 @@ class Link:
 
 
 @dataclass(frozen=True, slots=True)
-class Ends:
+class MigrationEndpoints:
     """The connections to the source and the target of a move, and how the source reaches the target.
 
     Args:
@@ -75,17 +75,17 @@ class Ends:
         credentials: the login that the source uses at the target.
     """
 
-    source: Link
-    target: Link
-    sender: Link
-    giving: Sequence[Link]
-    taking: Sequence[Link]
+    source: MigrationConnection
+    target: MigrationConnection
+    sender: MigrationConnection
+    giving: Sequence[MigrationConnection]
+    taking: Sequence[MigrationConnection]
     ids: Mapping[str, str]
     meet: Address
     credentials: Credentials = field(repr=False)
 
 
-class Links:
+class MigrationConnector:
     """Opens connections to the nodes of a cluster. `nodes` is what they reported at the last poll."""
 
     def __init__(self, deployment: Deployment, nodes: Mapping[str, NodeView]) -> None:
@@ -94,7 +94,7 @@ class Links:
         self.ids = {name: view.id for name, view in nodes.items()}
 
     @asynccontextmanager
-    async def between(self, source: str, target: str, side_by_side: int = 1) -> AsyncIterator[Ends]:
+    async def between(self, source: str, target: str, side_by_side: int = 1) -> AsyncIterator[MigrationEndpoints]:
         """Open the connections for one of the `side_by_side` moves between two nodes. All of them share `LANES`."""
         error = lost_keys(source, target, self._nodes)
         if error:
@@ -106,10 +106,10 @@ class Links:
             self._link(source) as sender,
         ):
             credentials = self._deployment.access.credentials
-            yield Ends(giving[0], taking[0], sender, giving, taking, self.ids, meet, credentials)
+            yield MigrationEndpoints(giving[0], taking[0], sender, giving, taking, self.ids, meet, credentials)
 
     @asynccontextmanager
-    async def lanes(self, name: str, side_by_side: int = 1) -> AsyncIterator[list[Link]]:
+    async def lanes(self, name: str, side_by_side: int = 1) -> AsyncIterator[list[MigrationConnection]]:
         """Open the connections that share the SETSLOTs for a node."""
         view = self._nodes[name]
         followed = any(other.myself.primary == view.id for other in self._nodes.values())
@@ -118,10 +118,10 @@ class Links:
             yield [await stack.enter_async_context(self._link(name)) for _ in range(number)]
 
     @asynccontextmanager
-    async def _link(self, name: str) -> AsyncIterator[Link]:
+    async def _link(self, name: str) -> AsyncIterator[MigrationConnection]:
         client = await self._deployment.access.connect(self._deployment.addresses[name])
         try:
-            yield Link(name, client)
+            yield MigrationConnection(name, client)
         finally:
             with anyio.move_on_after(CLOSE_SECONDS, shield=True):
                 await client.aclose()
@@ -132,7 +132,7 @@ def setslot(slots: Iterable[int], *words: str) -> list[RawCommand]:
     return [("CLUSTER", "SETSLOT", str(slot), *words) for slot in slots]
 
 
-async def tell_dealt(links: Sequence[Link], commands: Sequence[RawCommand]) -> None:
+async def tell_dealt(links: Sequence[MigrationConnection], commands: Sequence[RawCommand]) -> None:
     """Run SETSLOTs on one server, in equal parts over several connections.
 
     A primary of Valkey 8.0 or newer answers a SETSLOT only when its replicas have acknowledged it. Until then it runs
@@ -140,10 +140,10 @@ async def tell_dealt(links: Sequence[Link], commands: Sequence[RawCommand]) -> N
     trips to the replicas.
     """
     parts = [commands[at :: len(links)] for at in range(min(len(links), len(commands)))]
-    await together(partial(_tell_patiently, link, part) for link, part in zip(links, parts, strict=False))
+    await run_concurrently(partial(_tell_patiently, link, part) for link, part in zip(links, parts, strict=False))
 
 
-async def _tell_patiently(link: Link, commands: Sequence[RawCommand]) -> None:
+async def _tell_patiently(link: MigrationConnection, commands: Sequence[RawCommand]) -> None:
     """Run SETSLOTs, and repeat those that the replicas did not acknowledge in time.
 
     The server answers these with NOREPLICAS after 2 s (`CLUSTER_OPERATION_TIMEOUT`). The replicas may have run them by

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 import anyio
 
-from valkey_bootstrap.concurrency import together
+from valkey_bootstrap.concurrency import run_concurrently
 from valkey_bootstrap.errors import NodeFailed, NotConverged
 from valkey_bootstrap.events import PhaseReporter
 from valkey_bootstrap.planning.moves import SlotMove, split
@@ -29,7 +29,7 @@ from valkey_bootstrap.reconcile.rules.batches import slots_in_job
 from valkey_bootstrap.reconcile.rules.capacity import may_evict
 from valkey_bootstrap.reconcile.rules.migrations import Migration, lost_keys, modules_allow_jobs
 from valkey_bootstrap.reconcile.rules.topology import without
-from valkey_bootstrap.reconcile.rules.views import NodeView, Silent, View, Views, answering_nodes, parse_info
+from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure, View, Views, parse_info, responding_servers
 
 ROUNDS = 5
 """How many times open slots are searched for and repaired.
@@ -93,16 +93,16 @@ async def move_slots(  # noqa: PLR0913 - the last five are optional
 
         async def move_by_key(source: str) -> None:
             from valkey_bootstrap.reconcile.move_by_key import move_keys
-            from valkey_bootstrap.reconcile.move_links import Links
+            from valkey_bootstrap.reconcile.move_links import MigrationConnector
 
-            links = Links(deployment, answering_nodes(views))
+            links = MigrationConnector(deployment, responding_servers(views))
             for move in (move for move in by_key if move.source == source):
                 tell = partial(progress.keys, source, move.target)
                 await move_keys(links, source, move.target, sorted(expand(move.slots)), tell, at_once=at_once)
 
         # A server refuses jobs while it has open slots, and the other way round. So the two kinds take turns.
-        await together(partial(move_by_jobs, source) for source in dict.fromkeys(move.source for move in moves))
-        await together(partial(move_by_key, source) for source in dict.fromkeys(move.source for move in by_key))
+        await run_concurrently(partial(move_by_jobs, source) for source in dict.fromkeys(move.source for move in moves))
+        await run_concurrently(partial(move_by_key, source) for source in dict.fromkeys(move.source for move in by_key))
 
 
 async def _evicting_targets(clients: Clients, moves: Sequence[SlotMove]) -> set[str]:
@@ -149,7 +149,7 @@ async def refuse_moves(clients: Clients, views: Views, moves: Sequence[SlotMove]
     """Raise `Conflict` if keys could not follow their slots. New servers may be missing in `views`."""
     if not moves:
         return
-    nodes = await with_formats(answering_nodes(views), clients)
+    nodes = await with_formats(responding_servers(views), clients)
     for move in moves:
         if move.source not in nodes:
             continue
@@ -179,7 +179,7 @@ async def _able(clients: Clients, nodes: Mapping[str, NodeView]) -> set[str]:
 
 def _answers(views: Views, names: Collection[str]) -> dict[str, NodeView]:
     """Return what the named nodes reported. Raise `Unreachable` if one of them did not answer."""
-    found = answering_nodes(views)
+    found = responding_servers(views)
     absent = [name for name in names if name not in found]
     missing = {name: _why_absent(views.get(name)) for name in absent}
     if missing:
@@ -189,7 +189,7 @@ def _answers(views: Views, names: Collection[str]) -> dict[str, NodeView]:
 
 
 def _why_absent(view: View | None) -> str:
-    if isinstance(view, Silent):
+    if isinstance(view, PollFailure):
         return view.reason
     return "is not a node of a cluster"
 
@@ -212,7 +212,7 @@ async def settle(
     Args:
         given_up: nodes that do not answer, and whose data the user gave up. Their moves end without them.
     """
-    nodes = answering_nodes(views)
+    nodes = responding_servers(views)
     with_jobs = await moving_ranges(nodes, clients)
     able = {name: view.id for name, view in nodes.items() if name in with_jobs}
     with _supervised(phase, timeout, again) as progress:
@@ -223,13 +223,13 @@ async def settle(
             if waited or number > 0:
                 views = await clients.poll()
             views = without(given_up, views)
-            if not any(view.myself.open_slots for view in answering_nodes(views).values()):
+            if not any(view.myself.open_slots for view in responding_servers(views).values()):
                 break
             from valkey_bootstrap.reconcile.repair_slots import repair_slots, stuck_error
 
             repaired, stuck = await repair_slots(deployment, clients, views, progress.keys)
             if stuck and number == ROUNDS - 1:
-                silent = [name for name in views if name not in answering_nodes(views)]
+                silent = [name for name in views if name not in responding_servers(views)]
                 raise stuck_error(stuck, deployment.name, silent, again)
             done = done or repaired
             await anyio.sleep(0 if number == 0 else ROUND_SECONDS)

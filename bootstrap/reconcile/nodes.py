@@ -14,8 +14,8 @@ from valkey_bootstrap.reconcile.rules.commands import Command
 from valkey_bootstrap.reconcile.rules.views import (
     HIDDEN,
     NodeView,
-    Silent,
-    SilentCode,
+    PollFailure,
+    PollFailureCode,
     View,
     attached_ports,
     flavor_of,
@@ -59,7 +59,7 @@ def harmless_reply(reply: Reply) -> Reply:
 class Unreachable(NodeFailed):
     """A node could not be asked: no connection, a lost one, a refused login, no answer in time.
 
-    Clients write the message as "ADDRESS REASON". The code is a `SilentCode`, but ``login-failed`` for ``login``.
+    Clients write the message as "ADDRESS REASON". The code is a `PollFailureCode`, but ``login-failed`` for ``login``.
     """
 
     default_code = "unreachable"
@@ -246,7 +246,7 @@ class NodeClient(Protocol):
         """
 
     async def poll(self) -> View:
-        """Poll the node: ask for everything that a `NodeView` holds. Return `Silent`, not an error, if that fails."""
+        """Query the node for everything that a `NodeView` holds. Return `PollFailure`, not an error, if that fails."""
         try:
             return read_poll(await self.run(*POLL_COMMANDS))
         except Unreachable as error:
@@ -256,15 +256,15 @@ class NodeClient(Protocol):
         """Close the connection."""
 
 
-def silence(error: Unreachable) -> Silent:
+def silence(error: Unreachable) -> PollFailure:
     """Return the view of a node that could not be asked."""
     _address, _, reason = error.message.partition(" ")
     if isinstance(error, ForeignServer):
-        return Silent(f"stopped, and {error.message}", stopped=True, port_taken=True)
+        return PollFailure(f"stopped, and {error.message}", stopped=True, port_taken=True)
     if error.code == "login-failed":
-        return Silent(reason, "login")
-    code: SilentCode = next((known for known in get_args(SilentCode) if known == error.code), "unreachable")
-    return Silent(reason, code)
+        return PollFailure(reason, "login")
+    code: PollFailureCode = next((known for known in get_args(PollFailureCode) if known == error.code), "unreachable")
+    return PollFailure(reason, code)
 
 
 Connect = Callable[[Address], Awaitable[NodeClient]]
@@ -294,7 +294,7 @@ def _readable_key_counts(info: Mapping[str, str]) -> dict[str, int]:
 
 
 def read_poll(replies: Sequence[Reply]) -> View:
-    """Turn the replies to `POLL_COMMANDS` into a view. If one cannot be parsed, `Silent` has the offending part."""
+    """Turn the replies to `POLL_COMMANDS` into a view. An invalid reply gives a `PollFailure` that quotes it."""
     *sections, cluster, nodes, slots, functions = replies
     for reply in sections:
         if isinstance(reply, ServerError):
@@ -323,13 +323,13 @@ def read_poll(replies: Sequence[Reply]) -> View:
     try:
         return make_view({**info, **cluster_info}, state, str(nodes), slots, functions)
     except ValueError as error:
-        return Silent(f"its replies cannot be read: {error}", "garbage")
+        return PollFailure(f"its replies cannot be read: {error}", "garbage")
 
 
-def refused_poll(error: ServerError) -> Silent:
+def refused_poll(error: ServerError) -> PollFailure:
     """Return the view of a node that has answered a poll with an error."""
     if error.text.startswith(("NOAUTH", "WRONGPASS")):
-        return Silent(f"refuses the login: {error.text}", "login")
+        return PollFailure(f"refuses the login: {error.text}", "login")
     if error.text.startswith("NOPERM"):
-        return Silent(f"refuses a command: {error.text}", "forbidden")
-    return Silent.busy(error.text)
+        return PollFailure(f"refuses a command: {error.text}", "forbidden")
+    return PollFailure.busy(error.text)

@@ -11,7 +11,7 @@ from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.planning.slots import expand, gaps
 from valkey_bootstrap.reconcile.clients import Clients, error_text
 from valkey_bootstrap.reconcile.nodes import ServerError
-from valkey_bootstrap.reconcile.rules.views import LATE, Views, answering_nodes
+from valkey_bootstrap.reconcile.rules.views import LATE, Views, responding_servers
 from valkey_bootstrap.reconcile.rules.writes import NO_ANSWER, only_reads, refusals, write_probes
 
 PROBE_SECONDS = 1.0
@@ -22,7 +22,7 @@ ROUND_TRIPS = 10
 
 
 class HealthCheck(NamedTuple):
-    """What the nodes reported in one health check. `Topology.judge` decides whether that is healthy."""
+    """What the nodes reported in one health check. `HealthChecker.judge` decides whether that is healthy."""
 
     views: Views
     refusals: Mapping[str, str]  # see `refused_writes`
@@ -69,7 +69,7 @@ async def refused_writes(clients: Clients, views: Views, watcher: str = "") -> d
 
 async def read_holders(clients: Clients, views: Views) -> dict[int, str]:
     """Return the primaries that have keys in slots that no node claims: slot -> node name."""
-    nodes = answering_nodes(views)
+    nodes = responding_servers(views)
     free = sorted(expand(gaps(pair for view in nodes.values() for pair in view.myself.slots)))
     asked = [name for name, view in nodes.items() if free and view.keys and view.myself.role == "primary"]
 

@@ -10,13 +10,13 @@ from typing import NamedTuple
 from valkey_bootstrap.events import PhaseReporter, Reporter
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.text import plural
-from valkey_bootstrap.reconcile.loop import Tell
+from valkey_bootstrap.reconcile.loop import RoundCallback
 from valkey_bootstrap.reconcile.rules.commands import Failover, Meet, Replicate, SetEpoch, Step
-from valkey_bootstrap.reconcile.rules.convergence import Agreement, DoubtKind, summarize
-from valkey_bootstrap.reconcile.rules.next_steps import Goal, Next
+from valkey_bootstrap.reconcile.rules.convergence import HealthIssueKind, HealthReport, summarize
+from valkey_bootstrap.reconcile.rules.next_steps import Goal, NextSteps
 
 
-class Phase(NamedTuple):
+class PhaseLabels(NamedTuple):
     """The name of a phase in events, and what is shown while it runs and afterwards."""
 
     name: str
@@ -24,10 +24,10 @@ class Phase(NamedTuple):
     done: str
 
 
-AGREE = Phase("agree", "Waiting for every node to agree", "Every node agrees")
+AGREE = PhaseLabels("agree", "Waiting for every node to agree", "Every node agrees")
 
 
-class Phases(ExitStack):
+class PhaseSequence(ExitStack):
     """Reports one phase after the other. A phase is finished by the next one, by `close`, or at the end of the block.
 
     An exception leaves the running phase unfinished.
@@ -38,7 +38,7 @@ class Phases(ExitStack):
         self._reporter = reporter
         self.running: PhaseReporter | None = None
 
-    def show(self, phase: Phase, *, total: int = 0) -> PhaseReporter:
+    def show(self, phase: PhaseLabels, *, total: int = 0) -> PhaseReporter:
         """Begin a phase, unless it is the running one."""
         if self.running is None or self.running.name != phase.name:
             self.close()
@@ -52,23 +52,23 @@ class Phases(ExitStack):
 
 
 @contextmanager
-def formation_phases(plan: Plan, reporter: Reporter) -> Iterator[Tell]:
-    """Provide `Loop.tell` for a cluster that forms. Each phase lasts until some kinds of doubts are gone."""
+def formation_phases(plan: Plan, reporter: Reporter) -> Iterator[RoundCallback]:
+    """Provide `ReconcileLoop.tell` for a cluster that forms. Each phase lasts until some kinds of doubts are gone."""
     total = len(plan.nodes)
     planned = {node.name for node in plan.replicas}
     nodes = plural(total, "node")
     replicas = plural(len(planned), "replica")
-    clears: dict[Phase, tuple[DoubtKind, ...]] = {
-        Phase("slots", "Assigning 16384 slots", "Assigned 16384 slots"): ("coverage",),
-        Phase("meet", f"Connecting {nodes}", f"Connected {nodes}"): ("unknown", "link"),
-        Phase("replicas", f"Syncing {replicas}", f"Synced {replicas}"): ("belief", "replication"),
-        Phase("agree", "Waiting for every node to say ok", "Every node reports ok"): (
+    clears: dict[PhaseLabels, tuple[HealthIssueKind, ...]] = {
+        PhaseLabels("slots", "Assigning 16384 slots", "Assigned 16384 slots"): ("coverage",),
+        PhaseLabels("meet", f"Connecting {nodes}", f"Connected {nodes}"): ("unknown", "link"),
+        PhaseLabels("replicas", f"Syncing {replicas}", f"Synced {replicas}"): ("belief", "replication"),
+        PhaseLabels("agree", "Waiting for every node to say ok", "Every node reports ok"): (
             ("state", "flag", "stranger", "open", "address", "hidden")
         ),
     }
     left = [phase for phase in clears if planned or phase.name != "replicas"]
 
-    def tell(agreement: Agreement, _todo: Next, _steps: Sequence[Step]) -> None:
+    def tell(agreement: HealthReport, _todo: NextSteps, _steps: Sequence[Step]) -> None:
         # All nodes may agree that the planned replicas are still primaries without slots. Then there is no doubt, but
         # the replicas are not attached yet.
         shards = agreement.layout.shards if agreement.layout else ()
@@ -85,15 +85,15 @@ def formation_phases(plan: Plan, reporter: Reporter) -> Iterator[Tell]:
             left.pop(0)
             phases.close()
 
-    with Phases(reporter) as phases:
+    with PhaseSequence(reporter) as phases:
         yield tell
 
 
-def change_phases(goal: Goal, phases: Phases) -> Tell:
-    """Return `Loop.tell` for a cluster that changes its shape. Each phase begins with some kinds of steps."""
+def change_phases(goal: Goal, phases: PhaseSequence) -> RoundCallback:
+    """Return `ReconcileLoop.tell` for a cluster that changes its shape. Each phase begins with some kinds of steps."""
     stepped: list[Step] = []  # in the running phase
 
-    def tell(agreement: Agreement, todo: Next, steps: Sequence[Step]) -> None:
+    def tell(agreement: HealthReport, todo: NextSteps, steps: Sequence[Step]) -> None:
         running = phases.running.name if phases.running else ""
         name = _begun_by(steps, todo) or running or "agree"
         if name != running:
@@ -105,7 +105,7 @@ def change_phases(goal: Goal, phases: Phases) -> Tell:
     return tell
 
 
-def _begun_by(steps: Sequence[Step], todo: Next) -> str:
+def _begun_by(steps: Sequence[Step], todo: NextSteps) -> str:
     """Return the name of the phase that these steps begin, "" if they begin none."""
     if any(isinstance(step, SetEpoch | Meet) for step in steps):
         return "join"
@@ -118,10 +118,10 @@ def _begun_by(steps: Sequence[Step], todo: Next) -> str:
     return ""
 
 
-def _change_phase(name: str, steps: Sequence[Step], goal: Goal) -> Phase:
-    def counted(title: str, done: str, what: str, number: int) -> Phase:
+def _change_phase(name: str, steps: Sequence[Step], goal: Goal) -> PhaseLabels:
+    def counted(title: str, done: str, what: str, number: int) -> PhaseLabels:
         objects = plural(number, what) if number else f"{what}s"
-        return Phase(name, f"{title} {objects}", f"{done} {objects}")
+        return PhaseLabels(name, f"{title} {objects}", f"{done} {objects}")
 
     def nodes_with(kind: type[Step]) -> int:
         return len({step.node for step in steps if isinstance(step, kind)})

@@ -5,20 +5,28 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 
-from valkey_bootstrap.concurrency import together
+from valkey_bootstrap.concurrency import run_concurrently
 from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.move_by_key import bring_home, move_keys
-from valkey_bootstrap.reconcile.move_links import Links, setslot, tell_dealt
-from valkey_bootstrap.reconcile.rules.open_slots import BringHome, Claim, Close, Finish, Stuck, repair, to_count
-from valkey_bootstrap.reconcile.rules.views import Views, answering_nodes
+from valkey_bootstrap.reconcile.move_links import MigrationConnector, setslot, tell_dealt
+from valkey_bootstrap.reconcile.rules.open_slots import (
+    ClaimSlot,
+    FinishMigration,
+    MarkStable,
+    MoveKeysToOwner,
+    StuckSlot,
+    repair,
+    to_count,
+)
+from valkey_bootstrap.reconcile.rules.views import Views, responding_servers
 
 
 async def repair_slots(
     deployment: Deployment, clients: Clients, views: Views, tell: Callable[[str, str, int, int], None]
-) -> tuple[bool, list[Stuck]]:
+) -> tuple[bool, list[StuckSlot]]:
     """Run one round of repairs. Return whether anything was repaired, and the slots that cannot be.
 
     `tell` gets a source, a target, and the numbers of slots and of keys that have arrived there.
@@ -27,24 +35,24 @@ async def repair_slots(
         todo = repair(views, await _count_keys(clients, views))
     except ValueError as error:
         raise NodeFailed(f"the list of half moved slots cannot be read: {error}", code="garbage") from error
-    links = Links(deployment, answering_nodes(views))
-    closing = _grouped((step.node, step.owner, step.slot) for step in todo if isinstance(step, Close))
-    claimed = _grouped((step.node, step.node, step.slot) for step in todo if isinstance(step, Claim))
-    strays = _grouped((step.node, step.owner, step.slot) for step in todo if isinstance(step, BringHome))
-    half_moved = _grouped((step.source, step.target, step.slot) for step in todo if isinstance(step, Finish))
+    links = MigrationConnector(deployment, responding_servers(views))
+    closing = _grouped((step.node, step.owner, step.slot) for step in todo if isinstance(step, MarkStable))
+    claimed = _grouped((step.node, step.node, step.slot) for step in todo if isinstance(step, ClaimSlot))
+    strays = _grouped((step.node, step.owner, step.slot) for step in todo if isinstance(step, MoveKeysToOwner))
+    half_moved = _grouped((step.source, step.target, step.slot) for step in todo if isinstance(step, FinishMigration))
 
     async def finish(source: str) -> None:
         for target, slots in half_moved[source].items():
             await move_keys(links, source, target, slots, partial(tell, source, target))
 
-    await together(partial(_close, links, node, by_owner) for node, by_owner in closing.items())
-    await together(partial(_claim, links, node, claimed[node][node]) for node in claimed)
+    await run_concurrently(partial(_close, links, node, by_owner) for node, by_owner in closing.items())
+    await run_concurrently(partial(_claim, links, node, claimed[node][node]) for node in claimed)
     for node, by_owner in strays.items():
         for owner, slots in by_owner.items():
             async with links.between(node, owner) as ends:
                 await bring_home(ends, slots, partial(tell, node, owner))
-    await together(partial(finish, source) for source in half_moved)
-    stuck = [step for step in todo if isinstance(step, Stuck)]
+    await run_concurrently(partial(finish, source) for source in half_moved)
+    stuck = [step for step in todo if isinstance(step, StuckSlot)]
     return len(stuck) < len(todo), stuck
 
 
@@ -70,7 +78,7 @@ async def _count_keys(clients: Clients, views: Views) -> dict[tuple[str, int], i
     }
 
 
-async def _close(links: Links, node: str, by_owner: Mapping[str, Sequence[int]]) -> None:
+async def _close(links: MigrationConnector, node: str, by_owner: Mapping[str, Sequence[int]]) -> None:
     """Take the importing or migrating flag off slots of a node.
 
     A node that does not own the slot is told the owner first. Without the flag it might claim the slot.
@@ -82,12 +90,12 @@ async def _close(links: Links, node: str, by_owner: Mapping[str, Sequence[int]])
             await tell_dealt(lanes, setslot(slots, "STABLE"))
 
 
-async def _claim(links: Links, node: str, slots: Sequence[int]) -> None:
+async def _claim(links: MigrationConnector, node: str, slots: Sequence[int]) -> None:
     async with links.lanes(node) as lanes:
         await tell_dealt(lanes, setslot(slots, "NODE", links.ids[node]))
 
 
-def stuck_error(stuck: Sequence[Stuck], cluster: str, silent: Sequence[str], again: str) -> NodeFailed:
+def stuck_error(stuck: Sequence[StuckSlot], cluster: str, silent: Sequence[str], again: str) -> NodeFailed:
     reasons: dict[str, list[str]] = {}
     for slot in stuck:
         reasons.setdefault(slot.node, []).append(slot.reason)

@@ -9,7 +9,7 @@ import math
 
 import anyio
 
-from valkey_bootstrap.reconcile.rules.convergence_progress import Convergence, measure_convergence
+from valkey_bootstrap.reconcile.rules.convergence_progress import ConvergenceProgress, measure_convergence
 from valkey_bootstrap.reconcile.rules.views import Views
 
 SMALL_UP_TO = 16
@@ -30,7 +30,7 @@ class StallDetector:
     """Tracks the progress of one wait. There is no stall before the first `observe`, or after `finish`."""
 
     def __init__(self) -> None:
-        self._best: Convergence | None = None
+        self._best: ConvergenceProgress | None = None
         self._nodes = 0
         self._stalls_at = math.inf
         self._polled_at = -math.inf
@@ -39,7 +39,7 @@ class StallDetector:
         """Count a poll as progress if the cluster has converged further than at any earlier one."""
         self._nodes = len(views)
         self._polled_at = anyio.current_time()
-        best = measure_convergence(views).best_of(self._best or Convergence())
+        best = measure_convergence(views).best_of(self._best or ConvergenceProgress())
         if best != self._best:
             self._best = best
             self.note_progress()

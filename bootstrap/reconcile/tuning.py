@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 import anyio
 
-from valkey_bootstrap.concurrency import in_thread, run_per_node, to_the_end, together
+from valkey_bootstrap.concurrency import in_thread, run_concurrently, run_per_node, run_shielded
 from valkey_bootstrap.errors import BootstrapError, Conflict, NodeFailed, RuntimeUnavailable
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.planning.plan import Plan
@@ -23,16 +23,16 @@ from valkey_bootstrap.planning.server_versions import moves_ranges
 from valkey_bootstrap.planning.settings import as_servers_read
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.clients import Clients, error_text, several_failed
-from valkey_bootstrap.reconcile.journal import Entry, Journal, Values, left_by, read_entries
+from valkey_bootstrap.reconcile.journal import Journal, JournalEntry, Values, left_by, read_entries
 from valkey_bootstrap.reconcile.nodes import Reply, ServerError, Unreachable
-from valkey_bootstrap.reconcile.rules.convergence import Agreement
+from valkey_bootstrap.reconcile.rules.convergence import HealthReport
 from valkey_bootstrap.reconcile.rules.ping_interval import (
     BRISK,
     CALM,
     MOVING_TIMEOUT,
     SLOW_SECONDS,
     TIMEOUTS,
-    Pace,
+    GossipTiming,
     left_by_command,
     left_open,
     pace_for,
@@ -41,7 +41,7 @@ from valkey_bootstrap.reconcile.rules.ping_interval import (
     speakers_at_once,
     strained,
 )
-from valkey_bootstrap.reconcile.rules.views import LATE, Views, answering_nodes, parse_info
+from valkey_bootstrap.reconcile.rules.views import LATE, Views, parse_info, responding_servers
 
 RESTORE_SECONDS = 10.0
 
@@ -70,7 +70,7 @@ DEFAULTS: Mapping[str, str] = {
 }
 
 
-def while_forming(pace: Pace) -> Mapping[str, str]:
+def while_forming(pace: GossipTiming) -> Mapping[str, str]:
     """Return the settings for servers that form a cluster."""
     return {
         NODE_TIMEOUT: str(pace.timeout),
@@ -82,7 +82,7 @@ def while_forming(pace: Pace) -> Mapping[str, str]:
     }
 
 
-def in_use(pace: Pace) -> Mapping[str, str]:
+def in_use(pace: GossipTiming) -> Mapping[str, str]:
     """Return the settings for a cluster that clients use while it changes.
 
     Nodes ping more often. The node timeout stays as it is, so that no node is flagged as failing any sooner.
@@ -90,12 +90,12 @@ def in_use(pace: Pace) -> Mapping[str, str]:
     return {PING_INTERVAL: str(pace.ping), "repl-diskless-sync-delay": "0"}
 
 
-Opening = Callable[[Pace], Mapping[str, str]]
+OverrideFactory = Callable[[GossipTiming], Mapping[str, str]]
 """Returns the settings for a window: `while_forming` or `in_use`."""
 
 
 @dataclass(frozen=True, slots=True)
-class Window:
+class ConfigOverride:
     """The settings that are changed for some time.
 
     `originals` alone decides which settings of a node are touched: each of them has its original value at the end. One
@@ -104,7 +104,7 @@ class Window:
 
     temporary: Mapping[str, str]
     originals: dict[str, dict[str, str]]  # by node
-    pace: Pace  # at the beginning
+    pace: GossipTiming  # at the beginning
     journal: Journal | None = None  # None if the configuration of the servers is known
 
     def changes(self, name: str, key: str) -> bool:
@@ -112,17 +112,17 @@ class Window:
         return key in self.temporary and key in self.originals.get(name, ())
 
 
-def own_window(plan: Plan, opening: Opening = while_forming) -> Window:
+def own_window(plan: Plan, opening: OverrideFactory = while_forming) -> ConfigOverride:
     """Return the window for servers that this package started. The plan has the configured values of all settings."""
     pings = plan.server.has(PING_INTERVAL)
     pace = pace_for(len(plan.nodes), pings=pings, containers=plan.network is not None)
     keys = [key for key in DEFAULTS if plan.server.has(key)]
     # Servers accept `No`, and report `no`.
     originals = {node.name: {key: node.setting(key, DEFAULTS[key]).lower() for key in keys} for node in plan.nodes}
-    return Window(opening(pace), originals, pace)
+    return ConfigOverride(opening(pace), originals, pace)
 
 
-def sync_window(plan: Plan) -> Window | None:
+def sync_window(plan: Plan) -> ConfigOverride | None:
     """Return the window in which servers without cluster mode sync at once. None if their settings have no delay.
 
     By default they have none. But users may pass a configuration file with the servers' own defaults.
@@ -137,12 +137,12 @@ def sync_window(plan: Plan) -> Window | None:
     if not (temporary and plan.replicas):
         return None
     originals = {node.name: {key: values[key] for key in temporary} for node in plan.servers}
-    return Window(temporary, originals, BRISK)
+    return ConfigOverride(temporary, originals, BRISK)
 
 
 async def foreign_window(
-    clients: Clients, reporter: Reporter, command: str, opening: Opening = while_forming
-) -> Window:
+    clients: Clients, reporter: Reporter, command: str, opening: OverrideFactory = while_forming
+) -> ConfigOverride:
     """Return the window for external servers, after saving their original settings in a journal.
 
     `command` is the command line that restores the settings if it is run again after a kill.
@@ -167,11 +167,11 @@ async def foreign_window(
     except RuntimeUnavailable as error:
         # Without a journal a kill would lose the original settings, so none is changed.
         reporter.emit("note.made", message=f"{error.message}: this takes longer than usual")
-        return Window({}, {name: {} for name in clients.names}, pace)
-    return Window(temporary, originals, pace, journal)
+        return ConfigOverride({}, {name: {} for name in clients.names}, pace)
+    return ConfigOverride(temporary, originals, pace, journal)
 
 
-async def read_journals(clients: Clients) -> tuple[dict[str, str], list[Entry]]:
+async def read_journals(clients: Clients) -> tuple[dict[str, str], list[JournalEntry]]:
     """Return the `run_id` of each node that answers, and the journals of all commands of this user.
 
     Raises `Conflict` if another command of this user is working on one of these servers.
@@ -199,16 +199,16 @@ async def run_ids(clients: Clients) -> dict[str, str]:
 
 
 @asynccontextmanager
-async def fast_window(window: Window, clients: Clients, reporter: Reporter) -> AsyncIterator[Tempo]:
+async def fast_window(window: ConfigOverride, clients: Clients, reporter: Reporter) -> AsyncIterator[PingTuner]:
     """Change the settings for the block. Restore and verify the original ones afterwards, also after an error."""
     if window.journal is None:
         window = await _with_leftovers(window, clients)
     try:
         await _open(window, clients, reporter)
-        yield Tempo(window, clients, reporter)
+        yield PingTuner(window, clients, reporter)
     except BaseException:
         # Try only once: a node that does not answer had enough time before, and will most likely be removed.
-        faults = await to_the_end(partial(_restore, window, clients, reporter, patient=False))
+        faults = await run_shielded(partial(_restore, window, clients, reporter, patient=False))
         for node, fault in faults.items():
             reporter.mention("warning.raised", message=f"{node} still has temporary settings: {fault}")
         raise
@@ -216,19 +216,21 @@ async def fast_window(window: Window, clients: Clients, reporter: Reporter) -> A
 
 
 @asynccontextmanager
-async def patient_window(window: Window, clients: Clients, reporter: Reporter, views: Views) -> AsyncIterator[None]:
-    """Like `fast_window`, for a block that finishes interrupted moves: see `Tempo.patient`."""
+async def patient_window(
+    window: ConfigOverride, clients: Clients, reporter: Reporter, views: Views
+) -> AsyncIterator[None]:
+    """Like `fast_window`, for a block that finishes interrupted moves: see `PingTuner.patient`."""
     async with fast_window(window, clients, reporter) as tempo, tempo.patient(views):
         yield
 
 
-class Tempo:
+class PingTuner:
     """Adjusts ping interval and node timeout while a cluster forms.
 
     They become lower on nodes that others wait for, and higher on all nodes if the machine is overloaded.
     """
 
-    def __init__(self, window: Window, clients: Clients, reporter: Reporter) -> None:
+    def __init__(self, window: ConfigOverride, clients: Clients, reporter: Reporter) -> None:
         self._window = window
         self._clients = clients
         self._reporter = reporter
@@ -236,7 +238,7 @@ class Tempo:
         self._settling: set[str] = set()
         self._round_trip = 0.0
 
-    async def keep(self, views: Views, agreement: Agreement, *, met: bool, round_trip: float) -> bool:
+    async def keep(self, views: Views, agreement: HealthReport, *, met: bool, round_trip: float) -> bool:
         """Adjust the settings after a poll. Return whether nodes sent extra pings: then the next poll is due at once.
 
         Nodes that `met` since that poll need no extra pings. `round_trip` is how many seconds the poll took them.
@@ -249,7 +251,7 @@ class Tempo:
         await self._settle(ready_to_settle(views, agreement))
         names = speakers(views, agreement)
         limit = anyio.CapacityLimiter(speakers_at_once(len(views)))
-        await together(partial(self._ping_all_from, name, limit) for name in names)
+        await run_concurrently(partial(self._ping_all_from, name, limit) for name in names)
         return bool(names)
 
     async def _ping_all_from(self, name: str, limit: anyio.CapacityLimiter) -> None:
@@ -264,7 +266,7 @@ class Tempo:
 
         If the block fails, the end of the window restores the node timeouts.
         """
-        if all(moves_ranges(view.flavor, view.version) for view in answering_nodes(views).values()):
+        if all(moves_ranges(view.flavor, view.version) for view in responding_servers(views).values()):
             yield
             return
         originals = self._window.originals
@@ -317,9 +319,9 @@ class Tempo:
             await run_per_node(known, lambda name: self._clients.run(name, ("CONFIG", "SET", key, str(value))))
 
 
-async def restore(window: Window, clients: Clients, reporter: Reporter) -> None:
+async def restore(window: ConfigOverride, clients: Clients, reporter: Reporter) -> None:
     """Restore the original settings where they differ, and read them again. Raises `NodeFailed` if some still do."""
-    faults = await to_the_end(partial(_restore, window, clients, reporter, patient=True))
+    faults = await run_shielded(partial(_restore, window, clients, reporter, patient=True))
     if faults:
         raise NodeFailed(
             f"temporary settings were not restored on {listing(list(faults))}",
@@ -329,7 +331,7 @@ async def restore(window: Window, clients: Clients, reporter: Reporter) -> None:
         )
 
 
-async def _in_journal(names: Sequence[str], window: Window, clients: Clients) -> Sequence[str]:
+async def _in_journal(names: Sequence[str], window: ConfigOverride, clients: Clients) -> Sequence[str]:
     """Return the nodes whose original settings are safe: known from the plan, or saved in the journal.
 
     The journal knows a server by its `run_id`. A server that has restarted has another one, and is added here.
@@ -343,7 +345,7 @@ async def _in_journal(names: Sequence[str], window: Window, clients: Clients) ->
     return list(runs)
 
 
-async def _with_leftovers(window: Window, clients: Clients) -> Window:
+async def _with_leftovers(window: ConfigOverride, clients: Clients) -> ConfigOverride:
     """Return the window for servers of this package, without settings that neither it nor a killed command changes.
 
     The user may have changed these since the servers were started.
@@ -358,7 +360,7 @@ async def _with_leftovers(window: Window, clients: Clients) -> Window:
     return replace(window, originals=originals)
 
 
-async def _open(window: Window, clients: Clients, reporter: Reporter) -> None:
+async def _open(window: ConfigOverride, clients: Clients, reporter: Reporter) -> None:
     commands = {}
     for name in await _in_journal(clients.names, window, clients):
         values = {key: window.temporary.get(key, original) for key, original in window.originals[name].items()}
@@ -373,7 +375,7 @@ def _is_forbidden(answer: Reply) -> bool:
     return isinstance(answer, ServerError) and _UNKNOWN_SETTING not in answer.text
 
 
-async def _restore(window: Window, clients: Clients, reporter: Reporter, *, patient: bool) -> dict[str, str]:
+async def _restore(window: ConfigOverride, clients: Clients, reporter: Reporter, *, patient: bool) -> dict[str, str]:
     """Restore the settings, and return what is still wrong, by node. With `patient`, busy nodes are asked again."""
     # After an error, an observer that raises must not stop the restoring: `mention` ignores its exceptions.
     report = reporter.emit if patient else reporter.mention
@@ -400,7 +402,7 @@ class _Attempt(NamedTuple):
     busy: bool  # whether a node was too busy to answer
 
 
-async def _restore_once(window: Window, clients: Clients, report: Callable[..., None]) -> _Attempt:
+async def _restore_once(window: ConfigOverride, clients: Clients, report: Callable[..., None]) -> _Attempt:
     wrong, unasked = await _unrestored(window, clients)
     lost: Mapping[str, BootstrapError] = {}
     commands = {name: _restoring_commands(values) for name, values in wrong.items()}
@@ -427,7 +429,9 @@ def _restoring_commands(values: Mapping[str, str]) -> list[tuple[str, ...]]:
     return [("CONFIG", "SET", key, values[key]) for key in keys]
 
 
-async def _unrestored(window: Window, clients: Clients) -> tuple[dict[str, Values], Mapping[str, BootstrapError]]:
+async def _unrestored(
+    window: ConfigOverride, clients: Clients
+) -> tuple[dict[str, Values], Mapping[str, BootstrapError]]:
     """Return the original settings that nodes do not have now, and the errors of nodes that cannot be asked."""
     results, errors = await run_per_node(
         clients.names, lambda name: read_settings(name, clients, window.originals[name])

@@ -17,7 +17,7 @@ import redis.asyncio.sentinel
 import redis.sentinel
 
 from valkey_bootstrap.planning.addressing import Address
-from valkey_bootstrap.planning.modes import Discovery
+from valkey_bootstrap.planning.modes import ModeInfo
 
 ASK_SECONDS = 1.0
 """How long a node may take to say who the primary is. Then the next one is asked."""
@@ -77,7 +77,7 @@ def _address_of(node: Any) -> _HostAndPort:
 
 
 def blocking_primary_client(
-    name: str, discovery: Discovery, contacts: Sequence[Address], options: Mapping[str, Any]
+    name: str, discovery: ModeInfo, contacts: Sequence[Address], options: Mapping[str, Any]
 ) -> Any:
     """Return a `redis.Redis` for the primary. `options` are those of `connection_kwargs`, and those of the user."""
     if discovery.mode == "standalone" and len(contacts) == 1:
@@ -86,7 +86,7 @@ def blocking_primary_client(
     return finder(**_finder_options(contacts, options)).master_for(discovery.primary_name or name)
 
 
-def primary_client(name: str, discovery: Discovery, contacts: Sequence[Address], options: Mapping[str, Any]) -> Any:
+def primary_client(name: str, discovery: ModeInfo, contacts: Sequence[Address], options: Mapping[str, Any]) -> Any:
     """Do what `blocking_primary_client` does, with a `redis.asyncio.Redis`."""
     quiet = {}
     if "driver_info" in inspect.signature(redis.asyncio.Redis.__init__).parameters:

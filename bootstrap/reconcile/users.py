@@ -11,26 +11,26 @@ from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.nodes import Reply, ServerError
 from valkey_bootstrap.reconcile.rules.commands import Command
-from valkey_bootstrap.reconcile.rules.users import Rules, Users, commands_towards, listed_users
+from valkey_bootstrap.reconcile.rules.users import AclRules, Users, commands_towards, listed_users
 
 _TRIAL_PREFIX = "valkey-bootstrap:trial:"
 """How the names of the users begin with which rules are tried. They are switched off, and exist for one round trip."""
 
 
-async def users_of(node: str, clients: Clients) -> dict[str, Rules]:
+async def users_of(node: str, clients: Clients) -> dict[str, AclRules]:
     """Return the users of a node. Raises `NodeFailed` if it does not tell them."""
     (reply,) = await clients.read(node, ("ACL", "LIST"))
     users = _listed(node, reply)
     return {name: rules for name, rules in users.items() if not name.startswith(_TRIAL_PREFIX)}
 
 
-async def read_users(clients: Clients) -> dict[str, dict[str, Rules]]:
+async def read_users(clients: Clients) -> dict[str, dict[str, AclRules]]:
     """Return node name -> its users, in the order of the nodes. Nodes that do not tell them are left out."""
     found, _ = await run_per_node(clients.names, partial(users_of, clients=clients))
     return {name: found[name] for name in clients.names if name in found}
 
 
-def _listed(node: str, reply: Reply) -> dict[str, Rules]:
+def _listed(node: str, reply: Reply) -> dict[str, AclRules]:
     if isinstance(reply, list) and all(str(line).startswith("user ") for line in reply):
         return listed_users(reply)
     reason = reply.text if isinstance(reply, ServerError) else "its reply is no list of users"
@@ -46,7 +46,7 @@ async def give_users(clients: Clients, wanted: Users) -> None:
 
 
 @dataclass(slots=True)
-class Trial:
+class AclValidation:
     """What a server makes of some rules.
 
     Args:
@@ -55,21 +55,21 @@ class Trial:
         forbidden: user -> those of the commands in question that the user could not run.
     """
 
-    users: dict[str, Rules] = field(default_factory=dict)
+    users: dict[str, AclRules] = field(default_factory=dict)
     refused: dict[str, str] = field(default_factory=dict)
     forbidden: dict[str, list[Command]] = field(default_factory=dict)
 
 
 async def try_rules(
     node: str, clients: Clients, users: Users, commands: Mapping[str, Sequence[Command]] | None = None
-) -> Trial:
+) -> AclValidation:
     """Let a server read rules without giving them to its users. Only a server knows which rules mean the same.
 
     `commands`: user -> commands that are checked against the rules, but not run.
     """
     stand_ins = {name: f"{_TRIAL_PREFIX}{number}" for number, name in enumerate(users)}
     if not stand_ins:
-        return Trial()
+        return AclValidation()
     checks = [(name, command) for name, own in (commands or {}).items() for command in own]
     adding = [("ACL", "SETUSER", stand_ins[name], "reset", *rules.words, "off") for name, rules in users.items()]
     checking = [("ACL", "DRYRUN", stand_ins[name], *command) for name, command in checks]
@@ -77,7 +77,7 @@ async def try_rules(
     *replies, lines, _ = await clients.read(node, *adding, *checking, ("ACL", "LIST"), removing)
     listed = _listed(node, lines)
 
-    trial = Trial()
+    trial = AclValidation()
     for name, reply in zip(users, replies[: len(adding)], strict=True):
         if isinstance(reply, ServerError):
             trial.refused[name] = reply.text
@@ -89,6 +89,6 @@ async def try_rules(
     return trial
 
 
-def _switched(words: Iterable[str], *, on: bool) -> Rules:
+def _switched(words: Iterable[str], *, on: bool) -> AclRules:
     """Return the rules of a stand-in as those of the user that it stands for."""
-    return Rules(tuple("on" if on and word == "off" else word for word in words))
+    return AclRules(tuple("on" if on and word == "off" else word for word in words))

@@ -35,7 +35,7 @@ def runtime_for(spec: ClusterSpec, kind: str, *, owner: int | None = None) -> Ru
 
 
 @dataclass(frozen=True, slots=True)
-class Choice:
+class RuntimeChoice:
     """The runtime that was chosen, and the reason. The reason is "" where the specification names the runtime."""
 
     runtime: Runtime
@@ -44,7 +44,7 @@ class Choice:
     """Whether the choice may be wrong, so that the user has to see the reason."""
 
 
-async def choose_runtime(spec: ClusterSpec, *, owner: int | None = None) -> Choice:
+async def choose_runtime(spec: ClusterSpec, *, owner: int | None = None) -> RuntimeChoice:
     """Return the runtime that a specification names, or choose one if it names ``auto``.
 
     With ``auto``, an existing cluster stays where it is. A new one gets local processes if `spec` has an option for
@@ -59,19 +59,19 @@ async def choose_runtime(spec: ClusterSpec, *, owner: int | None = None) -> Choi
     from valkey_bootstrap.planning.spec import containers_asked
 
     if spec.runtime != "auto":
-        return Choice(runtime_for(spec, spec.runtime, owner=owner))
+        return RuntimeChoice(runtime_for(spec, spec.runtime, owner=owner))
     processes = runtime_for(spec, "process", owner=owner)
     if await processes.inventory(spec.name):
-        return Choice(processes, f'servers run as local processes, like the existing servers of "{spec.name}"')
+        return RuntimeChoice(processes, f'servers run as local processes, like the existing servers of "{spec.name}"')
     flag = next((name for name in ("server", "bind") if getattr(spec, name) is not None), "")
     if flag and not (await list_clusters("auto", state_root=spec.state_root, name=spec.name)).found:
-        return Choice(processes, f"servers run as local processes, because --{flag} was given")
+        return RuntimeChoice(processes, f"servers run as local processes, because --{flag} was given")
     asked = containers_asked(spec)
     try:
         from valkey_bootstrap.runtimes.engine.runtime import EngineRuntime
 
         engine = EngineRuntime(spec.state_root, image=spec.image, pull=spec.pull, owner=owner)
-        return Choice(engine, f"servers run in containers: found {await engine.describe()}")
+        return RuntimeChoice(engine, f"servers run in containers: found {await engine.describe()}")
     except RuntimeUnavailable as error:
         if asked or error.code != "no-engine":
             raise
@@ -79,12 +79,12 @@ async def choose_runtime(spec: ClusterSpec, *, owner: int | None = None) -> Choi
         if owner is None and shutil.which("docker"):
             undo = f"`valkey-bootstrap delete {spec.name}`"
             reason += f'; if "{spec.name}" already exists in containers, undo this with {undo}, and start Docker'
-            return Choice(processes, reason, important=True)
-        return Choice(processes, reason)
+            return RuntimeChoice(processes, reason, important=True)
+        return RuntimeChoice(processes, reason)
 
 
 @dataclass(frozen=True, slots=True)
-class Found:
+class ListedCluster:
     """A cluster that this tool created, and the runtime that keeps its record."""
 
     record: Record
@@ -101,7 +101,7 @@ class Inventory:
         stopped_engine: whether Docker is installed, but does not run. Its clusters are missing then.
     """
 
-    found: Sequence[Found]
+    found: Sequence[ListedCluster]
     answered: Sequence[Runtime]
     errors: Sequence[RuntimeUnavailable] = ()
     stopped_engine: bool = False
@@ -122,7 +122,7 @@ async def list_clusters(kind: str = "auto", *, state_root: str | None = None, na
     from valkey_bootstrap.planning.spec import ClusterSpec
 
     spec = ClusterSpec(state_root=state_root)
-    found: list[Found] = []
+    found: list[ListedCluster] = []
     answered: list[Runtime] = []
     errors: list[RuntimeUnavailable] = []
     stopped_engine = False
@@ -132,7 +132,7 @@ async def list_clusters(kind: str = "auto", *, state_root: str | None = None, na
     for each in kinds:
         try:
             runtime = runtime_for(spec, each)
-            found += [Found(record, runtime) for record in await runtime.inventory(name)]
+            found += [ListedCluster(record, runtime) for record in await runtime.inventory(name)]
             answered.append(runtime)
         except RuntimeUnavailable as error:
             if kind != "auto":

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import psutil
 
-from valkey_bootstrap.planning.site import Resolved
+from valkey_bootstrap.planning.site import ResolvedAddress
 
 _WIDEST = 8
 _ROUTES = Path("/proc/net/route")
@@ -18,7 +18,7 @@ _MOST_NEIGHBOURS = Path("/proc/sys/net/ipv4/neigh/default/gc_thresh3")
 _NEIGHBOURS = Path("/proc/net/stat/arp_cache")
 
 
-def resolve(names: Iterable[str]) -> dict[str, Resolved]:
+def resolve(names: Iterable[str]) -> dict[str, ResolvedAddress]:
     """Resolve host names to IPv4 addresses. Names that this machine cannot resolve are left out."""
     own = {each.address for addresses in psutil.net_if_addrs().values() for each in addresses}
     found = {}
@@ -28,11 +28,11 @@ def resolve(names: Iterable[str]) -> dict[str, Resolved]:
         except OSError:
             continue
         if ipaddress.ip_address(address).is_loopback:
-            found[name] = Resolved(address, "loopback")
+            found[name] = ResolvedAddress(address, "loopback")
         elif address in own:
-            found[name] = Resolved(address, "own")
+            found[name] = ResolvedAddress(address, "own")
         else:
-            found[name] = Resolved(address, "elsewhere")
+            found[name] = ResolvedAddress(address, "elsewhere")
     return found
 
 

@@ -11,13 +11,13 @@ from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeAlias
 from valkey_bootstrap.errors import Conflict, UsageError
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.planning.addressing import Announcement
-from valkey_bootstrap.planning.modes import Discovery
-from valkey_bootstrap.planning.plan import Facts, Kept, Plan, PlannedNode, UnfinishedChange
+from valkey_bootstrap.planning.modes import ModeInfo
+from valkey_bootstrap.planning.plan import Plan, PlannedNode, RetainedChoices, SymbolValues, UnfinishedChange
 from valkey_bootstrap.planning.site import ServerInfo, Site
 from valkey_bootstrap.planning.spec import Pull
 from valkey_bootstrap.planning.subnets import Network
 from valkey_bootstrap.runtimes.node_names import NodeNames
-from valkey_bootstrap.runtimes.servers import Contact, Server
+from valkey_bootstrap.runtimes.servers import ProbeResult, Server
 from valkey_bootstrap.runtimes.stored_state import StoredState
 
 if TYPE_CHECKING:
@@ -114,16 +114,16 @@ class Record:
         return self.programs.get(node) or self.program
 
     @property
-    def kept(self) -> Kept:
+    def kept(self) -> RetainedChoices:
         """What a new plan for this cluster keeps: its first port, its announcement, its network and its nodes."""
-        return Kept(self.base_port, self.announcement, self.network, self.nodes)
+        return RetainedChoices(self.base_port, self.announcement, self.network, self.nodes)
 
     @property
-    def discovery(self) -> Discovery:
+    def discovery(self) -> ModeInfo:
         """The mode of the servers, and how clients find them."""
         spec = self.spec
         sentinel_auth = spec.get("sentinel_auth", False)
-        return Discovery.of(spec.get("mode", "cluster"), spec.get("primary_name"), sentinel_auth=sentinel_auth)
+        return ModeInfo.of(spec.get("mode", "cluster"), spec.get("primary_name"), sentinel_auth=sentinel_auth)
 
     @property
     def upgrading(self) -> bool:
@@ -163,11 +163,11 @@ class Secrets:
         return f"{self.folder}/{name}" if self.folder and name in self.files else ""
 
 
-Ask: TypeAlias = "ssl.SSLContext | Literal['plain'] | None"
+ProbeTransport: TypeAlias = "ssl.SSLContext | Literal['plain'] | None"
 """How a server is asked for its node id: over TLS, in plain text, or (None) not at all."""
 
 
-class Vantage(Protocol):
+class ProbeOrigin(Protocol):
     """A place from which connections to servers can be tried: this machine, or the network of one node.
 
     Args:
@@ -183,7 +183,7 @@ class Vantage(Protocol):
     among_servers: bool
     slow: bool
 
-    async def dial(self, host: str, port: int, *, timeout: float, ask: Ask = None) -> Contact:
+    async def dial(self, host: str, port: int, *, timeout: float, ask: ProbeTransport = None) -> ProbeResult:
         """Try to open a TCP connection, and return how that ended. A network error is a result, not an exception.
 
         A name is resolved as by programs at this place. `timeout` counts for connecting, and again for an answer.
@@ -230,7 +230,7 @@ class Runtime(Protocol):
     def claim(self, name: str) -> AbstractAsyncContextManager[None]:
         """Lock a cluster's name while a block runs. If another command holds the lock, raise `Conflict` at once."""
 
-    async def prepare(self, plan: Plan) -> Facts:
+    async def prepare(self, plan: Plan) -> SymbolValues:
         """Record a new cluster, and create what its nodes need before they start: a folder or a network.
 
         For a cluster that is recorded already, only missing parts are created. So the call can be repeated.
@@ -329,7 +329,7 @@ class Runtime(Protocol):
     async def inspect(self, name: str) -> Mapping[str, Server]:
         """Return the state of each server of a cluster, by node name. The servers themselves are not asked."""
 
-    def vantages(self, record: Record) -> Sequence[Vantage]:
+    def vantages(self, record: Record) -> Sequence[ProbeOrigin]:
         """Return the places from which connections can be tried: this machine, and the networks of containers."""
 
 

@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from valkey_bootstrap.concurrency import in_thread, to_the_end
+from valkey_bootstrap.concurrency import in_thread, run_shielded
 from valkey_bootstrap.errors import Conflict, RuntimeUnavailable
 
 if TYPE_CHECKING:
@@ -33,7 +33,7 @@ async def claimed(root: Path, file: str, name: str) -> AsyncIterator[None]:
         yield
     finally:
         for lock, made in held:
-            await to_the_end(partial(in_thread, _release, lock, root, made=made))
+            await run_shielded(partial(in_thread, _release, lock, root, made=made))
 
 
 def _acquire(root: Path, file: str, name: str) -> tuple[FileLock, bool]:

@@ -11,8 +11,8 @@ from typing import Literal
 import anyio
 
 from valkey_bootstrap.redaction import harmless
-from valkey_bootstrap.runtimes.base import Ask
-from valkey_bootstrap.runtimes.servers import Contact
+from valkey_bootstrap.runtimes.base import ProbeTransport
+from valkey_bootstrap.runtimes.servers import ProbeResult
 
 ANSWER_BYTES = 1024
 """Bytes to read at most. Every answer to `QUESTION` is shorter."""
@@ -26,7 +26,7 @@ NO_TLS = "-NOTLS"
 """Codes that replace the server's answer if TLS fails: its certificate was refused, or it does not speak TLS."""
 
 
-class LocalVantage:
+class LocalOrigin:
     """Connects from this machine, which reaches local processes as they reach each other (`among_servers`)."""
 
     name = "this machine"
@@ -36,13 +36,13 @@ class LocalVantage:
     def __init__(self, *, among_servers: bool = True) -> None:
         self.among_servers = among_servers
 
-    async def dial(self, host: str, port: int, *, timeout: float, ask: Ask = None) -> Contact:
+    async def dial(self, host: str, port: int, *, timeout: float, ask: ProbeTransport = None) -> ProbeResult:
         try:
             with anyio.fail_after(timeout):
                 found = await anyio.getaddrinfo(host, port, type=socket.SOCK_STREAM)
         except OSError:  # a TimeoutError, too
-            return Contact("unresolvable")
-        contact = Contact("unreachable")
+            return ProbeResult("unresolvable")
+        contact = ProbeResult("unreachable")
         for family, kind, protocol, _, address in found:
             try:
                 sock = socket.socket(family, kind, protocol)
@@ -62,20 +62,24 @@ async def resolve(host: str) -> list[str]:
 
 
 @dataclass(frozen=True, slots=True)
-class Question:
+class NodeIdQuery:
     """How to ask a server for its node id. With TLS, its certificate must be valid for `host`."""
 
     host: str
     how: ssl.SSLContext | Literal["plain"]
 
 
-def question_for(host: str, ask: Ask) -> Question | None:
-    return Question(host, ask) if ask else None
+def question_for(host: str, ask: ProbeTransport) -> NodeIdQuery | None:
+    return NodeIdQuery(host, ask) if ask else None
 
 
 async def contact_at(
-    sock: socket.socket, address: tuple[str, int] | tuple[str, int, int, int], *, timeout: float, ask: Question | None
-) -> Contact:
+    sock: socket.socket,
+    address: tuple[str, int] | tuple[str, int, int, int],
+    *,
+    timeout: float,
+    ask: NodeIdQuery | None,
+) -> ProbeResult:
     """Connect a new socket to an IP literal, ask the server for its node id if `ask` is given, and close the socket.
 
     The connection is made in the network namespace in which the socket was created.
@@ -87,17 +91,17 @@ async def contact_at(
             with anyio.fail_after(timeout):
                 await loop.sock_connect(sock, address)
         except TimeoutError:
-            return Contact("silent")
+            return ProbeResult("silent")
         except ConnectionRefusedError:
-            return Contact("refused")
+            return ProbeResult("refused")
         except OSError:
-            return Contact("unreachable")
+            return ProbeResult("unreachable")
         if ask is None:
-            return Contact("open", "")
-        return Contact("open", await _answer(sock, timeout, ask))
+            return ProbeResult("open", "")
+        return ProbeResult("open", await _answer(sock, timeout, ask))
 
 
-async def _answer(sock: socket.socket, timeout: float, ask: Question) -> str:
+async def _answer(sock: socket.socket, timeout: float, ask: NodeIdQuery) -> str:
     content = b""
     context = None
     hostname = None

@@ -34,7 +34,7 @@ from valkey_bootstrap.planning.configuration import (
     identity_file,
     program_arguments,
 )
-from valkey_bootstrap.planning.plan import Facts, Plan, PlannedNode
+from valkey_bootstrap.planning.plan import Plan, PlannedNode, SymbolValues
 from valkey_bootstrap.planning.ports import lasting_holders, taken_error
 from valkey_bootstrap.planning.site import Host, ServerInfo, Site
 from valkey_bootstrap.planning.spec import Pull, given_ports
@@ -44,9 +44,9 @@ from valkey_bootstrap.runtimes.base import (
     NOTHING,
     STOP_SECONDS,
     Action,
+    ProbeOrigin,
     Record,
     Secrets,
-    Vantage,
     no_network,
 )
 from valkey_bootstrap.runtimes.binaries import find_server, server_environment
@@ -175,7 +175,7 @@ class ProcessRuntime:
         return claimed(self.root, f".{name}.lock", name)
 
     @_in_a_thread
-    def prepare(self, plan: Plan) -> Facts:
+    def prepare(self, plan: Plan) -> SymbolValues:
         folder = self._folder(plan.name)
         with state_errors(folder), _ports_lock(self.root):
             if self._record(folder) is None:
@@ -189,7 +189,7 @@ class ProcessRuntime:
             for node in plan.nodes:
                 (folder / node.name).mkdir(mode=0o700, exist_ok=True)
         # Servers report their folder without symbolic links.
-        return Facts({"folder": str(folder.resolve())})
+        return SymbolValues({"folder": str(folder.resolve())})
 
     @_in_a_thread
     def amend(self, plan: Plan) -> None:
@@ -350,11 +350,11 @@ class ProcessRuntime:
         alive = daemons.running(list(folders.values()))
         return {node: _server(folder, alive.get(folder)) for node, folder in folders.items()}
 
-    def vantages(self, record: Record) -> Sequence[Vantage]:
-        from valkey_bootstrap.runtimes.port_probes import LocalVantage
+    def vantages(self, record: Record) -> Sequence[ProbeOrigin]:
+        from valkey_bootstrap.runtimes.port_probes import LocalOrigin
 
         del record
-        return (LocalVantage(),)
+        return (LocalOrigin(),)
 
     def _folder(self, name: str) -> Path:
         return self.root / name

@@ -8,10 +8,10 @@ from typing import Literal
 
 from valkey_bootstrap.planning.addressing import Address
 
-Outcome = Literal["open", "refused", "silent", "unreachable", "unresolvable"]
+ProbeOutcome = Literal["open", "refused", "silent", "unreachable", "unresolvable"]
 """How an attempt to connect ended. ``silent``: no answer came in time, for example because a firewall drops packets."""
 
-OUTCOME_WORDS: Mapping[Outcome, str] = {
+OUTCOME_WORDS: Mapping[ProbeOutcome, str] = {
     "open": "answers",
     "refused": "refuses connections",
     "silent": "does not answer",
@@ -21,7 +21,7 @@ OUTCOME_WORDS: Mapping[Outcome, str] = {
 
 
 @dataclass(frozen=True, slots=True)
-class Contact:
+class ProbeResult:
     """The result of one attempt to connect to a server.
 
     Args:
@@ -29,7 +29,7 @@ class Contact:
             ...``). "" if the server was not asked or did not answer.
     """
 
-    outcome: Outcome
+    outcome: ProbeOutcome
     answer: str = ""
 
 

@@ -16,12 +16,21 @@ from valkey_bootstrap.errors import Conflict, NodeFailed
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.configuration import ACL_FILE, CONFIG_FILE, NODES_FILE, append_only_index, saves_nothing
-from valkey_bootstrap.planning.plan import Facts, Plan, PlannedNode
+from valkey_bootstrap.planning.plan import Plan, PlannedNode, SymbolValues
 from valkey_bootstrap.planning.ports import taken_error
 from valkey_bootstrap.planning.server_versions import key_format
 from valkey_bootstrap.planning.site import Host, ServerInfo, Site
 from valkey_bootstrap.runtimes import daemons
-from valkey_bootstrap.runtimes.base import NOTHING, STOP_SECONDS, Action, Ask, Record, Secrets, Vantage, no_network
+from valkey_bootstrap.runtimes.base import (
+    NOTHING,
+    STOP_SECONDS,
+    Action,
+    ProbeOrigin,
+    ProbeTransport,
+    Record,
+    Secrets,
+    no_network,
+)
 from valkey_bootstrap.runtimes.file_locks import deleted_meanwhile
 from valkey_bootstrap.runtimes.records import (
     amended_record,
@@ -31,7 +40,7 @@ from valkey_bootstrap.runtimes.records import (
     record_text,
     reserved_ports,
 )
-from valkey_bootstrap.runtimes.servers import Contact, Server
+from valkey_bootstrap.runtimes.servers import ProbeResult, Server
 from valkey_bootstrap.runtimes.stored_state import StoredState
 from valkey_bootstrap.testing.command_handlers import FakeServer, nodes_file
 from valkey_bootstrap.testing.servers import FakeServers
@@ -151,7 +160,7 @@ class FakeRuntime:
         finally:
             self._claimed.discard(name)
 
-    async def prepare(self, plan: Plan) -> Facts:
+    async def prepare(self, plan: Plan) -> SymbolValues:
         await anyio.lowlevel.checkpoint()
         if plan.name not in self._kept:
             user_chose_ports = isinstance(plan.spec.base_port, int)
@@ -162,7 +171,7 @@ class FakeRuntime:
             created_at = f"2000-01-01T00:00:00.{self._created:06}+00:00"
             record = dump_record(plan, created_at=created_at, owner=owner)
             self._kept[plan.name] = _Stored(record, {})
-        return Facts({"folder": f"/fake/{plan.name}"})
+        return SymbolValues({"folder": f"/fake/{plan.name}"})
 
     async def amend(self, plan: Plan) -> None:
         await anyio.lowlevel.checkpoint()
@@ -346,7 +355,7 @@ class FakeRuntime:
             return Server("paused", log=log)
         return Server("running", log=log)
 
-    def vantages(self, record: Record) -> Sequence[Vantage]:
+    def vantages(self, record: Record) -> Sequence[ProbeOrigin]:
         return (FakeVantage(self.servers),)
 
     def _run(self, node: PlannedNode, settings: Mapping[str, str], *, created: bool) -> None:
@@ -397,14 +406,14 @@ class FakeVantage:
     def __init__(self, servers: FakeServers) -> None:
         self._servers = servers
 
-    async def dial(self, host: str, port: int, *, timeout: float, ask: Ask = None) -> Contact:
+    async def dial(self, host: str, port: int, *, timeout: float, ask: ProbeTransport = None) -> ProbeResult:
         await anyio.lowlevel.checkpoint()
         for node in self._servers.simulation.nodes.values():
             if node.up and node.address == Address(host, port):
-                return Contact("open", node.id if ask else "")
+                return ProbeResult("open", node.id if ask else "")
             if node.up and (node.address.host, node.bus_port) == (host, port):
-                return Contact("open" if node.bus else "silent")
-        return Contact("refused")
+                return ProbeResult("open" if node.bus else "silent")
+        return ProbeResult("refused")
 
 
 def _read_config(content: bytes) -> dict[str, str]:

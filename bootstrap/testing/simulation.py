@@ -30,15 +30,21 @@ from valkey_bootstrap.planning.site import ServerInfo
 from valkey_bootstrap.planning.slots import SLOTS, SlotRange, key_slot
 from valkey_bootstrap.planning.spec import BUS_OFFSET
 from valkey_bootstrap.reconcile.rules.commands import Step
-from valkey_bootstrap.reconcile.rules.convergence import Agreement, DoubtKind, agree, conforms, rearranged
+from valkey_bootstrap.reconcile.rules.convergence import (
+    HealthIssueKind,
+    HealthReport,
+    check_converged,
+    conforms,
+    rearranged,
+)
 from valkey_bootstrap.reconcile.rules.next_steps import Goal, next_steps
 from valkey_bootstrap.reconcile.rules.placeholder_primary import PLACEHOLDER
-from valkey_bootstrap.reconcile.rules.views import NodeView, Peer, Silent, View, Views
+from valkey_bootstrap.reconcile.rules.views import NodeView, Peer, PollFailure, View, Views
 
 ROUNDS = 20
 """How many rounds `settle` runs at most. Formation takes four, for any number of nodes."""
 
-TAKES_TIME: frozenset[DoubtKind] = frozenset({"state", "replication", "hidden"})
+TAKES_TIME: frozenset[HealthIssueKind] = frozenset({"state", "replication", "hidden"})
 """Doubts that no step clears. They disappear by themselves after a while."""
 
 ALL_SLOTS = (1 << SLOTS) - 1
@@ -444,7 +450,7 @@ class Simulation:
 
     def _view(self, node: SimulatedNode) -> View:
         if not node.up:
-            return Silent("cannot be reached: connection refused")
+            return PollFailure("cannot be reached: connection refused")
         myself = node.myself()
         return NodeView(
             id=node.id,
@@ -555,10 +561,10 @@ def settle(plan: Plan, simulation: Simulation, *, exact: bool = True) -> tuple[S
     With `exact`, the planned shards are required (`conforms`), otherwise the numbers of replicas (`rearranged`).
     """
     played: list[Step] = []
-    agreement = Agreement(None, ())
+    agreement = HealthReport(None, ())
     for _ in range(ROUNDS):
         views = simulation.views()
-        agreement = agree(views)
+        agreement = check_converged(views)
         steps = next_steps(Goal(plan.nodes), views).steps
         if not steps and _formed(agreement, plan, exact=exact):
             return tuple(played)
@@ -578,7 +584,7 @@ def healthy_views(plan: Plan) -> dict[str, View]:
     return dict(simulation.views())
 
 
-def _formed(agreement: Agreement, plan: Plan, *, exact: bool) -> bool:
+def _formed(agreement: HealthReport, plan: Plan, *, exact: bool) -> bool:
     if agreement.layout is None or any(doubt.kind not in TAKES_TIME for doubt in agreement.doubts):
         return False
     if exact:

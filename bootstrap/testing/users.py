@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from valkey_bootstrap.reconcile.rules.users import Rules, digest
+from valkey_bootstrap.reconcile.rules.users import AclRules, digest
 
 NEW_USER = "off resetchannels -@all"
 
@@ -15,7 +15,7 @@ def with_rules(listed: str, rules: Iterable[str]) -> str:
     for rule in rules:
         words = NEW_USER.split() if rule == "reset" else _with_rule(words, rule)
     in_order = sorted(words, key=_place)
-    return " ".join(Rules.listed(in_order).words)
+    return " ".join(AclRules.listed(in_order).words)
 
 
 def _with_rule(words: list[str], rule: str) -> list[str]:
@@ -50,5 +50,5 @@ def with_passwords(listed: str, digests: Iterable[str]) -> str:
 
 
 def lets_in(listed: str, password: str | None) -> bool:
-    rules = Rules(tuple(listed.split()))
+    rules = AclRules(tuple(listed.split()))
     return rules.enabled and (not rules.needs_password or rules.has_password(password or ""))

@@ -21,7 +21,7 @@ from scripts._bench.cold import Kind
 from scripts._bench.leftovers import Leftovers
 from scripts._bench.results import spread
 from valkey_bootstrap import ClusterSpec
-from valkey_bootstrap.concurrency import together
+from valkey_bootstrap.concurrency import run_concurrently
 from valkey_bootstrap.events import Event
 
 Call = Literal["create", "cluster", "leave"]
@@ -198,7 +198,7 @@ async def _series(
                 when = f"{moment.call} cancelled by {moment.way} at {takes.until(moment):.3f} s, after {outcome.after}"
                 tell(f"{moment.number}: {when}: {outcome.error or 'left'} {', '.join(outcome.left)}")
 
-    await together(partial(lane, moments[at::at_once]) for at in range(at_once))
+    await run_concurrently(partial(lane, moments[at::at_once]) for at in range(at_once))
     return outcomes
 
 

@@ -23,7 +23,7 @@ from scripts._bench.cold import Kind
 from scripts._bench.leftovers import Leftovers
 from scripts._bench.results import spread
 from valkey_bootstrap import ClusterSpec
-from valkey_bootstrap.concurrency import together
+from valkey_bootstrap.concurrency import run_concurrently
 
 LANES = 2
 """How many clusters one process has at the same time."""
@@ -99,7 +99,7 @@ async def _live_all(lives: Sequence[Life]) -> list[Lived]:
     async def lane(mine: Iterable[Life]) -> None:
         found.append([await _live(life) for life in mine])
 
-    await together(partial(lane, lives[at::LANES]) for at in range(LANES))
+    await run_concurrently(partial(lane, lives[at::LANES]) for at in range(LANES))
     return [lived for lane_of_them in found for lived in lane_of_them]
 
 

@@ -14,7 +14,7 @@ import anyio
 from scripts._bench.failures import Failure
 from scripts._bench.link import Link
 from scripts._bench.witness import Shape
-from valkey_bootstrap.concurrency import together
+from valkey_bootstrap.concurrency import run_concurrently
 from valkey_bootstrap.errors import Taken
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.build import build_plan
@@ -103,5 +103,7 @@ async def _start(spec: ClusterSpec, runtime: ProcessRuntime) -> Plan:
 async def _start_once(spec: ClusterSpec, runtime: ProcessRuntime) -> Plan:
     plan = build_plan(spec, await runtime.survey())
     plan = fill_symbols(plan, await runtime.prepare(plan))
-    await together(partial(runtime.start, plan.name, node, {CONFIG_FILE: render_config(node)}) for node in plan.nodes)
+    await run_concurrently(
+        partial(runtime.start, plan.name, node, {CONFIG_FILE: render_config(node)}) for node in plan.nodes
+    )
     return plan

@@ -18,10 +18,10 @@ from valkey_bootstrap.planning.plan import PlannedNode
 from valkey_bootstrap.planning.slots import covering_key, key_slot
 from valkey_bootstrap.reconcile.nodes import ServerError, Unreachable
 from valkey_bootstrap.reconcile.readiness import module_paths
-from valkey_bootstrap.reconcile.rules.keyspace_stats import CENSUS_COMMANDS, Stock, read_stock
+from valkey_bootstrap.reconcile.rules.keyspace_stats import CENSUS_COMMANDS, NodeStats, read_stock
 from valkey_bootstrap.reconcile.rules.migrations import modules_allow_jobs
 from valkey_bootstrap.reconcile.rules.users import digest
-from valkey_bootstrap.reconcile.rules.views import NodeView, Peer, Silent, View
+from valkey_bootstrap.reconcile.rules.views import NodeView, Peer, PollFailure, View
 from valkey_bootstrap.testing import FakeRuntime
 
 # Containers differ in their addresses alone.
@@ -49,7 +49,7 @@ async def test_a_closed_port_is_unreachable(world: World) -> None:
             await client.run(("PING",))
         assert caught.value.code == "unreachable"
         assert caught.value.message == f"{closed} cannot be reached: connection refused"
-        assert await client.poll() == Silent("cannot be reached: connection refused")
+        assert await client.poll() == PollFailure("cannot be reached: connection refused")
 
 
 async def test_a_client_survives_its_server(world: World) -> None:
@@ -69,7 +69,7 @@ async def test_a_server_that_does_not_answer_is_silent(world: World) -> None:
     async with world.client(plan.nodes[0].addresses.control) as client:
         await client.run(("PING",))
         await world.runtime.control(world.name, world.node(0), "pause")
-        assert await client.poll() == Silent("does not answer in time", "no-answer")
+        assert await client.poll() == PollFailure("does not answer in time", "no-answer")
         for within in (None, 0.1):
             with pytest.raises(Unreachable, match="does not answer in time") as caught:
                 await client.run_raw(("PING",), within=within)
@@ -90,7 +90,7 @@ async def test_a_refused_login_has_its_own_code(world: World, password: str | No
             await client.run(("PING",))
         assert caught.value.code == "login-failed"
         view = await client.poll()
-        assert isinstance(view, Silent)
+        assert isinstance(view, PollFailure)
         assert view.code == "login"
         assert view.reason.startswith("refuses the login")
         async with world.client(where, "right") as other:
@@ -119,7 +119,7 @@ async def test_servers_that_are_not_ready_are_reachable(world: World) -> None:
 
         async def loads() -> bool:
             view = await client.poll()
-            return isinstance(view, Silent) and view.code == "busy" and view.reason.startswith("answers LOADING ")
+            return isinstance(view, PollFailure) and view.code == "busy" and view.reason.startswith("answers LOADING ")
 
         await eventually(lacks_its_primary)
         await world.launch(plan.name, plan.nodes[0])
@@ -210,7 +210,7 @@ async def test_a_blank_node_looks_the_same(world: World) -> None:
         epoch=0,
     )
     assert view == NodeView(
-        id=view.id, flavor="valkey", version=plan.server.version, peers={view.id: myself}, run=view.run
+        id=view.id, flavor="valkey", version=plan.server.version, peers={view.id: myself}, run_id=view.run_id
     )
     assert view.blank
     assert len(view.id) == 40
@@ -405,7 +405,7 @@ async def test_a_formed_cluster_looks_the_same_from_every_node(world: World) -> 
             listed={ids[each.name]: announced(each) for each in plan.nodes},
         )
         assert view.offset > 0
-        assert replace(view, offset=0, run="") == expected
+        assert replace(view, offset=0, run_id="") == expected
 
 
 async def test_a_formed_cluster_takes_keys_and_refuses_changes_of_its_shape(world: World) -> None:
@@ -503,11 +503,11 @@ async def test_a_cancelled_look_leaves_no_replies_for_the_next_command(world: Wo
     async with world.client(plan.nodes[0].addresses.control) as client:
         assert await client.run(("PING",)) == ["PONG"]
         await world.runtime.control(world.name, world.node(0), "pause")
-        view: View = Silent("cancelled")
+        view: View = PollFailure("cancelled")
         with anyio.move_on_after(0.2):
             view = await client.poll()
         await world.runtime.control(world.name, world.node(0), "resume")
-        assert isinstance(view, Silent)
+        assert isinstance(view, PollFailure)
         assert await client.run(("PING",)) == ["PONG"]
 
 
@@ -577,7 +577,7 @@ async def test_a_memory_limit_of_one_byte_refuses_writes_or_evicts_everything(wo
 async def test_a_census_counts_keys_evictions_and_writes(world: World) -> None:
     plan = (await world.formed(nodes=1, replicas=0)).plan
 
-    async def stock() -> Stock:
+    async def stock() -> NodeStats:
         return read_stock(*[await world.ask(plan, 0, *command) for command in CENSUS_COMMANDS])
 
     before = await stock()

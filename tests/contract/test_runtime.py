@@ -12,7 +12,7 @@ import pytest
 
 from tests.support.contract_world import World, answers, eventually
 from tests.support.planned_nodes import identity_of_nodes
-from valkey_bootstrap.concurrency import together
+from valkey_bootstrap.concurrency import run_concurrently
 from valkey_bootstrap.errors import Conflict, NodeFailed, PortTaken, RuntimeUnavailable
 from valkey_bootstrap.events import Event, Reporter
 from valkey_bootstrap.planning.build import build_plan
@@ -269,7 +269,7 @@ async def test_several_tasks_can_end_a_node_at_the_same_time(world: World) -> No
     for action in ENDS:
         await world.start(plan, 0)
         outcomes: list[str] = []
-        await together([partial(end, world, action, outcomes)] * 4)
+        await run_concurrently([partial(end, world, action, outcomes)] * 4)
         assert len(outcomes) == 4
         assert "" in outcomes
         assert set(outcomes) <= {"", "not-running"}

@@ -31,7 +31,7 @@ from valkey_bootstrap.reconcile.client import connector
 from valkey_bootstrap.reconcile.clients import TRIES, open_clients
 from valkey_bootstrap.reconcile.nodes import Unreachable
 from valkey_bootstrap.reconcile.readiness import run_patiently
-from valkey_bootstrap.reconcile.rules.views import NodeView, Silent
+from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure
 
 pytestmark = [pytest.mark.servers, pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -159,7 +159,7 @@ async def test_nodes_that_did_not_answer_are_asked_again(tmp_path: Path, silent:
         if there:
             assert isinstance(views["late"], NodeView)
         else:
-            assert views["late"] == Silent("does not answer in time", "no-answer")
+            assert views["late"] == PollFailure("does not answer in time", "no-answer")
     finally:
         servers.close()
 
@@ -179,6 +179,6 @@ async def test_no_connection_in_time_is_not_called_a_late_answer() -> None:
             each.setblocking(False)
             each.connect_ex(full.getsockname())
         async with open_clients(connector(timeout=0.3), {"node": Address(*full.getsockname())}) as clients:
-            assert await clients.poll() == {"node": Silent("accepts no connection in time", "no-connection")}
+            assert await clients.poll() == {"node": PollFailure("accepts no connection in time", "no-connection")}
         for each in waiting:
             each.close()

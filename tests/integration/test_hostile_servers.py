@@ -20,7 +20,7 @@ from tests.support.commands.real import Command
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.reconcile.client import connector
 from valkey_bootstrap.reconcile.nodes import Credentials
-from valkey_bootstrap.reconcile.rules.views import Silent
+from valkey_bootstrap.reconcile.rules.views import PollFailure
 
 pytestmark = pytest.mark.servers
 
@@ -98,7 +98,7 @@ async def test_a_hostile_server_is_no_node(harm: str) -> None:
                 view = await client.poll()
         finally:
             await client.aclose()
-    assert isinstance(view, Silent), view
+    assert isinstance(view, PollFailure), view
     assert HARMS[harm].words in view.reason
     assert not CONTROL.search(view.reason)
 
@@ -123,7 +123,7 @@ async def test_another_program_does_not_get_the_password(answer: bytes) -> None:
         client = await connector(Credentials("secret"))(Address("127.0.0.1", port))
         view = await client.poll()
         tasks.cancel_scope.cancel()
-    assert isinstance(view, Silent)
+    assert isinstance(view, PollFailure)
     assert b"PING" in received
     assert b"secret" not in received
 

@@ -29,8 +29,8 @@ from valkey_bootstrap.planning.slots import expand, key_slot
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.move_slots import move_slots, settle
-from valkey_bootstrap.reconcile.rules.convergence import agree
-from valkey_bootstrap.reconcile.rules.views import answering_nodes
+from valkey_bootstrap.reconcile.rules.convergence import check_converged
+from valkey_bootstrap.reconcile.rules.views import responding_servers
 
 pytestmark = pytest.mark.servers
 
@@ -81,9 +81,9 @@ class Made:
         async with self.moving() as (deployment, clients, _):
             while True:
                 views = await clients.poll()
-                found = agree(views, deployment.announced)
+                found = check_converged(views, deployment.announced)
                 if found.healthy:
-                    return [set(expand(view.myself.slots)) for view in answering_nodes(views).values()]
+                    return [set(expand(view.myself.slots)) for view in responding_servers(views).values()]
                 await anyio.sleep(0.05)
 
     async def move_rest(self) -> None:

@@ -14,7 +14,7 @@ from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.reconcile.clients import Clients
-from valkey_bootstrap.reconcile.loop import Loop
+from valkey_bootstrap.reconcile.loop import ReconcileLoop
 from valkey_bootstrap.reconcile.rules.next_steps import MESH_UP_TO, Goal, next_steps, soon
 from valkey_bootstrap.testing.simulation import Simulation
 
@@ -65,13 +65,13 @@ def test_all_commands_are_sent_before_the_loop_runs(command, monkeypatch, operat
         command.servers.journal.clear()
         arguments = ("reset", "valkey")
     sent_before_loop = []
-    run = Loop.run
+    run = ReconcileLoop.run
 
     async def note_and_run(loop, goal):
         sent_before_loop.append(sent(command))
         return await run(loop, goal)
 
-    monkeypatch.setattr(Loop, "run", note_and_run)
+    monkeypatch.setattr(ReconcileLoop, "run", note_and_run)
     command.ok(*arguments)
     assert [sent(command).count(step) for step in STEPS] == [5, 2, 10, 3]
     assert sent(command)[-13:] == ["MEET"] * 10 + ["REPLICATE"] * 3

@@ -15,8 +15,8 @@ from valkey_bootstrap.cli.commands.serve import serve
 from valkey_bootstrap.errors import Conflict, RuntimeUnavailable
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.runtimes.base import Record
-from valkey_bootstrap.runtimes.port_probes import LocalVantage
-from valkey_bootstrap.runtimes.servers import Contact, Outcome
+from valkey_bootstrap.runtimes.port_probes import LocalOrigin
+from valkey_bootstrap.runtimes.servers import ProbeOutcome, ProbeResult
 
 THEIRS = [f"10.0.0.{number}:7001" for number in (1, 2, 3)]
 
@@ -53,11 +53,11 @@ SHOP = "127.0.0.1:6379"
 def test_a_stopped_cluster_is_found_by_its_address_if_no_other_server_answers_there(
     command: Memory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def answer(outcome: Outcome) -> None:
-        async def dial(*_: object, **__: object) -> Contact:
-            return Contact(outcome)
+    def answer(outcome: ProbeOutcome) -> None:
+        async def dial(*_: object, **__: object) -> ProbeResult:
+            return ProbeResult(outcome)
 
-        monkeypatch.setattr(LocalVantage, "dial", dial)
+        monkeypatch.setattr(LocalOrigin, "dial", dial)
 
     command.ok("create", "shop", "--nodes", 1)
     command.ok("stop")

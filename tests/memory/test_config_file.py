@@ -3,7 +3,7 @@
 import click
 import pytest
 
-from valkey_bootstrap.cli.app import VERBS, cli
+from valkey_bootstrap.cli.app import COMMANDS, cli
 from valkey_bootstrap.cli.config_file import ConfigFile
 from valkey_bootstrap.operations.lookup.run_cluster import RunCluster
 
@@ -22,7 +22,7 @@ def names(command):
 
 
 def test_every_command_that_takes_a_cluster_takes_the_file():
-    for verb in VERBS:
+    for verb in COMMANDS:
         flags = {flag for each in cli.get_command(click.Context(cli), verb).params for flag in each.opts}
         assert ("--config" in flags) == ("--cluster" in flags), verb
 

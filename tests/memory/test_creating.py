@@ -19,7 +19,7 @@ from tests.support.commands.in_memory import Memory
 from valkey_bootstrap.errors import PortTaken
 from valkey_bootstrap.operations.context import Deadline
 from valkey_bootstrap.operations.drivers.cluster.bootstrap_setup import form_cluster
-from valkey_bootstrap.planning.plan import Facts, Plan, PlannedNode
+from valkey_bootstrap.planning.plan import Plan, PlannedNode, SymbolValues
 from valkey_bootstrap.planning.ports import ENDED, taken_error
 from valkey_bootstrap.testing import FakeRuntime
 
@@ -177,10 +177,10 @@ def advice(command: Memory, monkeypatch: pytest.MonkeyPatch, capfd: pytest.Captu
     def leave(code: int) -> None:
         raise Exited(code)
 
-    async def interrupt_twice(_: Plan) -> Facts:
+    async def interrupt_twice(_: Plan) -> SymbolValues:
         signal.raise_signal(signal.SIGINT)
         signal.raise_signal(signal.SIGINT)
-        return Facts({})
+        return SymbolValues({})
 
     def advice(*words: str) -> str:
         with monkeypatch.context() as patched:

@@ -6,7 +6,7 @@ import click
 import pytest
 import yaml
 
-from valkey_bootstrap.cli.app import VERBS, cli
+from valkey_bootstrap.cli.app import COMMANDS, cli
 from valkey_bootstrap.exports.text import quoted
 
 URL = "redis://app:needle@127.0.0.1:1/0"
@@ -27,7 +27,7 @@ def command_lines(verb, word):
     yield [verb, "--set", f"hz={word}"]
 
 
-@pytest.mark.parametrize("verb", [verb for verb in VERBS if verb not in NOT_IN_MEMORY])
+@pytest.mark.parametrize("verb", [verb for verb in COMMANDS if verb not in NOT_IN_MEMORY])
 def test_words_of_the_user(command, verb, monkeypatch, tmp_path, no_pause):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("VALKEY_BOOTSTRAP_TIMEOUT", "0.2")

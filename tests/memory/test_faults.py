@@ -9,7 +9,7 @@ from valkey_bootstrap import NodeFailed, NotConverged
 from valkey_bootstrap.operations.drivers.cluster.faults import missing_effect
 from valkey_bootstrap.operations.maintain.heal import layout_before
 from valkey_bootstrap.planning.layout import Shard, make_layout
-from valkey_bootstrap.reconcile.rules.views import Silent
+from valkey_bootstrap.reconcile.rules.views import PollFailure
 
 PRIMARY, REPLICA, KEY = "valkey0", "valkey4", "b"
 """A shard of a cluster with six nodes, and one of its keys."""
@@ -165,7 +165,7 @@ async def test_the_effect_is_there_when_all_others_serve_and_the_lost_node_does_
     assert missing() == ""
     assert missing(valkey5=before["valkey5"]) == "no replica has taken over from valkey0 yet, as far as valkey5 knows"
     assert missing(valkey5=replace(after["valkey5"], state="fail")) == "valkey5 does not serve clients"
-    assert missing(valkey5=Silent("hangs")) == "valkey5 does not answer"
+    assert missing(valkey5=PollFailure("hangs")) == "valkey5 does not answer"
     assert missing(valkey0=before[PRIMARY]) == "valkey0 still serves clients"
     assert missing(valkey0=replace(before[PRIMARY], state="fail")) == ""
 

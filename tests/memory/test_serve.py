@@ -17,14 +17,14 @@ from valkey_bootstrap.api import access_with
 from valkey_bootstrap.cli.commands.serve import HealthyFile, _Foreground
 from valkey_bootstrap.cli.output import OutputOptions
 from valkey_bootstrap.events import Event, Observer, Timeline
-from valkey_bootstrap.operations.lifecycle.create import Created, CreateOptions
+from valkey_bootstrap.operations.lifecycle.create import CreateOptions, CreateResult
 from valkey_bootstrap.operations.serve import Poll, served, watch
 from valkey_bootstrap.planning.site import ServerInfo
 
 
 def serving(
     observer: Observer | None = None, *, timeout: float = 10, **fields: Any
-) -> AbstractAsyncContextManager[Created]:
+) -> AbstractAsyncContextManager[CreateResult]:
     spec = ClusterSpec(name="shop", runtime="process", **fields)
     return served(spec, access_with(), observer=observer, options=CreateOptions(timeout, given=frozenset(fields)))
 
@@ -158,7 +158,7 @@ class Watched:
 
 
 @asynccontextmanager
-async def watched(made: Created) -> AsyncIterator[Watched]:
+async def watched(made: CreateResult) -> AsyncIterator[Watched]:
     seen = Watched()
     async with anyio.create_task_group() as group:
         group.start_soon(watch, made.deployment, seen)

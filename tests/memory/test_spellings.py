@@ -6,10 +6,10 @@ import re
 import click
 import pytest
 
-from valkey_bootstrap.cli.app import HEADINGS, VERBS, cli
+from valkey_bootstrap.cli.app import COMMANDS, HEADINGS, cli
 
 
-@pytest.mark.parametrize("verb", VERBS)
+@pytest.mark.parametrize("verb", COMMANDS)
 def test_the_flags_that_people_expect(verb):
     parameters = cli.get_command(click.Context(cli), verb).params
     flags = {flag for each in parameters for flag in each.opts}
@@ -57,10 +57,10 @@ def test_load_takes_the_cluster_first_unless_a_file_has_its_name(command, tmp_pa
 def test_the_help_begins_with_all_commands_under_headings(command):
     text = command.ok("--help")
     assert re.findall(r"^(\w+):$", text, re.MULTILINE) == [*HEADINGS, "Options", "Examples"]
-    assert re.findall(r"^  ([a-z-]+)  ", text.partition("Options:")[0], re.MULTILINE) == list(VERBS)
+    assert re.findall(r"^  ([a-z-]+)  ", text.partition("Options:")[0], re.MULTILINE) == list(COMMANDS)
 
 
-@pytest.mark.parametrize("verb", VERBS)
+@pytest.mark.parametrize("verb", COMMANDS)
 def test_the_help_of_a_command_is_clean(command, verb):
     description, _, flags = command.ok(verb, "--help").partition("Options:")
     assert not re.search(r"\S  +\S", description)

@@ -12,7 +12,7 @@ from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.site import Host, Site
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.reconcile.rules.commands import AddSlots, Forget, Meet, Replicate, SetEpoch, Step
-from valkey_bootstrap.reconcile.rules.convergence import agree, rearranged
+from valkey_bootstrap.reconcile.rules.convergence import check_converged, rearranged
 from valkey_bootstrap.reconcile.rules.next_steps import Goal, next_steps
 from valkey_bootstrap.testing.simulation import Refused, Simulation, play, settle
 
@@ -49,7 +49,7 @@ def restarted(plan: Plan, steps: tuple[Step, ...], count: int) -> Simulation:
 
 def assert_formed(plan: Plan, simulation: Simulation) -> None:
     simulation.views()  # what takes time has now happened, too
-    found = agree(simulation.views())
+    found = check_converged(simulation.views())
     assert found.healthy, found.by_node()
     assert found.layout == plan.layout
     assert_epochs(plan, simulation)
@@ -167,7 +167,7 @@ def test_a_replica_that_lost_its_data_is_attached_again(plan: Plan, data: st.Dat
     steps = settle(plan, simulation)
     assert {step.node for step in steps if isinstance(step, Forget)} == {n.name for n in plan.nodes} - {lost.name}
     assert {step.lost_id for step in steps if isinstance(step, Forget)} == {old}
-    assert agree(simulation.views()).layout == plan.layout
+    assert check_converged(simulation.views()).layout == plan.layout
 
 
 @quick
@@ -183,7 +183,7 @@ def test_a_primary_that_lost_its_data_follows_its_successor(plan: Plan, data: st
     simulation.lose(lost.name)
     settle(plan, simulation, exact=False)
     views = simulation.views()
-    layout = agree(views).layout
+    layout = check_converged(views).layout
     assert layout is not None
     shard = layout.shard_of(lost.name)
     assert shard is not None
@@ -208,7 +208,7 @@ def test_roles_that_moved_are_left_alone(plan: Plan, data: st.DataObject) -> Non
     simulation.views()
     simulation.views()
     views = simulation.views()
-    found = agree(views)
+    found = check_converged(views)
     assert found.healthy, found.by_node()
     assert found.layout is not None
     assert {shard.primary for shard in found.layout.shards} >= {node.name for node in successors}
@@ -241,7 +241,7 @@ def test_a_node_lost_on_the_way_is_taken_as_new(plan: Plan, data: st.DataObject)
     assume(not any(peer.slots for peer in known))
     simulation.lose(lost.name)
     settle(plan, simulation)
-    assert agree(simulation.views()).layout == plan.layout
+    assert check_converged(simulation.views()).layout == plan.layout
 
 
 def test_without_epochs_the_servers_never_agree() -> None:
@@ -256,7 +256,7 @@ def test_without_epochs_the_servers_never_agree() -> None:
                 pytest.fail(refused.text)
     for _ in range(5):
         simulation.gossip()
-    assert agree(simulation.views()).of("belief")
+    assert check_converged(simulation.views()).of("belief")
 
 
 def test_hosts_and_zones_change_nothing_for_the_loop() -> None:

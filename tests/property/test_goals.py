@@ -16,16 +16,16 @@ from tests.support.hypothesis_examples import examples
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.layout import Layout, Shard, make_layout
 from valkey_bootstrap.planning.moves import rebalance
-from valkey_bootstrap.planning.placement import Place
+from valkey_bootstrap.planning.placement import FailureDomain
 from valkey_bootstrap.planning.scaling import PlacedLayout, moved, scaled, with_primaries, with_replicas, without
 from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.slots import SLOTS, covering_key, expand
 from valkey_bootstrap.planning.spec import ClusterSpec, replica_counts
 from valkey_bootstrap.reconcile.rules.commands import AddSlots, Failover, Forget, Meet, Replicate, Reset, SetEpoch, Step
-from valkey_bootstrap.reconcile.rules.convergence import agree
-from valkey_bootstrap.reconcile.rules.next_steps import Goal, Next, confirmed, may_move_slots, may_part, next_steps
+from valkey_bootstrap.reconcile.rules.convergence import check_converged
+from valkey_bootstrap.reconcile.rules.next_steps import Goal, NextSteps, confirmed, may_move_slots, may_part, next_steps
 from valkey_bootstrap.reconcile.rules.topology import current_layout, lost_nodes, members_of, not_joined
-from valkey_bootstrap.reconcile.rules.views import Silent, Views, answering_nodes
+from valkey_bootstrap.reconcile.rules.views import PollFailure, Views, responding_servers
 from valkey_bootstrap.testing.simulation import Refused, Simulation
 from valkey_bootstrap.testing.simulation import settle as form
 
@@ -68,7 +68,9 @@ class Way:
 
     def look(self) -> Views:
         there = self.simulation.views()
-        gone = {name: Silent("cannot be reached: connection refused") for name in self.leaving if name not in there}
+        gone = {
+            name: PollFailure("cannot be reached: connection refused") for name in self.leaving if name not in there
+        }
         return {name: view for name, view in there.items() if name in {*self.members, *self.leaving}} | gone
 
     def round(self, limit: int | None = None) -> bool:
@@ -76,7 +78,7 @@ class Way:
         views = self.look()
         self.assert_owned()
         target = self.target
-        agreement, todo = agree(members_of(target.leaving, views)), next_steps(target, views)
+        agreement, todo = check_converged(members_of(target.leaving, views)), next_steps(target, views)
         if todo.done and agreement.healthy:
             return True
         steps, self._doubtful = confirmed(todo.steps, self._doubtful)
@@ -100,7 +102,7 @@ class Way:
                 self.simulation.run(step)
         self.taken += steps
 
-    def move(self, todo: Next, limit: int | None) -> None:
+    def move(self, todo: NextSteps, limit: int | None) -> None:
         for move in todo.moves[:limit]:
             slots = sorted(expand(move.slots))
             # With a limit, the move itself stops halfway, too.
@@ -132,8 +134,8 @@ class Way:
                 break
         else:
             views = self.look()
-            pytest.fail(f"not there: {next_steps(self.target, views)}, {agree(views).by_node()}")
-        found = agree({name: view for name, view in self.simulation.views().items() if name in self.members})
+            pytest.fail(f"not there: {next_steps(self.target, views)}, {check_converged(views).by_node()}")
+        found = check_converged({name: view for name, view in self.simulation.views().items() if name in self.members})
         assert found.healthy, found.by_node()
         assert found.layout == self.goal
         for name in self.members:
@@ -146,7 +148,7 @@ class Way:
         outside = {node.name for node in not_joined(nodes, views)}
         absent = lost_nodes([NODES[name] for name in self.leaving], views)
         now = current_layout(
-            {name: view for name, view in answering_nodes(views).items() if name not in outside}, absent
+            {name: view for name, view in responding_servers(views).items() if name not in outside}, absent
         )
         return PlacedLayout(now, places())
 
@@ -160,8 +162,8 @@ def _tolerating(text: str) -> Iterator[None]:
             raise
 
 
-def places() -> dict[str, Place]:
-    return {name: Place(f"h{index % 5}") for index, name in enumerate(NAMES)}
+def places() -> dict[str, FailureDomain]:
+    return {name: FailureDomain(f"h{index % 5}") for index, name in enumerate(NAMES)}
 
 
 def start(nodes: int, replicas: int) -> tuple[Simulation, PlacedLayout]:

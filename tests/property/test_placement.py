@@ -11,9 +11,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.support.hypothesis_examples import examples
-from valkey_bootstrap.planning.placement import Place, Placement, attach, place
+from valkey_bootstrap.planning.placement import FailureDomain, Placement, attach, place
 
-Shards = tuple[tuple[Place, ...], ...]
+Shards = tuple[tuple[FailureDomain, ...], ...]
 Score = tuple[int, ...]
 
 
@@ -22,7 +22,7 @@ def pairs(names: Iterable[str]) -> int:
     return sum(one == other != "" for one, other in combinations(names, 2))
 
 
-def shard_score(shard: Sequence[Place]) -> Score:
+def shard_score(shard: Sequence[FailureDomain]) -> Score:
     """Return the numbers of the first four rules in docs/placement.md."""
     primary, *replicas = shard
     on_host = sum(spot.host == primary.host for spot in replicas)
@@ -30,7 +30,7 @@ def shard_score(shard: Sequence[Place]) -> Score:
     return on_host, pairs(spot.host for spot in shard), in_zone, pairs(spot.zone for spot in shard)
 
 
-def spread(primaries: Sequence[Place]) -> Score:
+def spread(primaries: Sequence[FailureDomain]) -> Score:
     """Return the numbers of the other two rules."""
     return pairs(spot.host for spot in primaries), pairs(spot.zone for spot in primaries)
 
@@ -39,18 +39,20 @@ def added(scores: Iterable[Score]) -> Score:
     return tuple(map(sum, zip(*scores, strict=True)))
 
 
-def score(shards: Sequence[Sequence[Place]]) -> Score:
+def score(shards: Sequence[Sequence[FailureDomain]]) -> Score:
     return added(map(shard_score, shards)) + spread([shard[0] for shard in shards])
 
 
-def best_score(places: Sequence[Place], replicas: Sequence[int]) -> Score:
+def best_score(places: Sequence[FailureDomain], replicas: Sequence[int]) -> Score:
     """Try every primary and every set of replicas for each shard in turn.
 
     Of two ways to the same places left over and the same primaries, only the cheaper is followed.
     """
-    ways: dict[tuple[tuple[Place, ...], tuple[Place, ...]], Score] = {(ordered(places), ()): (0, 0, 0, 0)}
+    ways: dict[tuple[tuple[FailureDomain, ...], tuple[FailureDomain, ...]], Score] = {
+        (ordered(places), ()): (0, 0, 0, 0)
+    }
     for wanted in replicas:
-        longer: dict[tuple[tuple[Place, ...], tuple[Place, ...]], Score] = {}
+        longer: dict[tuple[tuple[FailureDomain, ...], tuple[FailureDomain, ...]], Score] = {}
         for (left, primaries), so_far in ways.items():
             for members in set(combinations(left, wanted + 1)):
                 rest = ordered((Counter(left) - Counter(members)).elements())
@@ -63,11 +65,11 @@ def best_score(places: Sequence[Place], replicas: Sequence[int]) -> Score:
     return min(total + spread(primaries) for (_, primaries), total in ways.items())
 
 
-def ordered(places: Iterable[Place]) -> tuple[Place, ...]:
+def ordered(places: Iterable[FailureDomain]) -> tuple[FailureDomain, ...]:
     return tuple(sorted(places, key=lambda spot: (spot.host, spot.zone)))
 
 
-def shards_of(places: Sequence[Place], replicas: Sequence[int], result: Placement) -> list[list[Place]]:
+def shards_of(places: Sequence[FailureDomain], replicas: Sequence[int], result: Placement) -> list[list[FailureDomain]]:
     """Return the shards of a placement. Check that every place is taken once, and every primary has its replicas."""
     assert sorted(result.order) == list(range(len(places)))
     spots = [places[index] for index in result.order]
@@ -79,14 +81,14 @@ def shards_of(places: Sequence[Place], replicas: Sequence[int], result: Placemen
 
 
 @st.composite
-def spots(draw: st.DrawFn, nodes: int) -> list[Place]:
+def spots(draw: st.DrawFn, nodes: int) -> list[FailureDomain]:
     """Draw places on 1..5 hosts in 0..3 zones. Nodes of one host can have different zones."""
     zones = ["", *(f"z{number}" for number in range(draw(st.integers(0, 3))))]
     hosts = [f"h{number}" for number in range(draw(st.integers(1, 5)))]
     homes = {host: draw(st.sampled_from(zones)) for host in hosts}
     stray = draw(st.booleans())
     names = draw(st.lists(st.sampled_from(hosts), min_size=nodes, max_size=nodes))
-    return [Place(name, draw(st.sampled_from(zones)) if stray else homes[name]) for name in names]
+    return [FailureDomain(name, draw(st.sampled_from(zones)) if stray else homes[name]) for name in names]
 
 
 @st.composite
@@ -130,7 +132,7 @@ def test_no_way_to_add_replicas_is_better(nodes: list[int], new: int, data: st.D
     for replica, at in zip(joining, attach(shards, joining), strict=True):
         found[at].append(replica)
 
-    def cost(way: Sequence[Sequence[Place]]) -> tuple[int, Score]:
+    def cost(way: Sequence[Sequence[FailureDomain]]) -> tuple[int, Score]:
         return sum(len(shard) ** 2 for shard in way), score(way)
 
     assert cost(found) == min(map(cost, ways))
@@ -146,6 +148,6 @@ def test_no_way_to_add_replicas_is_better(nodes: list[int], new: int, data: st.D
     ],
 )
 def test_a_thousand_nodes_on_fifty_hosts_in_three_zones(nodes: int, replicas: int, most: Score) -> None:
-    places = [Place(f"h{number % 50}", f"z{number % 50 % 3}") for number in range(nodes)]
+    places = [FailureDomain(f"h{number % 50}", f"z{number % 50 % 3}") for number in range(nodes)]
     counts = [replicas] * (nodes // (replicas + 1))
     assert score(shards_of(places, counts, place(places, counts))) <= most

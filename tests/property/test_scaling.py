@@ -15,7 +15,7 @@ from valkey_bootstrap.operations.reshape.requests import RequestContext, Scale, 
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.layout import Layout, Shard, make_layout
 from valkey_bootstrap.planning.moves import THRESHOLD
-from valkey_bootstrap.planning.placement import Place
+from valkey_bootstrap.planning.placement import FailureDomain
 from valkey_bootstrap.planning.scaling import (
     PlacedLayout,
     changes,
@@ -53,9 +53,9 @@ def placed_layouts(draw: st.DrawFn, *, most: int = 12, newcomers: int = 4) -> Pl
         for name in primaries
     )
     everyone = [f"n{index}" for index in range(number + draw(st.integers(0, newcomers)))]
-    hosts = st.builds(Place, st.sampled_from(["h0", "h1", "h2"]), st.sampled_from(["", "z0", "z1"]))
+    hosts = st.builds(FailureDomain, st.sampled_from(["h0", "h1", "h2"]), st.sampled_from(["", "z0", "z1"]))
     alone = draw(st.booleans())
-    return PlacedLayout(layout, {name: Place(name) if alone else draw(hosts) for name in everyone})
+    return PlacedLayout(layout, {name: FailureDomain(name) if alone else draw(hosts) for name in everyone})
 
 
 @st.composite
@@ -72,7 +72,7 @@ def newcomers_of(current: PlacedLayout) -> list[str]:
 def made(nodes: int, replicas: int) -> PlacedLayout:
     """Return a newly created cluster, with places for further nodes."""
     plan = build_plan(ClusterSpec(nodes=nodes, replicas=replicas, name="n"), Site.assumed())
-    return PlacedLayout(plan.layout, {f"n{index}": Place(f"h{index}") for index in range(24)})
+    return PlacedLayout(plan.layout, {f"n{index}": FailureDomain(f"h{index}") for index in range(24)})
 
 
 def slot_counts(layout: Layout) -> dict[str, int]:
@@ -288,7 +288,7 @@ def test_without_some_nodes_no_slot_is_lost(
 
 def test_an_empty_primary_needs_no_replicas() -> None:
     serving, empty = Shard("n0", ((0, SLOTS - 1),), ("n1", "n2")), Shard("n3", (), ("n4",))
-    current = PlacedLayout(make_layout([serving, empty]), {f"n{index}": Place("h") for index in range(5)})
+    current = PlacedLayout(make_layout([serving, empty]), {f"n{index}": FailureDomain("h") for index in range(5)})
     assert without(current, ["n4"], replicas=1) == make_layout([serving, Shard("n3", ())])
 
 

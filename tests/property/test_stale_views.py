@@ -13,11 +13,11 @@ from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.spec import ClusterSpec
-from valkey_bootstrap.reconcile.rules.commands import FirstWrite, Nudge, Step
-from valkey_bootstrap.reconcile.rules.convergence import agree, conforms, summarize
+from valkey_bootstrap.reconcile.rules.commands import AdvanceOffset, FirstWrite, Step
+from valkey_bootstrap.reconcile.rules.convergence import check_converged, conforms, summarize
 from valkey_bootstrap.reconcile.rules.next_steps import Goal, next_steps
 from valkey_bootstrap.reconcile.rules.ping_interval import ready_to_settle, speakers, strained
-from valkey_bootstrap.reconcile.rules.views import NodeView, Peer, Silent, View, Views
+from valkey_bootstrap.reconcile.rules.views import NodeView, Peer, PollFailure, View, Views
 from valkey_bootstrap.testing.simulation import Refused, Simulation, settle
 
 quick = examples(30)
@@ -46,7 +46,7 @@ def history(plan: Plan) -> list[Views]:
             simulation.run(step)
             moments.append(simulation.views())
         moments.append(simulation.views())
-        if not steps and agree(moments[-1]).healthy:
+        if not steps and check_converged(moments[-1]).healthy:
             return moments
     raise AssertionError("it does not end")
 
@@ -58,13 +58,13 @@ def lagging(draw: st.DataObject, plan: Plan, moments: Sequence[Views]) -> Views:
         at = draw.draw(st.integers(0, len(moments) - 1), label=node.name)
         views[node.name] = moments[at][node.name]
     for name in draw.draw(st.sets(st.sampled_from([node.name for node in plan.nodes]), max_size=1), label="silent"):
-        views[name] = Silent("does not answer in time")
+        views[name] = PollFailure("does not answer in time")
     return views
 
 
 def judge(plan: Plan, views: Views) -> None:
     """Check that every rule can deal with these views."""
-    agreement = agree(views, plan.announced)
+    agreement = check_converged(views, plan.announced)
     summarize(agreement, len(plan.nodes))
     for text in agreement.by_node().values():
         assert text
@@ -81,7 +81,7 @@ def test_views_of_different_moments_are_healthy_only_if_they_could_be_of_one(pla
     moments = history(plan)
     views = lagging(data, plan, moments)
     judge(plan, views)
-    if agree(views).healthy:
+    if check_converged(views).healthy:
         # Then the nodes said at one moment what these views say about peers, states and links.
         assert any(all(map(same, views.values(), moment.values())) for moment in moments)
 
@@ -104,7 +104,7 @@ def test_steps_that_outdated_views_lead_to_do_no_harm(plan: Plan, data: st.DataO
         run_refusable(simulation, step)
     settle(plan, simulation)
     simulation.views()
-    found = agree(simulation.views())
+    found = check_converged(simulation.views())
     assert found.healthy, found.by_node()
     assert found.layout is not None
     assert not conforms(found.layout, plan.layout)
@@ -146,7 +146,7 @@ def test_a_contradiction_between_two_nodes_is_a_doubt(plan: Plan, data: st.DataO
     wrong = data.draw(st.sampled_from(contradictions(peer, view)), label="wrong")
     assume(wrong != peer)
     views[name] = replace(view, peers={**view.peers, about: wrong})
-    assert not agree(views).healthy
+    assert not check_converged(views).healthy
     judge(plan, views)
 
 
@@ -169,5 +169,5 @@ def test_external_servers_keep_their_functions_and_are_only_nudged_before_their_
             view = views[step.node]
             assert isinstance(view, NodeView)
             assert not isinstance(step, FirstWrite)
-            if isinstance(step, Nudge):
+            if isinstance(step, AdvanceOffset):
                 assert view.offset == 0

@@ -12,7 +12,7 @@ import anyio
 
 from tests.support.planned_nodes import member
 from valkey_bootstrap.errors import Taken
-from valkey_bootstrap.operations.lifecycle.create import Created, create
+from valkey_bootstrap.operations.lifecycle.create import CreateResult, create
 from valkey_bootstrap.planning.addressing import Address, ports_used
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.configuration import CONFIG_FILE, render_config
@@ -104,7 +104,7 @@ class World:
         async with self.client(node.addresses.control) as client:
             await eventually(lambda: answers(client))
 
-    async def formed(self, **fields: Any) -> Created:
+    async def formed(self, **fields: Any) -> CreateResult:
         asked: dict[str, Any] = {"name": self.name, "nodes": 4, "replicas": 1, "base_port": "auto"} | fields
         return await create(ClusterSpec(**asked), Access(self.connector), runtime=self.runtime)
 

@@ -25,7 +25,7 @@ from valkey_bootstrap.planning.site import server_of_tag
 from valkey_bootstrap.planning.slots import SLOTS
 from valkey_bootstrap.planning.spec_parsing import parse_spec
 from valkey_bootstrap.reconcile.nodes import read_poll
-from valkey_bootstrap.reconcile.rules.convergence import agree, conforms
+from valkey_bootstrap.reconcile.rules.convergence import check_converged, conforms
 from valkey_bootstrap.reconcile.rules.views import NodeView, make_view
 from valkey_bootstrap.runtimes.addresses import in_hosts_file
 from valkey_bootstrap.runtimes.engine.labels import GENERATION, MEMBER, RECORD, read_record
@@ -45,7 +45,7 @@ def judged(view: object) -> None:
     """Judge a view that was made of nonsense, like any other."""
     if isinstance(view, NodeView):
         views = {"a": view, "b": REPLICA}
-        agreement = agree(views)
+        agreement = check_converged(views)
         if agreement.layout is not None:
             conforms(agreement.layout, agreement.layout)
         diagnose(Evidence(views))

@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 from valkey_bootstrap.planning.members import new_node
-from valkey_bootstrap.planning.placement import Place
+from valkey_bootstrap.planning.placement import FailureDomain
 from valkey_bootstrap.planning.plan import PlannedNode
 from valkey_bootstrap.planning.site import Engine, Host, ServerInfo, Site
 from valkey_bootstrap.planning.slots import SlotRange
@@ -29,7 +29,7 @@ def member(
     cluster: str = "valkey",
 ) -> PlannedNode:
     """A node with a role, before `build_plan` decides the rest."""
-    return replace(new_node(cluster, index, port, Place(host, zone)), primary=primary, slots=slots)
+    return replace(new_node(cluster, index, port, FailureDomain(host, zone)), primary=primary, slots=slots)
 
 
 def identity_of_nodes(nodes: Iterable[PlannedNode]) -> list[tuple[Any, ...]]:

@@ -12,7 +12,7 @@ from valkey_bootstrap.operations.security.acl_file import (
 )
 from valkey_bootstrap.reconcile.rules.users import (
     OPEN,
-    Rules,
+    AclRules,
     commands_towards,
     digest,
     disputed_names,
@@ -20,7 +20,7 @@ from valkey_bootstrap.reconcile.rules.users import (
     typical_node,
 )
 
-OWN = Rules.of_administrator(["own"])
+OWN = AclRules.of_administrator(["own"])
 OWN_LINE = f"on #{digest('own')} ~* &* +@all"
 
 
@@ -40,7 +40,7 @@ def test_a_file_gets_the_users_that_it_lacks(text, user, added):
 def test_comments_are_left_out_and_lines_keep_their_numbers():
     text = "# user default on nopass\n\n  user  app\ton #ab\r\n"
     assert line_numbers(text) == {"app": 3}
-    assert named_users(text) == {"app": Rules(("on", "#ab"))}
+    assert named_users(text) == {"app": AclRules(("on", "#ab"))}
     assert completed(text, "app", OWN).splitlines()[:3] == [b"", b"", b"user app on #ab"]
 
 
@@ -73,14 +73,14 @@ def test_a_permission_that_was_given_back_makes_no_difference():
 
 
 def test_rules_show_no_secret():
-    rules = Rules(("on", ">needle", "#needle", "<needle", "~*", "off"))
+    rules = AclRules(("on", ">needle", "#needle", "<needle", "~*", "off"))
     assert (rules.permissions, rules.password_count, rules.enabled) == (("~*",), 2, False)
     assert "needle" not in repr(rules)
 
 
 def test_only_users_that_differ_are_changed():
     present = {"default": OPEN, "old": OWN, "same": OWN}
-    assert list(commands_towards(present, {"same": OWN, "new": Rules(("on",))})) == [
+    assert list(commands_towards(present, {"same": OWN, "new": AclRules(("on",))})) == [
         ("ACL", "SETUSER", "new", "reset", "on"),
         ("ACL", "DELUSER", "old"),
     ]
@@ -107,7 +107,7 @@ def test_a_stored_file_has_digests_instead_of_passwords():
     ],
 )
 def test_later_rules_override_earlier_ones(words, enabled, permissions):
-    rules = Rules(tuple(words.split()))
+    rules = AclRules(tuple(words.split()))
     assert (rules.enabled, rules.permissions) == (enabled, permissions)
 
 
@@ -121,4 +121,4 @@ def test_later_rules_override_earlier_ones(words, enabled, permissions):
     ],
 )
 def test_the_order_of_listed_rules_counts_only_if_it_has_an_effect(one, other, same):
-    assert (Rules.listed(one.split()) == Rules.listed(other.split())) == same
+    assert (AclRules.listed(one.split()) == AclRules.listed(other.split())) == same

@@ -15,7 +15,7 @@ from valkey_bootstrap.planning.addressing import (
     Announcement,
     Audience,
     NodeAddresses,
-    Reach,
+    Reachability,
     Strategy,
     external_addresses,
     local_addresses,
@@ -30,22 +30,22 @@ from valkey_bootstrap.planning.announce_strategy import (
 )
 from valkey_bootstrap.planning.reserved_settings import RESERVED_SETTINGS
 from valkey_bootstrap.planning.server_versions import Version
-from valkey_bootstrap.planning.site import Engine, EnginePlace, Host, Resolved, ServerInfo, Site
+from valkey_bootstrap.planning.site import Engine, EngineLocation, Host, ResolvedAddress, ServerInfo, Site
 from valkey_bootstrap.planning.spec import ClusterSpec
 
-PLACES: tuple[EnginePlace, ...] = ("local", "desktop", "rootless", "nested", "remote", "dind")
+PLACES: tuple[EngineLocation, ...] = ("local", "desktop", "rootless", "nested", "remote", "dind")
 STRATEGIES: tuple[Strategy, ...] = ("fixed-address", "gateway", "host-name", "client-address")
 NEW = ServerInfo("valkey", (8, 1, 0), "image")
 OLD = ServerInfo("valkey", (8, 0, 3), "image")
 REDIS = ServerInfo("redis", (7, 0, 15), "image")
-HERE = Resolved("127.0.1.1", "loopback")
-MAPPED = Resolved("127.0.0.1", "loopback")
-LAN = Resolved("192.168.1.5", "own")
-FAR = Resolved("203.0.113.9", "elsewhere")
+HERE = ResolvedAddress("127.0.1.1", "loopback")
+MAPPED = ResolvedAddress("127.0.0.1", "loopback")
+LAN = ResolvedAddress("192.168.1.5", "own")
+FAR = ResolvedAddress("203.0.113.9", "elsewhere")
 
 
 def choose(
-    place: EnginePlace, server: ServerInfo = NEW, *, machine: Resolved | None = None, **asked: Any
+    place: EngineLocation, server: ServerInfo = NEW, *, machine: ResolvedAddress | None = None, **asked: Any
 ) -> Announcement:
     names = {"me.lan": machine} if machine else {}
     engine = Engine(place, "28.0.0", machine="me.lan")
@@ -76,7 +76,7 @@ def choose(
     ],
 )
 def test_the_chosen_strategy_depends_on_where_the_engine_runs(
-    place: EnginePlace, server: ServerInfo, machine: Resolved | None, strategy: Strategy
+    place: EngineLocation, server: ServerInfo, machine: ResolvedAddress | None, strategy: Strategy
 ) -> None:
     chosen = choose(place, server, machine=machine)
     assert chosen.strategy == strategy
@@ -94,7 +94,9 @@ def test_a_remote_engine_needs_a_name() -> None:
 
 @pytest.mark.parametrize("place", ["remote", "dind"])
 @pytest.mark.parametrize("leads_to", [HERE, LAN])
-def test_a_name_of_this_machine_does_not_lead_to_an_engine_elsewhere(place: EnginePlace, leads_to: Resolved) -> None:
+def test_a_name_of_this_machine_does_not_lead_to_an_engine_elsewhere(
+    place: EngineLocation, leads_to: ResolvedAddress
+) -> None:
     with pytest.raises(UsageError) as caught:
         choose(place, machine=leads_to, announce_host="me.lan")
     assert caught.value.code == "announce-host-elsewhere"
@@ -127,7 +129,7 @@ def test_a_full_neighbour_table_leads_to_the_gateway() -> None:
     assert chosen(0, 1000).strategy == "fixed-address", "the size of the table is unknown"
 
 
-WORKS: dict[Strategy, set[EnginePlace]] = {
+WORKS: dict[Strategy, set[EngineLocation]] = {
     "fixed-address": {"local"},
     "gateway": {"local", "nested"},
     "client-address": {"local", "desktop", "rootless"},
@@ -139,7 +141,7 @@ WORKS: dict[Strategy, set[EnginePlace]] = {
 @pytest.mark.parametrize("server", [NEW, OLD, REDIS], ids=str)
 @pytest.mark.parametrize("publish", [True, False])
 def test_a_given_strategy_is_used_or_refused(
-    place: EnginePlace, strategy: Strategy, server: ServerInfo, publish: bool
+    place: EngineLocation, strategy: Strategy, server: ServerInfo, publish: bool
 ) -> None:
     if place in WORKS[strategy] and (publish or strategy != "client-address"):
         chosen = choose(place, server, announce=strategy, publish=publish)
@@ -166,7 +168,7 @@ def test_a_given_strategy_is_used_or_refused(
         ("local", {"announce": "client-address", "publish": False}, NEW, "--no-publish forbids them"),
     ],
 )
-def test_a_refusal_says_why(place: EnginePlace, asked: dict[str, Any], server: ServerInfo, words: str) -> None:
+def test_a_refusal_says_why(place: EngineLocation, asked: dict[str, Any], server: ServerInfo, words: str) -> None:
     with pytest.raises(UsageError) as caught:
         choose(place, server, **asked)
     assert words in caught.value.message
@@ -188,7 +190,7 @@ def test_a_refusal_says_why(place: EnginePlace, asked: dict[str, Any], server: S
     ],
 )
 def test_a_name_is_announced_where_it_leads_to_the_engine(
-    place: EnginePlace, leads_to: Resolved, gateway: str, mapped: str, announce: Any
+    place: EngineLocation, leads_to: ResolvedAddress, gateway: str, mapped: str, announce: Any
 ) -> None:
     chosen = choose(place, REDIS, machine=leads_to, announce=announce, announce_host="me.lan")
     assert (chosen.strategy, chosen.name, chosen.address) == ("host-name", "me.lan", leads_to.address)
@@ -208,7 +210,7 @@ def test_a_name_is_announced_where_it_leads_to_the_engine(
         ("dind", "the host that runs Docker"),
     ],
 )
-def test_a_name_that_leads_nowhere_is_refused(place: EnginePlace, hint: str) -> None:
+def test_a_name_that_leads_nowhere_is_refused(place: EngineLocation, hint: str) -> None:
     with pytest.raises(UsageError) as caught:
         choose(place, machine=HERE, announce_host="you.lan")
     assert caught.value.code == "announce-host-unknown"
@@ -226,7 +228,7 @@ def test_a_name_that_leads_nowhere_is_refused(place: EnginePlace, hint: str) -> 
     ],
 )
 def test_ports_are_opened_to_others_with_a_password(
-    place: EnginePlace, asked: dict[str, Any], leads_to: Resolved
+    place: EngineLocation, asked: dict[str, Any], leads_to: ResolvedAddress
 ) -> None:
     with pytest.raises(UsageError) as caught:
         choose(place, machine=leads_to, insecure=False, **asked)
@@ -259,14 +261,14 @@ def test_an_address_of_the_local_network(server: ServerInfo, announce: Any) -> N
 
 
 @pytest.mark.parametrize("place", ["nested", "remote", "dind"])
-def test_only_an_engine_of_this_machine_opens_ports_of_it(place: EnginePlace) -> None:
+def test_only_an_engine_of_this_machine_opens_ports_of_it(place: EngineLocation) -> None:
     with pytest.raises(UsageError) as caught:
         choose(place, expose=LAN.address)
     assert caught.value.code == "publish-impossible"
 
 
 @pytest.mark.parametrize("resolved", [FAR, HERE, None])
-def test_an_address_of_another_machine_is_not_opened(resolved: Resolved | None) -> None:
+def test_an_address_of_another_machine_is_not_opened(resolved: ResolvedAddress | None) -> None:
     with pytest.raises(UsageError, match="is not an address of this machine"):
         choose("local", machine=resolved, expose="me.lan")
 
@@ -280,7 +282,7 @@ def test_an_address_of_this_machine_cannot_be_announced_as_a_name() -> None:
 
 
 @pytest.mark.parametrize("place", ["local", "desktop", "rootless"])
-def test_a_name_of_another_machine_is_refused(place: EnginePlace) -> None:
+def test_a_name_of_another_machine_is_refused(place: EngineLocation) -> None:
     with pytest.raises(UsageError) as caught:
         choose(place, machine=FAR, announce_host="me.lan")
     assert caught.value.code == "announce-host-elsewhere"
@@ -307,7 +309,7 @@ def announces(host: str) -> dict[str, str]:
     }
 
 
-def reach_with(strategy: Strategy, *, publish: bool = True) -> Reach:
+def reach_with(strategy: Strategy, *, publish: bool = True) -> Reachability:
     chosen = Announcement(strategy, "because")
     if strategy == "host-name":
         chosen = Announcement(strategy, "because", "me.lan", "192.168.1.5", HOST_GATEWAY, HOST_GATEWAY)
@@ -422,7 +424,7 @@ def test_an_engine_that_lets_neighbours_in_is_reported(
 
 @pytest.mark.parametrize("place", ["desktop", "rootless", "remote", "dind"])
 @pytest.mark.parametrize("strategy", ["host-name", "client-address"])
-def test_there_is_no_warning_about_neighbours_of_other_engines(place: EnginePlace, strategy: Strategy) -> None:
+def test_there_is_no_warning_about_neighbours_of_other_engines(place: EngineLocation, strategy: Strategy) -> None:
     chosen, engine = Announcement(strategy, "because"), Engine(place, "20.10.24")
     assert len(announcement_notes(chosen, ClusterSpec(), engine)) == 1
     assert not announcement_warnings(chosen, ClusterSpec(), engine)
@@ -519,8 +521,8 @@ def test_texts_that_are_no_addresses(text: str) -> None:
 
 
 @pytest.mark.parametrize("place", ["desktop", "rootless", "dind"])
-def test_no_publish_is_refused_if_clients_need_published_ports(place: EnginePlace) -> None:
-    names = {"me.lan": Resolved("127.0.0.1", "loopback")}
+def test_no_publish_is_refused_if_clients_need_published_ports(place: EngineLocation) -> None:
+    names = {"me.lan": ResolvedAddress("127.0.0.1", "loopback")}
     found = Site("docker", (Host("vm"),), NEW, engine=Engine(place, "28.0.0", machine="me.lan"), names=names)
     with pytest.raises(UsageError) as caught:
         choose_announcement(ClusterSpec(publish=False), found)
@@ -530,7 +532,7 @@ def test_no_publish_is_refused_if_clients_need_published_ports(place: EnginePlac
 
 @pytest.mark.parametrize(("whose", "taken"), [("loopback", False), ("own", False), ("elsewhere", True)])
 def test_in_a_container_a_name_must_lead_out_of_it(whose: Any, taken: bool) -> None:
-    names = {"out.lan": Resolved("172.17.0.1", whose)}
+    names = {"out.lan": ResolvedAddress("172.17.0.1", whose)}
     engine = Engine("nested", "28.0.0", taken_subnets=("172.17.0.0/16",))
     found = Site("docker", (Host("vm"),), NEW, engine=engine, names=names)
     spec = ClusterSpec(announce_host="out.lan")
@@ -546,7 +548,7 @@ def test_in_a_container_a_name_must_lead_out_of_it(whose: Any, taken: bool) -> N
 
 def test_from_a_container_too_ports_are_opened_to_a_local_network_only_with_a_password() -> None:
     engine = Engine("nested", "28.0.0", taken_subnets=("172.17.0.0/16",))
-    names = {"out.lan": Resolved("192.168.1.5", "elsewhere")}
+    names = {"out.lan": ResolvedAddress("192.168.1.5", "elsewhere")}
     found = Site("docker", (Host("vm"),), NEW, engine=engine, names=names)
     with pytest.raises(UsageError) as caught:
         choose_announcement(ClusterSpec(announce_host="out.lan"), found)
@@ -579,7 +581,7 @@ def test_from_a_container_too_ports_are_opened_to_a_local_network_only_with_a_pa
     ],
 )
 def test_a_strategy_serves_the_audience_that_is_asked_for(
-    place: EnginePlace, asked: dict[str, Any], strategy: Strategy, served: set[str]
+    place: EngineLocation, asked: dict[str, Any], strategy: Strategy, served: set[str]
 ) -> None:
     machine = FAR if place == "dind" else HERE if "announce_host" in asked else None
     chosen = choose(place, NEW, machine=machine, **asked)
@@ -617,7 +619,7 @@ def test_a_strategy_serves_the_audience_that_is_asked_for(
     ],
 )
 def test_an_audience_that_cannot_be_served_is_refused(
-    place: EnginePlace, asked: dict[str, Any], words: str, hint: str
+    place: EngineLocation, asked: dict[str, Any], words: str, hint: str
 ) -> None:
     with pytest.raises(UsageError) as caught:
         choose(place, NEW, **asked)

@@ -12,8 +12,8 @@ from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.spec import ClusterSpec
-from valkey_bootstrap.reconcile.rules.admission import Fault, admit, announced_places, leads_elsewhere
-from valkey_bootstrap.reconcile.rules.views import NodeView, Silent, View
+from valkey_bootstrap.reconcile.rules.admission import Rejection, admit, announced_places, leads_elsewhere
+from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure, View
 from valkey_bootstrap.testing.simulation import Simulation, play, settle
 
 PLAN = build_plan(ClusterSpec(nodes=4, replicas=1), Site.assumed())
@@ -62,11 +62,11 @@ def test_the_formed_cluster_is_taken_with_its_keys_and_after_a_failover(managed:
 
 
 def silence(views: Views) -> None:
-    views["valkey1"] = Silent("cannot be reached: connection refused")
+    views["valkey1"] = PollFailure("cannot be reached: connection refused")
 
 
 def refuse_login(views: Views) -> None:
-    views["valkey1"] = Silent("refuses the login: NOAUTH", "login")
+    views["valkey1"] = PollFailure("refuses the login: NOAUTH", "login")
 
 
 def leave_cluster_mode(views: Views) -> None:
@@ -83,7 +83,7 @@ def repeat(views: Views) -> None:
 
 def copy_files(views: Views) -> None:
     repeat(views)
-    change(views, "valkey1", run="another")
+    change(views, "valkey1", run_id="another")
 
 
 def announce_another_port(views: Views) -> None:
@@ -137,7 +137,7 @@ def test_each_fault(damage: Callable[[Views], None], kind: Any, text: str, alway
     first = views["valkey0"]
     assert isinstance(first, NodeView)
     damage(views)
-    expected = (Fault("valkey1", kind, text.format(id=first.id[:8])),) if always or not managed else ()
+    expected = (Rejection("valkey1", kind, text.format(id=first.id[:8])),) if always or not managed else ()
     assert admit(PLAN, views, managed=managed) == expected
 
 
@@ -206,7 +206,7 @@ def test_another_shape_of_the_same_servers_is_not_this_plan() -> None:
 
 
 GIVEN_HOST = PLAN.nodes[1].addresses.meet.host
-REFUSED = Silent("cannot be reached")
+REFUSED = PollFailure("cannot be reached")
 
 
 @pytest.mark.parametrize(
@@ -221,7 +221,7 @@ REFUSED = Silent("cannot be reached")
         ("192.0.2.1", REFUSED, False),
     ],
 )
-def test_whether_an_announced_port_leads_elsewhere(host: str, answer: str | Silent, wrong: bool) -> None:
+def test_whether_an_announced_port_leads_elsewhere(host: str, answer: str | PollFailure, wrong: bool) -> None:
     views = blank()
     server, view = PLAN.nodes[1], views["valkey1"]
     view = replace(view, peers={view.id: replace(view.myself, address=Address(host, 7000))})

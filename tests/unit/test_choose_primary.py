@@ -2,19 +2,19 @@
 
 import pytest
 
-from valkey_bootstrap.data.rdb_header import UNKNOWN_MOMENT, SnapshotHead, read_head
+from valkey_bootstrap.data.rdb_header import UNKNOWN_MOMENT, RdbHeader, read_head
 from valkey_bootstrap.reconcile.rules.choose_primary import DataFiles, ShardState, choose_primary, files_to_keep
 from valkey_bootstrap.reconcile.rules.replication_views import ServerView
-from valkey_bootstrap.reconcile.rules.slot_claims import Claim, cluster_shards
+from valkey_bootstrap.reconcile.rules.slot_claims import SlotClaim, cluster_shards
 
 RDB = {"appendonly": "no"}
 SLOTS = ((0, 100),)
-PRIMARY = Claim(SLOTS, 5)
-REPLICA = Claim(SLOTS, 0)
+PRIMARY = SlotClaim(SLOTS, 5)
+REPLICA = SlotClaim(SLOTS, 0)
 
 
 def head(history, offset, saved_at=0, *, has_data=True):
-    return SnapshotHead(history, offset, saved_at, has_data)
+    return RdbHeader(history, offset, saved_at, has_data)
 
 
 def snapshot(found):
@@ -62,13 +62,13 @@ def test_the_latest_of_several_replicas_starts_first_and_other_shards_do_not_cou
         "p": (PRIMARY, head("a", 1)),
         "late": (REPLICA, head("a", 9)),
         "early": (REPLICA, head("a", 5)),
-        "other": (Claim(((101, 200),), 0), head("z", 99, 99)),
+        "other": (SlotClaim(((101, 200),), 0), head("z", 99, 99)),
     }
     assert choose(copies) == ({"p", "early"}, set())
 
 
 def test_the_snapshot_of_a_replaced_primary_is_kept_if_its_successor_has_none():
-    assert choose({"old": (Claim(SLOTS, 1), head("a", 9)), "new": (PRIMARY, None)}) == (set(), {"old"})
+    assert choose({"old": (SlotClaim(SLOTS, 1), head("a", 9)), "new": (PRIMARY, None)}) == (set(), {"old"})
 
 
 def test_the_head_of_a_snapshot():

@@ -13,9 +13,9 @@ from valkey_bootstrap.planning.layout import Layout, Shard, make_layout
 from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.slots import expand, merge
 from valkey_bootstrap.planning.spec import ClusterSpec
-from valkey_bootstrap.reconcile.rules.cluster_health import Gap, judge, lost_redundancy, missing_replicas
-from valkey_bootstrap.reconcile.rules.convergence import Doubt, agree, summarize
-from valkey_bootstrap.reconcile.rules.views import NodeView, Silent, View, Views
+from valkey_bootstrap.reconcile.rules.cluster_health import RedundancyGap, judge, lost_redundancy, missing_replicas
+from valkey_bootstrap.reconcile.rules.convergence import HealthIssue, check_converged, summarize
+from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure, View, Views
 from valkey_bootstrap.testing.simulation import healthy_views
 
 PLAN = build_plan(ClusterSpec(nodes=4, replicas=1), Site.assumed(ClusterSpec(runtime="process")))
@@ -31,7 +31,7 @@ def node(views: dict[str, View], name: str) -> NodeView:
 
 def test_refused_writes_are_a_doubt_of_their_own() -> None:
     found = judge(healthy(), refusals={"valkey1": "OOM command not allowed"})
-    assert found.doubts == (Doubt("valkey1", "refusal", "refuses writes: OOM command not allowed"),)
+    assert found.doubts == (HealthIssue("valkey1", "refusal", "refuses writes: OOM command not allowed"),)
     assert summarize(found, 4) == "valkey1: refuses writes: OOM command not allowed"
 
 
@@ -41,12 +41,12 @@ def test_a_replica_that_was_just_attached_is_no_fault() -> None:
     assert replica.myself.primary == primary.id
     listed = {each: where for each, where in primary.listed.items() if each != replica.id}
     views |= {"valkey0": replace(primary, listed=listed), "valkey3": replace(replica, link="down")}
-    assert {doubt.kind for doubt in agree(views).doubts} == {"hidden", "replication"}
+    assert {doubt.kind for doubt in check_converged(views).doubts} == {"hidden", "replication"}
     assert [doubt.kind for doubt in judge(views).doubts] == ["replication"], "nothing shows that it is connected"
     views["valkey0"] = replace(node(views, "valkey0"), attached=(replica.myself.address.port,))
     found = judge(views)
     assert found.healthy
-    assert lost_redundancy(views, found) == (Gap("valkey3", "still copies the data of valkey0"),)
+    assert lost_redundancy(views, found) == (RedundancyGap("valkey3", "still copies the data of valkey0"),)
 
 
 def test_a_replica_that_never_connects_is_not_taken_for_another_one_with_the_same_port() -> None:
@@ -62,7 +62,7 @@ def test_a_replica_that_never_connects_is_not_taken_for_another_one_with_the_sam
 
 
 def test_a_node_that_does_not_answer_may_be_the_missing_replica() -> None:
-    views = healthy() | {"valkey3": Silent("does not answer")}
+    views = healthy() | {"valkey3": PollFailure("does not answer")}
     assert lost_redundancy(views, judge(views)) == ()
     del views["valkey3"]
     (gap,) = lost_redundancy(views, judge(views))
@@ -89,19 +89,22 @@ def test_layouts_without_a_gap(counts: dict[str, int]) -> None:
 
 
 def test_a_primary_without_a_replica_gets_one_of_the_primary_that_has_most() -> None:
-    assert list(missing_replicas(layout(A=2, B=0, C=1))) == [Gap("B", BARE, "B", "A2")]
-    assert list(missing_replicas(layout(A=3, B=0, C=0))) == [Gap("B", BARE, "B", "A3"), Gap("C", BARE, "C", "A2")]
+    assert list(missing_replicas(layout(A=2, B=0, C=1))) == [RedundancyGap("B", BARE, "B", "A2")]
+    assert list(missing_replicas(layout(A=3, B=0, C=0))) == [
+        RedundancyGap("B", BARE, "B", "A3"),
+        RedundancyGap("C", BARE, "C", "A2"),
+    ]
 
 
 def test_the_last_replica_of_a_primary_is_not_taken_away() -> None:
-    assert list(missing_replicas(layout(A=1, B=0))) == [Gap("B", BARE, "B")]
+    assert list(missing_replicas(layout(A=1, B=0))) == [RedundancyGap("B", BARE, "B")]
 
 
 def test_a_primary_without_slots_becomes_the_replica_that_is_missing() -> None:
-    missing = Gap("c", f"{IDLE}, and B has no replica", "B", "c")
+    missing = RedundancyGap("c", f"{IDLE}, and B has no replica", "B", "c")
     assert list(missing_replicas(layout(A=1, B=0, c=0))) == [missing]
-    assert list(missing_replicas(layout(A=1, B=1, c=0))) == [Gap("c", IDLE, "A", "c")]
-    assert list(missing_replicas(layout(A=2, B=0, c=0, D=0))) == [missing, Gap("D", BARE, "D", "A2")]
+    assert list(missing_replicas(layout(A=1, B=1, c=0))) == [RedundancyGap("c", IDLE, "A", "c")]
+    assert list(missing_replicas(layout(A=2, B=0, c=0, D=0))) == [missing, RedundancyGap("D", BARE, "D", "A2")]
 
 
 def test_slots_that_move_are_no_fault_unless_they_stay_between_two_primaries() -> None:

@@ -15,7 +15,7 @@ import trio
 
 import valkey_bootstrap
 from valkey_bootstrap import UsageError
-from valkey_bootstrap.concurrency import in_thread, to_the_end
+from valkey_bootstrap.concurrency import in_thread, run_shielded
 
 
 @pytest.mark.parametrize("times", [1, 3])
@@ -49,7 +49,7 @@ async def test_a_timeout_of_asyncio_is_raised_after_the_work() -> None:
 
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(0.02):
-            await to_the_end(work)
+            await run_shielded(work)
     assert ended == [True]
 
 
@@ -60,7 +60,7 @@ async def test_a_cancelled_scope_still_gets_the_result() -> None:
 
     found = []
     with anyio.move_on_after(0.01) as scope:
-        found.append(await to_the_end(work))
+        found.append(await run_shielded(work))
         await anyio.sleep(5)
     assert scope.cancelled_caught
     assert found == [1]
@@ -71,11 +71,11 @@ async def test_an_error_is_raised_as_itself() -> None:
         raise ValueError("no")
 
     with pytest.raises(ValueError, match="no"):
-        await to_the_end(work)
+        await run_shielded(work)
 
 
 def test_the_end_of_asyncio_run_lets_work_finish() -> None:
-    """`asyncio.run` cancels all tasks at its end, also those that `to_the_end` creates."""
+    """`asyncio.run` cancels all tasks at its end, also those that `run_shielded` creates."""
     told: list[str] = []
 
     def work() -> None:
@@ -89,7 +89,7 @@ def test_the_end_of_asyncio_run_lets_work_finish() -> None:
         told.append("clean")
 
     async def main() -> None:
-        cleaning = asyncio.create_task(to_the_end(clean_up))
+        cleaning = asyncio.create_task(run_shielded(clean_up))
         while not told:
             await asyncio.sleep(0.001)
         assert not cleaning.done()

@@ -2,9 +2,9 @@
 
 import pytest
 
-from valkey_bootstrap.planning.config_risks import COSTS, Case, find_costs, tightened
+from valkey_bootstrap.planning.config_risks import COSTS, ConfigChange, find_costs, tightened
 from valkey_bootstrap.planning.configuration import saves_nothing
-from valkey_bootstrap.planning.resource_usage import Usage
+from valkey_bootstrap.planning.resource_usage import ResourceUsage
 from valkey_bootstrap.planning.settings import as_servers_read, read_rewritten, with_changes
 from valkey_bootstrap.planning.text import MEGABYTE
 
@@ -12,12 +12,12 @@ LRU = {"maxmemory-policy": "allkeys-lru"}
 
 
 def usage(*, keys=100, expiring=0, backlog=0, databases=(0,), connections=11, leads=True):
-    return Usage(leads, keys, expiring, databases, 50 * MEGABYTE, 2 * MEGABYTE, backlog, connections)
+    return ResourceUsage(leads, keys, expiring, databases, 50 * MEGABYTE, 2 * MEGABYTE, backlog, connections)
 
 
 def verdict(settings, used=None, **fields):
     """``refused``, ``warning`` or None."""
-    case = Case(settings, 6, 1, "valkey0", used or usage(), **fields)
+    case = ConfigChange(settings, 6, 1, "valkey0", used or usage(), **fields)
     costs = [cost for _, cost in find_costs([case], settings)]
     if not costs:
         return None
@@ -97,14 +97,14 @@ def test_what_a_value_costs_in_each_mode(settings, expected):
 
 
 def test_each_row_has_an_example():
-    costly = [Case(settings, 6, 1, "valkey0", used) for settings, used, expected in EXAMPLES if expected]
-    costly += [Case(settings, 6, 1, "valkey0", IN_USE, selected=SELECTED) for settings, _ in EXAMPLES_BY_MODE]
+    costly = [ConfigChange(settings, 6, 1, "valkey0", used) for settings, used, expected in EXAMPLES if expected]
+    costly += [ConfigChange(settings, 6, 1, "valkey0", IN_USE, selected=SELECTED) for settings, _ in EXAMPLES_BY_MODE]
     assert [row.settings for row in COSTS if not any(map(row.judge, costly))] == []
 
 
 @pytest.mark.parametrize(("given", "meant"), [("100", "100mb"), ("64k", "64mb"), ("1m", "101mb"), ("1", "101mb")])
 def test_the_limit_that_was_probably_meant(given, meant):
-    ((_, cost),) = find_costs([Case({**LRU, "maxmemory": given}, 6, 1, "valkey0", usage())], ["maxmemory"])
+    ((_, cost),) = find_costs([ConfigChange({**LRU, "maxmemory": given}, 6, 1, "valkey0", usage())], ["maxmemory"])
     assert cost.meant == {"maxmemory": meant}
 
 
@@ -121,7 +121,7 @@ def test_the_limit_that_was_probably_meant(given, meant):
     ],
 )
 def test_stopped_servers_are_only_asked_if_keys_are_at_stake(before, after, asks):
-    assert bool(tightened(Case(before, 6, 1), Case(after, 6, 1))) == asks
+    assert bool(tightened(ConfigChange(before, 6, 1), ConfigChange(after, 6, 1))) == asks
 
 
 @pytest.mark.parametrize(

@@ -15,15 +15,15 @@ from valkey_bootstrap.planning.layout import Layout, Shard, make_layout
 from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.reconcile.rules.convergence import (
-    Doubt,
-    agree,
+    HealthIssue,
+    check_converged,
     conforms,
     rearranged,
     same_numbers,
     summarize,
     taken_over,
 )
-from valkey_bootstrap.reconcile.rules.views import NodeView, Peer, Silent, View
+from valkey_bootstrap.reconcile.rules.views import NodeView, Peer, PollFailure, View
 from valkey_bootstrap.testing.simulation import healthy_views
 
 PLAN = build_plan(ClusterSpec(nodes=4, replicas=1), Site.assumed(ClusterSpec(runtime="process")))
@@ -55,7 +55,7 @@ def drop_peer(views: Views, name: str, about: str) -> None:
 
 
 def test_a_healthy_cluster_gives_the_planned_layout() -> None:
-    found = agree(healthy())
+    found = check_converged(healthy())
     assert found.healthy
     assert found.layout == PLAN.layout
     assert found.by_node() == {}
@@ -63,7 +63,7 @@ def test_a_healthy_cluster_gives_the_planned_layout() -> None:
 
 
 def silence(views: Views) -> None:
-    views["valkey3"] = Silent("cannot be reached: connection refused")
+    views["valkey3"] = PollFailure("cannot be reached: connection refused")
 
 
 def leave_cluster_mode(views: Views) -> None:
@@ -173,7 +173,7 @@ CASES: list[tuple[Callable[[Views], None], str, str, str, str]] = [
 def test_one_change_is_one_doubt(damage: Callable[[Views], None], who: str, kind: str, text: str, summary: str) -> None:
     views = healthy()
     damage(views)
-    found = agree(views)
+    found = check_converged(views)
     assert not found.healthy
     doubts = [doubt for doubt in found.doubts if doubt.kind == kind]
     assert [doubt.node for doubt in doubts] == [who]
@@ -192,7 +192,7 @@ def test_one_change_is_one_doubt(damage: Callable[[Views], None], who: str, kind
 def test_no_other_doubts_come_with_it(damage: Callable[[Views], None], kinds: set[str]) -> None:
     views = healthy()
     damage(views)
-    assert {doubt.kind for doubt in agree(views).doubts} == kinds
+    assert {doubt.kind for doubt in check_converged(views).doubts} == kinds
 
 
 ANNOUNCED = {each.name: Address("me.lan", each.addresses.host.port) for each in PLAN.nodes}
@@ -210,8 +210,8 @@ def announcing(views: Views, address: Address | None = None, *, by: str = "", ab
 
 
 def test_clients_are_sent_to_the_announced_addresses() -> None:
-    assert agree(announcing(healthy()), ANNOUNCED).healthy
-    assert agree(announcing(healthy())).healthy
+    assert check_converged(announcing(healthy()), ANNOUNCED).healthy
+    assert check_converged(announcing(healthy())).healthy
 
 
 @pytest.mark.parametrize(
@@ -220,34 +220,34 @@ def test_clients_are_sent_to_the_announced_addresses() -> None:
 @pytest.mark.parametrize("by", ["valkey0", "valkey3"])
 def test_clients_that_are_sent_elsewhere_are_a_doubt(address: Address, by: str) -> None:
     views = announcing(healthy(), address, by=by, about="valkey3")
-    found = agree(views, ANNOUNCED)
+    found = check_converged(views, ANNOUNCED)
     text = f"sends clients for valkey3 to {address} instead of me.lan:6382"
-    assert found.doubts == (Doubt(by, "address", text, "valkey3"),)
+    assert found.doubts == (HealthIssue(by, "address", text, "valkey3"),)
     assert found.by_node() == {by: text}
     assert summarize(found, 4) == f"{by}: {text}"
     assert found.layout == PLAN.layout
-    assert agree(views).healthy, "without announced addresses none is wrong"
+    assert check_converged(views).healthy, "without announced addresses none is wrong"
     only_others = {name: where for name, where in ANNOUNCED.items() if name != "valkey3"}
-    assert agree(views, only_others).healthy
+    assert check_converged(views, only_others).healthy
 
 
 def test_an_empty_host_is_no_wrong_address() -> None:
     """A node lists itself without a host until another node has told it its address."""
     views = announcing(healthy(), Address("", 6382), by="valkey3", about="valkey3")
-    assert agree(views, ANNOUNCED).healthy
+    assert check_converged(views, ANNOUNCED).healthy
 
 
 @pytest.mark.parametrize("announced", [ANNOUNCED, None])
 def test_an_unknown_host_name_is_a_doubt_whatever_is_planned(announced) -> None:
     views = announcing(healthy(), Address("?", 6382), by="valkey0", about="valkey3")
-    assert [(doubt.node, doubt.kind, doubt.about) for doubt in agree(views, announced).doubts] == [
+    assert [(doubt.node, doubt.kind, doubt.about) for doubt in check_converged(views, announced).doubts] == [
         ("valkey0", "address", "valkey3")
     ]
 
 
 def test_every_wrong_address_is_a_doubt() -> None:
     views = healthy()
-    found = agree(views, ANNOUNCED)
+    found = check_converged(views, ANNOUNCED)
     assert {doubt.kind for doubt in found.doubts} == {"address"}
     assert {(doubt.node, doubt.about) for doubt in found.doubts} == {(one, other) for one in views for other in views}
 
@@ -256,16 +256,16 @@ def test_there_is_no_layout_if_the_primary_of_a_replica_is_unknown() -> None:
     views = healthy()
     for name in views:
         change_peer(views, name, "valkey3", primary="e" * 40)
-    assert agree(views).layout is None
+    assert check_converged(views).layout is None
     views = healthy()
     del views["valkey0"]
-    assert agree(views).layout is None
-    assert agree({}).layout is None
+    assert check_converged(views).layout is None
+    assert check_converged({}).layout is None
 
 
 def test_a_doubt_reads_with_its_node() -> None:
-    assert str(Doubt("valkey0", "state", "cluster_state is fail")) == "valkey0: cluster_state is fail"
-    assert str(Doubt("", "coverage", "no primary has slot 1")) == "no primary has slot 1"
+    assert str(HealthIssue("valkey0", "state", "cluster_state is fail")) == "valkey0: cluster_state is fail"
+    assert str(HealthIssue("", "coverage", "no primary has slot 1")) == "no primary has slot 1"
 
 
 def layout(*shards: tuple[str, tuple[int, int] | None, str]) -> Layout:

@@ -15,11 +15,11 @@ import pytest
 from tests.support.commands.in_memory import changes
 from valkey_bootstrap.errors import BootstrapError, Conflict, NodeFailed, NotConverged, PortTaken, SpecError, UsageError
 from valkey_bootstrap.events import Event, Reporter
-from valkey_bootstrap.operations.lifecycle.create import Created, CreateOptions, create
+from valkey_bootstrap.operations.lifecycle.create import CreateOptions, CreateResult, create
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.reconcile.deployment import Access
 from valkey_bootstrap.reconcile.rules.commands import Command
-from valkey_bootstrap.reconcile.rules.convergence import agree
+from valkey_bootstrap.reconcile.rules.convergence import check_converged
 from valkey_bootstrap.runtimes.base import Runtime
 from valkey_bootstrap.testing import FakeRuntime, FakeServers
 
@@ -38,7 +38,7 @@ class Lab:
 
     async def create(
         self, *, timeout: float = 10, retain: bool = False, owner: int | None = None, **fields: Any
-    ) -> Created:
+    ) -> CreateResult:
         runtime: Runtime = self.runtime
         return await create(
             ClusterSpec(**fields),
@@ -83,7 +83,7 @@ def lab(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Lab:
 async def test_the_events_of_a_creation(lab: Lab) -> None:
     made = await lab.create()
     assert (made.made, made.changed) == (True, True)
-    found = agree(lab.servers.simulation.views())
+    found = check_converged(lab.servers.simulation.views())
     assert found.healthy
     assert found.layout == made.plan.layout
     assert [node.name for node in made.deployment.nodes] == NAMES
@@ -176,7 +176,7 @@ async def test_a_node_that_lost_its_data_is_made_a_replica_again(lab: Lab) -> No
     lab.servers.simulation.lose(lost)
     again = await lab.create()
     assert (again.made, again.changed) == (False, True)
-    found = agree(lab.servers.simulation.views())
+    found = check_converged(lab.servers.simulation.views())
     assert found.healthy
     assert found.layout == made.plan.layout
     assert sum(len(node.keys) for node in lab.servers.simulation.nodes.values()) == 2, "the proof left no key"
@@ -196,7 +196,7 @@ async def test_a_node_that_lost_its_data_may_meet_another_before_it_has_an_epoch
     await lab.create()
     assert f"{lost.name}: CLUSTER SET-CONFIG-EPOCH" in lab.fields("steps.ran")[0]["steps"][0]
     assert lab.servers.simulation.nodes[lost.name].epoch == 0
-    found = agree(lab.servers.simulation.views())
+    found = check_converged(lab.servers.simulation.views())
     assert found.healthy
     assert found.layout == made.plan.layout
 
@@ -325,7 +325,7 @@ async def test_retain_keeps_what_was_made_and_the_next_run_carries_on(lab: Lab) 
     lab.runtime.deaths.clear()
     made = await lab.create()
     assert (made.made, made.changed) == (False, True)
-    assert agree(lab.servers.simulation.views()).healthy
+    assert check_converged(lab.servers.simulation.views()).healthy
 
 
 @pytest.mark.parametrize(
@@ -367,7 +367,7 @@ async def test_an_interruption_cleans_up(lab: Lab, moment: str, retain: bool) ->
     assert lab.setting("cluster-ping-interval") <= {"0"}
     lab.reactions.clear()
     assert (await lab.create()).made is not retain
-    assert agree(lab.servers.simulation.views()).healthy
+    assert check_converged(lab.servers.simulation.views()).healthy
 
 
 @pytest.mark.parametrize("again", [False, True], ids=["once", "and again"])
@@ -456,7 +456,7 @@ async def test_a_server_that_never_answers_is_named(lab: Lab) -> None:
 async def test_late_gossip_is_waited_for(lab: Lab) -> None:
     lab.servers.hold_gossip(looks=40)
     made = await lab.create()
-    assert agree(lab.servers.simulation.views()).layout == made.plan.layout
+    assert check_converged(lab.servers.simulation.views()).layout == made.plan.layout
 
 
 async def test_two_creations_of_one_name_at_the_same_time(lab: Lab) -> None:
@@ -472,7 +472,7 @@ async def test_two_creations_of_one_name_at_the_same_time(lab: Lab) -> None:
         group.start_soon(one)
         group.start_soon(one)
     lost, won = outcomes
-    assert isinstance(won, Created)
+    assert isinstance(won, CreateResult)
     assert isinstance(lost, Conflict)
     assert lost.code == "busy"
 
@@ -535,7 +535,7 @@ async def test_each_server_gets_its_epoch_and_slots_as_soon_as_it_answers(lab: L
     words = [command[1] for _, command in early(lab) if len(command) > 1]
     assert (words.count("SET-CONFIG-EPOCH"), words.count("ADDSLOTSRANGE"), words.count("RESET")) == (6, 3, 3)
     assert "MEET" not in words
-    assert agree(made.views).layout == made.plan.layout
+    assert check_converged(made.views).layout == made.plan.layout
 
 
 async def test_a_step_that_fails_while_servers_start_is_repeated_afterwards(lab: Lab) -> None:
@@ -545,7 +545,7 @@ async def test_a_step_that_fails_while_servers_start_is_repeated_afterwards(lab:
 
     lab.on("node.answered", refuse)
     made = await lab.create()
-    assert agree(made.views).layout == made.plan.layout
+    assert check_converged(made.views).layout == made.plan.layout
 
 
 async def test_another_server_at_a_planned_port_gets_no_early_commands(lab: Lab) -> None:

@@ -10,23 +10,23 @@ from hashlib import sha256
 import pytest
 
 from valkey_bootstrap.doctor.diagnose import diagnose
-from valkey_bootstrap.doctor.evidence import Dial, Evidence, NodeDetails, WrongLogin
+from valkey_bootstrap.doctor.evidence import AuthFailure, Evidence, NodeDetails, PortProbe
 from valkey_bootstrap.doctor.query_nodes import judge_login
 from valkey_bootstrap.doctor.rules.exit_causes import cause_in_log, last_words
 from valkey_bootstrap.doctor.rules.permanent_failures import lasting
 from valkey_bootstrap.operations.advice.doctor import plan_repairs
-from valkey_bootstrap.operations.advice.preflight import Rehearsal
+from valkey_bootstrap.operations.advice.preflight import PreflightCheck
 from valkey_bootstrap.planning.addressing import Address, external_addresses
 from valkey_bootstrap.planning.build import build_plan
-from valkey_bootstrap.planning.placement import Place
+from valkey_bootstrap.planning.placement import FailureDomain
 from valkey_bootstrap.planning.plan import Node
 from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.slots import SlotRange
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.reconcile.deployment import Access, Deployment
 from valkey_bootstrap.reconcile.nodes import Credentials
-from valkey_bootstrap.reconcile.rules.views import NodeView, Silent, View
-from valkey_bootstrap.runtimes.servers import Contact, Outcome, Server
+from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure, View
+from valkey_bootstrap.runtimes.servers import ProbeOutcome, ProbeResult, Server
 from valkey_bootstrap.testing.simulation import Simulation, healthy_views
 
 PLAN = build_plan(ClusterSpec(nodes=4, replicas=1), Site.assumed())
@@ -36,11 +36,11 @@ healthy = partial(healthy_views, PLAN)
 ADDRESSES = {node.name: node.addresses for node in PLAN.nodes}
 
 
-def dial(node: str, port: str, outcome: Outcome) -> Dial:
+def dial(node: str, port: str, outcome: ProbeOutcome) -> PortProbe:
     number = 6379 + int(node[-1])
     if port == "bus":
-        return Dial(node, "bus", Address("127.0.0.1", number + 10000), "this machine", Contact(outcome))
-    return Dial(node, "data", Address("127.0.0.1", number), "this machine", Contact(outcome))
+        return PortProbe(node, "bus", Address("127.0.0.1", number + 10000), "this machine", ProbeResult(outcome))
+    return PortProbe(node, "data", Address("127.0.0.1", number), "this machine", ProbeResult(outcome))
 
 
 def causes(evidence: Evidence) -> list[tuple[str, str]]:
@@ -50,7 +50,7 @@ def causes(evidence: Evidence) -> list[tuple[str, str]]:
 def planned(evidence: Evidence) -> list[str]:
     """Return the steps for the errors."""
     nodes = tuple(Node(node.name, node.index, node.host, node.zone, node.addresses) for node in PLAN.nodes)
-    rehearsal = Rehearsal(Deployment("valkey0", None, Access(None), nodes), ())
+    rehearsal = PreflightCheck(Deployment("valkey0", None, Access(None), nodes), ())
     found = [finding for finding in diagnose(evidence) if finding.level == "error"]
     return [step.text for step in plan_repairs(found, evidence, rehearsal)]
 
@@ -68,7 +68,7 @@ def test_nothing_is_found_where_nothing_is_wrong() -> None:
         ("unreachable", "cannot be reached: no route leads there"),
     ],
 )
-def test_a_shut_bus_port_is_named(outcome: Outcome, words: str) -> None:
+def test_a_shut_bus_port_is_named(outcome: ProbeOutcome, words: str) -> None:
     dials = (dial("valkey3", "bus", outcome), dial("valkey3", "data", "open"))
     assert causes(Evidence(healthy(), dials)) == [], "external servers that work together"
     ours = Evidence(healthy(), dials, servers={"valkey3": Server("running")})
@@ -81,8 +81,8 @@ def test_a_shut_bus_port_is_named(outcome: Outcome, words: str) -> None:
 
 
 def test_a_wrong_data_port_is_no_matter_of_addresses_for_clients() -> None:
-    refused = Dial("valkey0", "data", Address("192.0.2.5", 7000), "this machine", Contact("refused"))
-    unreachable = replace(refused, contact=Contact("unreachable"))
+    refused = PortProbe("valkey0", "data", Address("192.0.2.5", 7000), "this machine", ProbeResult("refused"))
+    unreachable = replace(refused, contact=ProbeResult("unreachable"))
     assert causes(Evidence(healthy(), (refused,))) == [("valkey0", "data-port-blocked")]
     assert causes(Evidence(healthy(), (unreachable,))) == [("valkey0", "announced-container-address")]
     views = healthy()
@@ -94,7 +94,7 @@ def test_a_wrong_data_port_is_no_matter_of_addresses_for_clients() -> None:
 
 
 def test_a_silent_node_is_reported_once() -> None:
-    views = healthy() | {"valkey3": Silent("cannot be reached: connection refused")}
+    views = healthy() | {"valkey3": PollFailure("cannot be reached: connection refused")}
     dials = (dial("valkey3", "data", "refused"), dial("valkey3", "bus", "refused"), dial("valkey1", "data", "silent"))
     assert causes(Evidence(views, dials)) == [("valkey1", "data-port-blocked"), ("valkey3", "silent")]
 
@@ -127,16 +127,16 @@ def warnings(evidence: Evidence) -> list[tuple[str, str]]:
 def test_a_replica_on_the_machine_of_its_primary() -> None:
     pairs = {node.name: node.primary for node in PLAN.nodes if node.primary}
     replica, primary = next(iter(pairs.items()))
-    apart = {node.name: Place("a" if node.role == "primary" else "b") for node in PLAN.nodes}
+    apart = {node.name: FailureDomain("a" if node.role == "primary" else "b") for node in PLAN.nodes}
     assert (replica, "shares-host") not in warnings(Evidence(healthy(), places=apart))
     together = {**apart, replica: apart[primary]}
     assert (replica, "shares-host") in warnings(Evidence(healthy(), places=together))
-    one_machine = dict.fromkeys(apart, Place("a"))
+    one_machine = dict.fromkeys(apart, FailureDomain("a"))
     assert (replica, "shares-host") not in warnings(Evidence(healthy(), places=one_machine)), "there is no other"
 
 
 def test_problems_that_no_rule_explains_are_reported_too() -> None:
-    views = healthy() | {"valkey2": Silent.busy("ERR odd")}
+    views = healthy() | {"valkey2": PollFailure.busy("ERR odd")}
     assert causes(Evidence(views)) == [("valkey2", "refuses")]
     views = healthy()
     first = views["valkey0"]
@@ -205,7 +205,7 @@ def test_a_cause_of_an_earlier_death_does_not_count() -> None:
 
 def test_a_container_that_ran_out_of_memory_gets_more_before_it_starts_again() -> None:
     died = Server("stopped", "ran out of memory", container="valkey3", memory=64 << 20)
-    views = healthy() | {"valkey3": Silent("does not answer in time")}
+    views = healthy() | {"valkey3": PollFailure("does not answer in time")}
     update = "`docker update --memory 128m --memory-swap 128m valkey3`"
     repair = errors(Evidence(views, servers={"valkey3": died}))["valkey3", "server-memory"]
     assert repair == f"allow it twice the memory: {update}; then start it again: `docker start valkey3`"
@@ -215,14 +215,14 @@ def test_a_container_without_its_network_does_not_make_others_suspicious() -> No
     servers = {name: Server("running", container=name, addresses=("172.18.0.2",)) for name in ADDRESSES}
     servers["valkey3"] = Server("running", container="valkey3")
     from_inside = replace(dial("valkey0", "bus", "unreachable"), source="valkey3")
-    views = healthy() | {"valkey3": Silent("cannot be reached: no route to host")}
+    views = healthy() | {"valkey3": PollFailure("cannot be reached: no route to host")}
     found = causes(Evidence(views, (from_inside,), servers=servers, cluster="valkey"))
     assert found == [("valkey3", "container-disconnected")]
 
 
 def test_a_replica_is_emptied_only_after_dead_nodes_are_removed() -> None:
     """`remove-node` refuses a cluster with a node that was reset."""
-    views = without("valkey3") | {"valkey3": Silent("cannot be reached: connection refused")}
+    views = without("valkey3") | {"valkey3": PollFailure("cannot be reached: connection refused")}
     views["valkey0"] = replace(view_of(views, "valkey0"), keys={"db0": 9})
     views["valkey1"] = replace(view_of(views, "valkey1"), keys={"db0": 9})
     _, remove, reset, form = planned(Evidence(views, before=views, nodes=ADDRESSES))
@@ -257,7 +257,7 @@ def test_a_server_with_far_more_keys_than_the_owner_of_their_slots_is_not_flushe
 def test_a_renamed_container_still_runs() -> None:
     renamed = {"valkey3": Server("missing", container="valkey3")}
     assert causes(Evidence(healthy(), servers=renamed, cluster="valkey")) == [("valkey3", "container-renamed")]
-    gone = healthy() | {"valkey3": Silent("does not answer in time")}
+    gone = healthy() | {"valkey3": PollFailure("does not answer in time")}
     assert causes(Evidence(gone, servers=renamed, cluster="valkey")) == [("valkey3", "server-missing")]
 
 
@@ -282,7 +282,7 @@ def test_a_slot_that_its_owner_gave_to_a_primary_that_has_not_taken_it(answers: 
     theirs = replace(theirs, slots=((first, first), *theirs.slots))
     views["shop0"] = replace(giver, peers={**giver.peers, giver.id: mine, taker.id: theirs})
     if not answers:
-        views["shop2"] = Silent("does not answer in time", "no-answer")
+        views["shop2"] = PollFailure("does not answer in time", "no-answer")
     found = {each.cause: each for each in diagnose(Evidence(views, cluster="shop"))}
     if answers:
         assert found["slots-uncovered"].repair == "give them to a primary: `valkey-bootstrap start shop`"
@@ -317,7 +317,7 @@ def test_a_half_moved_slot_is_reported_once_for_both_ends() -> None:
     ],
 )
 def test_why_a_replica_cannot_replicate(
-    line: str, wrong: WrongLogin | None, node: str, cause: str, command: str
+    line: str, wrong: AuthFailure | None, node: str, cause: str, command: str
 ) -> None:
     views = healthy()
     replica = views["valkey3"]
@@ -336,7 +336,7 @@ def test_why_a_replica_cannot_replicate(
     found, *_ = diagnose(Evidence(views, wrong_logins=logins, servers=servers, details=details, cluster="valkey"))
     assert (found.node, found.cause) == (node.replace("valkey1", primary), cause)
     assert command.replace("valkey1", primary) in found.repair
-    without_primary = diagnose(Evidence(views | {primary: Silent("stopped")}, servers=servers, cluster="valkey"))
+    without_primary = diagnose(Evidence(views | {primary: PollFailure("stopped")}, servers=servers, cluster="valkey"))
     assert "replica-forbidden" not in {each.cause for each in without_primary}, "it is not known whom to tell"
 
 
@@ -354,7 +354,7 @@ def test_why_a_replica_cannot_replicate(
     ],
 )
 def test_whether_a_primary_accepts_the_login_of_a_replica(
-    user: str, password: str, known: list[object] | None, wrong: WrongLogin | None
+    user: str, password: str, known: list[object] | None, wrong: AuthFailure | None
 ) -> None:
     assert judge_login(user, password, known) == wrong
 
@@ -375,7 +375,7 @@ def test_a_replica_that_could_not_log_in_either_if_its_primary_answered() -> Non
     assert isinstance(replica, NodeView)
     primary = next(node.primary for node in PLAN.nodes if node.name == "valkey3")
     assert primary is not None
-    views |= {"valkey3": replace(replica, link="down"), primary: Silent("does not answer in time")}
+    views |= {"valkey3": replace(replica, link="down"), primary: PollFailure("does not answer in time")}
     log = "Unable to AUTH to PRIMARY: -ERR AUTH <password> called without any password configured for the default user."
     found = diagnose(Evidence(views, servers={"valkey3": Server("running", log=log)}, cluster="valkey"))
     repairs = {each.cause: each.repair for each in found}
@@ -417,7 +417,7 @@ def test_a_server_whose_folder_was_deleted_is_not_ended_before_its_data_is_elsew
     where = ADDRESSES[replica.primary].control
     there = f"-h {where.host} -p {where.port} --rdb {replica.primary}.rdb`"
     assert repair(replica.primary, views).endswith(f'`REDISCLI_AUTH="$(head -n 1 FILE)" valkey-cli --user app {there}')
-    assert causes(Evidence(healthy() | {"valkey3": Silent("stopped")}, servers={"valkey3": gone})) == [
+    assert causes(Evidence(healthy() | {"valkey3": PollFailure("stopped")}, servers={"valkey3": gone})) == [
         ("valkey3", "server-missing")
     ]
 
@@ -429,18 +429,18 @@ def test_a_replica_whose_primary_does_not_answer_is_not_blamed() -> None:
     views["valkey3"] = replace(replica, link="down")
     primary = next(node.primary for node in PLAN.nodes if node.name == "valkey3")
     assert primary is not None
-    views[primary] = Silent("cannot be reached: connection refused")
+    views[primary] = PollFailure("cannot be reached: connection refused")
     assert "replication-down" not in {cause for _, cause in causes(Evidence(views))}
     assert (primary, "silent") in causes(Evidence(views))
 
 
-def certificate_error(node: str, words: str) -> Dial:
-    return replace(dial(node, "data", "open"), contact=Contact("open", f"-CERTIFICATE {words}"))
+def certificate_error(node: str, words: str) -> PortProbe:
+    return replace(dial(node, "data", "open"), contact=ProbeResult("open", f"-CERTIFICATE {words}"))
 
 
 def test_a_wrong_certificate_is_reported_once() -> None:
     expired = "certificate has expired"
-    views = healthy() | {"valkey1": Silent(f"shows a certificate that is not accepted: {expired}", "certificate")}
+    views = healthy() | {"valkey1": PollFailure(f"shows a certificate that is not accepted: {expired}", "certificate")}
     assert causes(Evidence(views, (certificate_error("valkey1", expired),))) == [("valkey1", "certificate-expired")]
     mismatch = certificate_error("valkey1", "Hostname mismatch, certificate is not valid for 'cache'")
     (found,) = (each for each in diagnose(Evidence(healthy(), (mismatch,))) if each.level == "error")
@@ -471,7 +471,7 @@ def test_a_node_that_has_moved_is_met_at_its_data_port() -> None:
 
 def test_commands_for_a_single_server_have_the_flags_of_the_connection() -> None:
     tls = Credentials(tls=True, ca_file="ca.crt", password_file="all.txt")
-    views = healthy() | {"valkey1": Silent("refuses the login: authentication required", "login")}
+    views = healthy() | {"valkey1": PollFailure("refuses the login: authentication required", "login")}
     (found,) = (each for each in diagnose(Evidence(views, credentials=tls)) if each.cause == "password-differs")
     call = "valkey-bootstrap call --tls --password-file FILE --tls-ca ca.crt --node valkey1"
     assert f"`{call} CONFIG SET requirepass ''`" in found.repair
@@ -503,8 +503,8 @@ def test_two_clusters_that_met(slots: tuple[SlotRange, ...]) -> None:
 
 
 def test_the_password_of_the_only_node_that_runs() -> None:
-    views: dict[str, View] = dict.fromkeys(ADDRESSES, Silent("stopped"))
-    refused = Silent("refuses the login: authentication required", "login")
+    views: dict[str, View] = dict.fromkeys(ADDRESSES, PollFailure("stopped"))
+    refused = PollFailure("refuses the login: authentication required", "login")
     assert ("valkey1", "password-differs") in causes(Evidence(views | {"valkey1": refused}, cluster="valkey"))
     two = causes(Evidence(views | {"valkey1": refused, "valkey2": refused}, cluster="valkey"))
     assert two.count(("", "login-refused")) == 1
@@ -538,7 +538,7 @@ def test_the_keys_of_a_server_without_a_folder_are_saved_first() -> None:
     """To start its stopped replica would change the cluster, which ends this server."""
     (replica,) = (node.name for node in PLAN.nodes if node.primary == "valkey0")
     servers = {replica: Server("stopped"), "valkey0": Server("missing")}
-    views = healthy() | {replica: Silent("stopped")}
+    views = healthy() | {replica: PollFailure("stopped")}
     first, second = diagnose(Evidence(views, servers=servers, nodes=ADDRESSES, cluster="valkey"))
     assert (first.node, first.cause, first.level) == ("valkey0", "folder-deleted", "error")
     assert (second.node, second.cause) == (replica, "server-stopped")
@@ -546,23 +546,23 @@ def test_the_keys_of_a_server_without_a_folder_are_saved_first() -> None:
     assert saving.endswith("`valkey-bootstrap save valkey valkey-rescued`")
     assert waiting.startswith("change nothing until the keys of valkey0 are saved; afterwards end valkey0 with")
     # A stopped primary still has its keys, so its replica has nothing to save.
-    views, servers = without("valkey0") | {"valkey0": Silent("stopped")}, {"valkey0": Server("stopped")}
+    views, servers = without("valkey0") | {"valkey0": PollFailure("stopped")}, {"valkey0": Server("stopped")}
     known = Evidence(views, servers={**servers, replica: Server("missing")}, nodes=ADDRESSES, cluster="valkey")
     assert causes(known) == [("valkey0", "server-stopped")]
 
 
 def test_slots_of_a_dead_primary() -> None:
     (replica,) = (node.name for node in PLAN.nodes if node.primary == "valkey1")
-    frozen = without("valkey1") | {"valkey1": Silent("does not answer in time", "no-answer")}
+    frozen = without("valkey1") | {"valkey1": PollFailure("does not answer in time", "no-answer")}
     servers = {"valkey1": Server("paused", "pid 4711", pid=4711)}
     assert causes(Evidence(frozen, nodes=ADDRESSES, servers=servers)) == [("valkey1", "server-paused")], "says enough"
 
     def repair(views: dict[str, View]) -> list[str]:
         return [text for text in planned(Evidence(views, nodes=ADDRESSES)) if "`valkey-bootstrap" in text]
 
-    lost_power = without("valkey1") | {"valkey1": Silent("does not answer in time", "no-answer")}
+    lost_power = without("valkey1") | {"valkey1": PollFailure("does not answer in time", "no-answer")}
     assert "failover" in repair(lost_power)[0], "its machine may be off"
-    dead = Silent("cannot be reached: connection refused")
+    dead = PollFailure("cannot be reached: connection refused")
     gone = "if valkey1 is gone for good, "
     takeover = f"let {replica} take over, and give up the writes that it has not received: "
     assert repair(without("valkey1") | {"valkey1": dead}) == [
@@ -597,7 +597,7 @@ def test_a_node_that_was_reset_is_introduced_to_the_others() -> None:
 
 
 def test_who_can_allow_a_user_all_commands() -> None:
-    views = healthy() | {"valkey1": Silent("refuses a command: NOPERM User app has no permissions", "forbidden")}
+    views = healthy() | {"valkey1": PollFailure("refuses a command: NOPERM User app has no permissions", "forbidden")}
     app = Credentials(user="app")
 
     def repair(evidence: Evidence) -> str:
@@ -646,7 +646,7 @@ def errors(evidence: Evidence) -> dict[tuple[str, str], str]:
 def test_a_dead_node_does_not_make_others_suspicious() -> None:
     """From a bastion, no bus port may be reachable."""
     replica = next(node.name for node in PLAN.nodes if node.primary)
-    views = without(replica) | {replica: Silent("cannot be reached: no route to host")}
+    views = without(replica) | {replica: PollFailure("cannot be reached: no route to host")}
     evidence = Evidence(views, tuple(dial(name, "bus", "silent") for name in views), nodes=ADDRESSES)
     assert errors(evidence).keys() == {(replica, "silent")}
     remove = f"remove it: `valkey-bootstrap remove-node -c valkey0 {replica}`"
@@ -711,14 +711,14 @@ def test_a_host_name_for_clients_that_this_machine_cannot_resolve() -> None:
 
 
 def test_a_protected_cluster_with_one_open_node_keeps_its_passwords() -> None:
-    refused = Silent("refuses the login: NOAUTH Authentication required.", "login")
+    refused = PollFailure("refuses the login: NOAUTH Authentication required.", "login")
     views = healthy()
     without_login = Evidence({name: view if name == "valkey1" else refused for name, view in views.items()})
     assert causes(without_login)[0] == ("", "login-refused")
     assert "password-differs" not in {cause for _, cause in causes(without_login)}
     words = "refuses the login: AUTH <password> called without any password configured for the default user"
     login = Credentials("secret", "default", "all.txt")
-    found = errors(Evidence(views | {"valkey1": Silent(words, "login")}, credentials=login))
+    found = errors(Evidence(views | {"valkey1": PollFailure(words, "login")}, credentials=login))
     command = '`valkey-bootstrap call --node valkey1 CONFIG SET requirepass "$(head -n 1 all.txt)"`'
     assert command in found["valkey1", "password-differs"]
 
@@ -739,7 +739,7 @@ def test_nodes_that_do_not_agree_on_encryption() -> None:
 def test_two_nodes_with_one_id_are_told_apart_by_their_keys() -> None:
     views = healthy()
     original = replace(view_of(views, "valkey1"), keys={"db0": 7})
-    evidence = Evidence(views | {"valkey1": original, "copy": replace(original, keys={}, run="another")})
+    evidence = Evidence(views | {"valkey1": original, "copy": replace(original, keys={}, run_id="another")})
     (found,) = (each for each in diagnose(evidence) if each.cause == "same-node-id")
     assert found.text == "has the same node id as valkey1: the nodes.conf of one of them is a copy"
     assert found.evidence == ("copy has 0 keys, and valkey1 has 7",)

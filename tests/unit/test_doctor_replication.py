@@ -7,37 +7,44 @@ import pytest
 
 from valkey_bootstrap import Address
 from valkey_bootstrap.doctor.diagnose import diagnose
-from valkey_bootstrap.doctor.evidence import CopyLook, CopyWatch, Dial, NodeDetails
-from valkey_bootstrap.doctor.replication_evidence import ReplicatedEvidence, SentinelAccess
+from valkey_bootstrap.doctor.evidence import NodeDetails, PortProbe, SyncObservation, SyncSample
+from valkey_bootstrap.doctor.replication_evidence import ReplicationEvidence, SentinelAccess
 from valkey_bootstrap.doctor.rules.exit_causes import cause_in_log
 from valkey_bootstrap.doctor.rules.permanent_failures import lasting
 from valkey_bootstrap.operations.advice.doctor import plan_repairs
-from valkey_bootstrap.operations.advice.preflight import Rehearsal
+from valkey_bootstrap.operations.advice.preflight import PreflightCheck
 from valkey_bootstrap.planning.addressing import local_addresses
 from valkey_bootstrap.reconcile.deployment import Access, Deployment
 from valkey_bootstrap.reconcile.nodes import Credentials
 from valkey_bootstrap.reconcile.rules.choose_primary import DataFiles, ShardState
 from valkey_bootstrap.reconcile.rules.replication_health import judge_replicated
-from valkey_bootstrap.reconcile.rules.replication_views import SentinelView, ServerView, Watched, make_sentinel_view
+from valkey_bootstrap.reconcile.rules.replication_views import (
+    MonitoredInstance,
+    SentinelView,
+    ServerView,
+    make_sentinel_view,
+)
 from valkey_bootstrap.reconcile.rules.users import OPEN
-from valkey_bootstrap.reconcile.rules.views import STOPPED, Silent
-from valkey_bootstrap.runtimes.servers import Contact, Server
+from valkey_bootstrap.reconcile.rules.views import STOPPED, PollFailure
+from valkey_bootstrap.runtimes.servers import ProbeResult, Server
 
 SOFTWARE = {"flavor": "valkey", "version": (9, 1, 0)}
 PORTS = {"a": 7000, "b": 7001, "s": 27000, "t": 27001}
 DOWN = ("s_down", "disconnected")
-UNREACHABLE = Silent("cannot be reached")
-REFUSES = Silent("refuses the login", "login")
+UNREACHABLE = PollFailure("cannot be reached")
+REFUSES = PollFailure("refuses the login", "login")
 
 
 def server(name, follows=None, **fields):
-    usual = {"run": name, "link": "up" if follows else ""}
+    usual = {"run_id": name, "link": "up" if follows else ""}
     return ServerView(id=name, port=PORTS[name], follows=follows, **SOFTWARE, **{**usual, **fields})
 
 
 def watched(name, **changes):
     follows = "a" if name == "b" else None
-    return replace(Watched(name, Address("127.0.0.1", PORTS[name]), (), name, follows, True, False), **changes)
+    return replace(
+        MonitoredInstance(name, Address("127.0.0.1", PORTS[name]), (), name, follows, True, False), **changes
+    )
 
 
 def sentinel(name, **changes):
@@ -58,7 +65,7 @@ def evidence(views=(), *, cluster="q", **facts):
         "logins": dict.fromkeys(PORTS, Credentials()),
         "locked": {"a": True, "b": True, "s": False, "t": False},
     }
-    return ReplicatedEvidence(cluster=cluster, sentinels=("s", "t"), primary_name="m", **{**usual, **facts})
+    return ReplicationEvidence(cluster=cluster, sentinels=("s", "t"), primary_name="m", **{**usual, **facts})
 
 
 def on_files(primary):
@@ -71,7 +78,7 @@ def causes(found):
 
 
 def plan(found):
-    rehearsal = Rehearsal(Deployment("q", None, Access(None), ()), ())
+    rehearsal = PreflightCheck(Deployment("q", None, Access(None), ()), ())
     return [step.text for step in plan_repairs(diagnose(found), found, rehearsal)]
 
 
@@ -161,7 +168,7 @@ def test_a_primary_that_only_sentinels_reach(outcome, cause):
     found = evidence(
         {"a": UNREACHABLE, **both(leader=watched("a", address=inside))},
         cluster="",
-        dials=(Dial("a", "data", inside, "this machine", Contact(outcome)),),
+        dials=(PortProbe("a", "data", inside, "this machine", ProbeResult(outcome)),),
         servers={"a": Server("running", container="db", addresses=(inside.host,))},
     )
     assert causes(found) == [("a", cause)]
@@ -323,7 +330,7 @@ def test_a_lost_server_returns_as_a_replica_and_sentinels_are_reset_only_with_a_
 
 def test_no_role_is_changed_if_an_address_belongs_to_another_server():
     details = dict.fromkeys("ab", NodeDetails(info={"uptime_in_seconds": "100"}))
-    found = evidence({"b": server("b", run="unrelated")}, cluster="", details=details)
+    found = evidence({"b": server("b", run_id="unrelated")}, cluster="", details=details)
     assert causes(found) == [("b", "leads-elsewhere")]
 
 
@@ -431,8 +438,8 @@ def test_the_hint_of_a_failed_command_does_not_delete_the_last_copy():
     ],
 )
 def test_waiting_is_advised_only_while_the_primary_serves_a_full_sync(state, facts, cause):
-    look = CopyLook(NodeDetails(), NodeDetails(info={"slave0": f"port=9,state={state}"}))
-    found = evidence({"b": replace(ORPHAN, copying=True)}, copies={"b": CopyWatch("a", look, look)}, **facts)
+    look = SyncSample(NodeDetails(), NodeDetails(info={"slave0": f"port=9,state={state}"}))
+    found = evidence({"b": replace(ORPHAN, copying=True)}, copies={"b": SyncObservation("a", look, look)}, **facts)
     assert causes(found) == [("b", cause)]
 
 
@@ -532,7 +539,7 @@ def test_an_unknown_node_is_reported_if_it_is_down(faults, expected):
     ("node", "outcome", "levels"), [("a", "open", []), ("a", "silent", ["error"]), ("s", "silent", ["warning"])]
 )
 def test_clients_need_the_announced_addresses_of_servers_but_not_of_sentinels(node, outcome, levels):
-    dial = Dial(node, "data", watched(node).address, "this machine", Contact(outcome))
+    dial = PortProbe(node, "data", watched(node).address, "this machine", ProbeResult(outcome))
     assert [each.level for each in diagnose(evidence(cluster="", dials=(dial,)))] == levels
 
 

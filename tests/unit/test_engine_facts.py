@@ -15,7 +15,7 @@ from docker import APIClient
 from valkey_bootstrap.errors import RuntimeUnavailable
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.server_versions import Version
-from valkey_bootstrap.planning.site import Engine, EnginePlace, ServerInfo, server_of_tag
+from valkey_bootstrap.planning.site import Engine, EngineLocation, ServerInfo, server_of_tag
 from valkey_bootstrap.planning.subnets import choose_network
 from valkey_bootstrap.runtimes import addresses
 from valkey_bootstrap.runtimes.engine import facts, inventory
@@ -29,10 +29,10 @@ from valkey_bootstrap.runtimes.engine.facts import (
 )
 from valkey_bootstrap.runtimes.engine.images import Images, _note_layer
 from valkey_bootstrap.runtimes.engine.inventory import survey_engine
-from valkey_bootstrap.runtimes.engine.netns import NamespaceVantage
+from valkey_bootstrap.runtimes.engine.netns import NamespaceOrigin
 from valkey_bootstrap.runtimes.engine.sidecar import read_sign
-from valkey_bootstrap.runtimes.port_probes import LocalVantage
-from valkey_bootstrap.runtimes.servers import Contact
+from valkey_bootstrap.runtimes.port_probes import LocalOrigin
+from valkey_bootstrap.runtimes.servers import ProbeResult
 
 SOCKET = "unix:///var/run/docker.sock"
 LINUX = {"OperatingSystem": "Debian GNU/Linux 12 (bookworm)", "Name": "me", "SecurityOptions": ["name=seccomp"]}
@@ -75,7 +75,9 @@ OURS = "0123456789ab"
         (SOCKET, DESKTOP, "linux", True, "nested"),
     ],
 )
-def test_where_an_engine_runs(host: str, info: dict[str, Any], system: str, inside: bool, place: EnginePlace) -> None:
+def test_where_an_engine_runs(
+    host: str, info: dict[str, Any], system: str, inside: bool, place: EngineLocation
+) -> None:
     containers = ["f" * 64, OURS + "0" * 52] if inside else ["f" * 64]
     container = OURS if inside else ""
     assert engine_place(host, info, containers, machine=container or "me", system=system, container=container) == place
@@ -107,7 +109,7 @@ def test_a_container_with_a_chosen_host_name_knows_its_id() -> None:
 
 @pytest.mark.parametrize(("network", "place"), [("bridge", "nested"), ("host", "local")])
 def test_a_container_on_the_network_of_its_machine_reaches_what_the_machine_does(
-    network: str, place: EnginePlace, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+    network: str, place: EngineLocation, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     (tmp_path / "mounts").write_text(MOUNTS)
     monkeypatch.setattr(facts, "_CONTAINED", (tmp_path,))
@@ -322,20 +324,20 @@ def test_an_archive_without_a_file() -> None:
 
 
 async def test_a_vantage_that_cannot_be_entered_reaches_nothing(listener: int) -> None:
-    for vantage in (NamespaceVantage("nowhere", "", lambda: None), NamespaceVantage("nowhere", "", 2**22 + 1)):
-        assert await vantage.dial("127.0.0.1", listener, timeout=1) == Contact("unreachable")
+    for vantage in (NamespaceOrigin("nowhere", "", lambda: None), NamespaceOrigin("nowhere", "", 2**22 + 1)):
+        assert await vantage.dial("127.0.0.1", listener, timeout=1) == ProbeResult("unreachable")
 
 
 async def test_this_machine_as_a_vantage(listener: int) -> None:
-    here = LocalVantage()
-    assert await here.dial("127.0.0.1", listener, timeout=5) == Contact("open")
-    assert await here.dial("localhost", listener, timeout=5) == Contact("open")
-    assert await here.dial("nowhere.invalid", listener, timeout=5) == Contact("unresolvable")
+    here = LocalOrigin()
+    assert await here.dial("127.0.0.1", listener, timeout=5) == ProbeResult("open")
+    assert await here.dial("localhost", listener, timeout=5) == ProbeResult("open")
+    assert await here.dial("nowhere.invalid", listener, timeout=5) == ProbeResult("unresolvable")
     with socket.socket() as bound:
         # The port is bound, so that no other program takes it, but nothing listens.
         bound.bind(("127.0.0.1", 0))
         shut = Address("127.0.0.1", bound.getsockname()[1])
-        assert await here.dial(shut.host, shut.port, timeout=5) == Contact("refused")
+        assert await here.dial(shut.host, shut.port, timeout=5) == ProbeResult("refused")
 
 
 async def test_a_kernel_without_ipv6_uses_the_other_address_of_a_name(
@@ -345,7 +347,7 @@ async def test_a_kernel_without_ipv6_uses_the_other_address_of_a_name(
         return [(-1, socket.SOCK_STREAM, 0, "", ("::1", port, 0, 0)), *socket.getaddrinfo("127.0.0.1", port, type=1)]
 
     monkeypatch.setattr(anyio, "getaddrinfo", both)
-    assert await LocalVantage().dial("localhost", listener, timeout=5) == Contact("open")
+    assert await LocalOrigin().dial("localhost", listener, timeout=5) == ProbeResult("open")
 
 
 @pytest.mark.parametrize(
@@ -353,18 +355,18 @@ async def test_a_kernel_without_ipv6_uses_the_other_address_of_a_name(
     [
         ("Connecting to PRIMARY 10.0.0.2:6379", None),
         ("Non blocking connect for SYNC fired the event.", None),
-        ("Primary replied to PING, replication can continue...", Contact("open")),
-        ("Master replied to PING, replication can continue...", Contact("open")),
-        ("Failed to read response from the server: Connection reset by peer", Contact("open")),
-        ("Error condition on socket for SYNC: Connection refused", Contact("refused")),
-        ("Error condition on socket for SYNC: No route to host", Contact("unreachable")),
-        ("Timeout connecting to the PRIMARY...", Contact("silent")),
-        ("Unable to connect to MASTER: No such file or directory", Contact("unresolvable")),
+        ("Primary replied to PING, replication can continue...", ProbeResult("open")),
+        ("Master replied to PING, replication can continue...", ProbeResult("open")),
+        ("Failed to read response from the server: Connection reset by peer", ProbeResult("open")),
+        ("Error condition on socket for SYNC: Connection refused", ProbeResult("refused")),
+        ("Error condition on socket for SYNC: No route to host", ProbeResult("unreachable")),
+        ("Timeout connecting to the PRIMARY...", ProbeResult("silent")),
+        ("Unable to connect to MASTER: No such file or directory", ProbeResult("unresolvable")),
         (
             "Error reply to PING from primary: '-DENIED Running in protected mode'",
-            Contact("open", "-DENIED Running in protected mode"),
+            ProbeResult("open", "-DENIED Running in protected mode"),
         ),
     ],
 )
-def test_the_log_shows_whether_a_server_could_connect(line: str, contact: Contact | None) -> None:
+def test_the_log_shows_whether_a_server_could_connect(line: str, contact: ProbeResult | None) -> None:
     assert read_sign(f"1:S 23 Nov 2026 10:00:00.000 * Ready to accept connections unix\n1:S ... * {line}\n") == contact

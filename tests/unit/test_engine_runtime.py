@@ -38,7 +38,7 @@ from valkey_bootstrap.runtimes.engine.logs import log_after
 from valkey_bootstrap.runtimes.engine.preparation import prepare_network
 from valkey_bootstrap.runtimes.engine.removal import owned_by
 from valkey_bootstrap.runtimes.engine.runtime import EngineRuntime
-from valkey_bootstrap.runtimes.engine.sidecar import SidecarVantage
+from valkey_bootstrap.runtimes.engine.sidecar import SidecarOrigin
 from valkey_bootstrap.runtimes.servers import Server
 
 
@@ -243,7 +243,7 @@ async def test_a_cluster_has_its_nodes_and_what_a_killed_doctor_left() -> None:
     # The user's own, from an image that `docker commit` made of the node.
     engine.create_container(name="mine", labels=of_node)
     node = {"Id": "t0", "Image": "valkey", "Config": {"Entrypoint": ["valkey-server"], "User": "", "Labels": of_node}}
-    await SidecarVantage("", "t0", lambda: api, lambda: node).dial("127.0.0.1", 6379, timeout=1)
+    await SidecarOrigin("", "t0", lambda: api, lambda: node).dial("127.0.0.1", 6379, timeout=1)
     assert [each.name for each in owned_by(api, "t", None)] == ["t0", "calm_fox"]
 
 

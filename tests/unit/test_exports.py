@@ -23,7 +23,7 @@ from valkey_bootstrap.operations.observe.status import make_status
 from valkey_bootstrap.operations.state.cluster_state import ClusterState
 from valkey_bootstrap.planning.addressing import Address, Audience, NodeAddresses, local_addresses
 from valkey_bootstrap.planning.build import build_plan
-from valkey_bootstrap.planning.modes import Discovery
+from valkey_bootstrap.planning.modes import ModeInfo
 from valkey_bootstrap.reconcile.client import connector
 from valkey_bootstrap.reconcile.deployment import Access, Deployment
 from valkey_bootstrap.reconcile.nodes import Credentials
@@ -55,17 +55,17 @@ ACCESSES = {
     "map": ClientAccess(HERE, MAP),
     "all": ClientAccess(HERE, MAP, Credentials(**LOGIN, **TLS), elsewhere=True),
 }
-STANDALONE = Discovery("standalone")
+STANDALONE = ModeInfo("standalone")
 ACCESSES |= {
     **{
         f"standalone-{kind}": replace(access, addresses=HERE[:1], remap={}, discovery=STANDALONE)
         for kind, access in ACCESSES.items()
     },
     **{
-        f"sentinel-{kind}": replace(access, discovery=Discovery("sentinel", "queue"))
+        f"sentinel-{kind}": replace(access, discovery=ModeInfo("sentinel", "queue"))
         for kind, access in ACCESSES.items()
     },
-    "sentinel-auth": replace(ACCESSES["all"], discovery=Discovery("sentinel", "queue", sentinel_auth=True)),
+    "sentinel-auth": replace(ACCESSES["all"], discovery=ModeInfo("sentinel", "queue", sentinel_auth=True)),
 }
 
 

@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 
 from valkey_bootstrap.doctor.diagnose import diagnose
-from valkey_bootstrap.doctor.evidence import CopyLook, CopyWatch, Evidence, NodeDetails
+from valkey_bootstrap.doctor.evidence import Evidence, NodeDetails, SyncObservation, SyncSample
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.spec import ClusterSpec
@@ -28,7 +28,7 @@ def look(*, replica=None, settings=None, **primary):
     def as_info(figures):
         return {name: str(value) for name, value in figures.items()}
 
-    return CopyLook(NodeDetails(as_info(replica or {})), NodeDetails(as_info(primary), settings or {}))
+    return SyncSample(NodeDetails(as_info(replica or {})), NodeDetails(as_info(primary), settings or {}))
 
 
 def finding(first, last=None, **logs):
@@ -36,7 +36,7 @@ def finding(first, last=None, **logs):
     views = healthy_views(PLAN)
     views[REPLICA] = replace(views[REPLICA], link="down")
     views[PRIMARY] = replace(views[PRIMARY], attached=(views[REPLICA].myself.address.port,))
-    copies = {REPLICA: CopyWatch(PRIMARY, first, last or first)}
+    copies = {REPLICA: SyncObservation(PRIMARY, first, last or first)}
     (found,) = diagnose(Evidence(views, copies=copies, logs=logs, cluster="shop"))
     return found
 

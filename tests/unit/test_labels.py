@@ -14,7 +14,7 @@ from tests.support.planned_nodes import identity_of_nodes, member
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.members import counted_spec
 from valkey_bootstrap.planning.plan import Plan
-from valkey_bootstrap.planning.site import Engine, Host, Resolved, ServerInfo, Site
+from valkey_bootstrap.planning.site import Engine, Host, ResolvedAddress, ServerInfo, Site
 from valkey_bootstrap.planning.slots import SLOTS
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.runtimes import daemons
@@ -36,7 +36,7 @@ SITE = Site(
     (Host("vm"),),
     ServerInfo("valkey", (9, 1, 2), "localhost:5000/valkey:9.1"),
     engine=Engine("desktop", "28.0.0", "me.lan"),
-    names={"me.lan": Resolved("127.0.0.1", "loopback")},
+    names={"me.lan": ResolvedAddress("127.0.0.1", "loopback")},
 )
 
 

@@ -14,7 +14,7 @@ from tests.support.planned_nodes import LINUX, PROCESSES, identity_of_nodes, mem
 from valkey_bootstrap.errors import Conflict
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.members import counted_spec
-from valkey_bootstrap.planning.plan import Kept, Plan, PlannedNode
+from valkey_bootstrap.planning.plan import Plan, PlannedNode, RetainedChoices
 from valkey_bootstrap.planning.ports import PortUse, next_ports
 from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.slots import slot_ranges
@@ -35,7 +35,7 @@ FIVE = (
 def planned(members: tuple[PlannedNode, ...] = FIVE, site: Site = HERE, **fields: Any) -> Plan:
     asked = replace(counted_spec(PROCESSES if site is HERE else ClusterSpec(), members), **fields)
     made = build_plan(replace(asked, nodes=6, replicas=1), site)
-    return build_plan(asked, site, kept=Kept(6379, made.announcement, made.network, members))
+    return build_plan(asked, site, kept=RetainedChoices(6379, made.announcement, made.network, members))
 
 
 def test_exactly_the_kept_nodes_are_planned_in_the_order_of_their_indexes() -> None:
@@ -115,7 +115,9 @@ def test_the_nodes_of_any_plan_make_the_same_plan(nodes: int, replicas: int, zon
         plan = build_plan(spec, site)
         assert counted_spec(spec, plan.nodes) == spec
         assert counted_spec(replace(spec, replicas=9), plan.nodes).replicas_each >= replicas
-        again = build_plan(spec, site, kept=Kept(plan.base_port, plan.announcement, plan.network, plan.nodes))
+        again = build_plan(
+            spec, site, kept=RetainedChoices(plan.base_port, plan.announcement, plan.network, plan.nodes)
+        )
         assert (again.nodes, again.placement, again.creations) == (plan.nodes, plan.placement, plan.creations)
 
 
@@ -133,7 +135,7 @@ def test_the_nodes_of_any_plan_make_the_same_plan(nodes: int, replicas: int, zon
 )
 def test_nodes_that_make_no_cluster_are_refused(members: tuple[PlannedNode, ...], why: str) -> None:
     with pytest.raises(Conflict, match=why) as caught:
-        build_plan(replace(PROCESSES, nodes=len(members), replicas=0), HERE, kept=Kept(6379, nodes=members))
+        build_plan(replace(PROCESSES, nodes=len(members), replicas=0), HERE, kept=RetainedChoices(6379, nodes=members))
     assert caught.value.code == "bad-record"
     assert "delete valkey" in caught.value.hint
 
@@ -153,7 +155,7 @@ def test_a_cluster_at_the_highest_ports_may_grow_all_the_same() -> None:
     made = replace(PROCESSES, base_port=55530)
     plan = build_plan(made, HERE)
     members = (*plan.nodes, member(6, 6379, "localhost", primary="valkey0"))
-    assert len(build_plan(counted_spec(made, members), HERE, kept=Kept(55530, nodes=members)).nodes) == 7
+    assert len(build_plan(counted_spec(made, members), HERE, kept=RetainedChoices(55530, nodes=members)).nodes) == 7
 
 
 @pytest.mark.parametrize(

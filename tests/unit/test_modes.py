@@ -12,7 +12,7 @@ from valkey_bootstrap import ClusterSpec, PortTaken, Site, SpecError, UsageError
 from valkey_bootstrap.operations.state.table import ONLY_FOR_CLUSTERS, TABLE, refuse_in_mode
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.configuration import render_config, role_lines
-from valkey_bootstrap.planning.sentinel_file import Lead, read_current_epoch, read_lead, sentinel_lines
+from valkey_bootstrap.planning.sentinel_file import PrimaryRecord, read_current_epoch, read_lead, sentinel_lines
 from valkey_bootstrap.planning.site import Engine
 from valkey_bootstrap.planning.spec import SENTINEL_FIELDS
 from valkey_bootstrap.planning.spec_parsing import parse_spec
@@ -120,7 +120,7 @@ def test_a_sentinel_knows_everything_from_its_file():
     settings = {"down-after-milliseconds": "700", "loglevel": "debug"}
     made = plan(mode="sentinel", announce_host="here.local", primary_name="shop", sentinel_settings=settings)
     node = made.sentinels[0]
-    content = render_config(node, sentinel_lines(made, node, Lead("valkey1", 7)))
+    content = render_config(node, sentinel_lines(made, node, PrimaryRecord("valkey1", 7)))
     lines = content.decode().replace('"', "").splitlines()
     assert {
         "loglevel debug",
@@ -131,7 +131,7 @@ def test_a_sentinel_knows_everything_from_its_file():
         "sentinel known-replica shop here.local 6381",
     } <= set(lines)
     assert sum("known-sentinel" in line for line in lines) == 2
-    assert read_lead(content, {6380: "valkey1"}) == Lead("valkey1", 7)
+    assert read_lead(content, {6380: "valkey1"}) == PrimaryRecord("valkey1", 7)
     assert read_lead(content, {6379: "valkey0"}) is None
     assert read_current_epoch(content) == 7
 

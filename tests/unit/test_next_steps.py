@@ -8,27 +8,27 @@ import pytest
 
 from valkey_bootstrap.planning.addressing import Address, external_addresses
 from valkey_bootstrap.planning.build import build_plan, plan_members
-from valkey_bootstrap.planning.placement import Place
+from valkey_bootstrap.planning.placement import FailureDomain
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.site import ServerInfo, Site
 from valkey_bootstrap.planning.slots import SlotRange
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.reconcile.rules.commands import (
     AddSlots,
+    AdvanceOffset,
     BumpEpoch,
     Forget,
     Meet,
-    Nudge,
     Replicate,
     Reset,
     SetEpoch,
     Step,
     TakeSlot,
 )
-from valkey_bootstrap.reconcile.rules.convergence import agree
+from valkey_bootstrap.reconcile.rules.convergence import check_converged
 from valkey_bootstrap.reconcile.rules.next_steps import HUBS, MESH_UP_TO, Goal, confirmed, next_steps, successors
 from valkey_bootstrap.reconcile.rules.topology import best_copy
-from valkey_bootstrap.reconcile.rules.views import NodeView, Silent, View, answering_nodes
+from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure, View, responding_servers
 from valkey_bootstrap.testing.simulation import Simulation, settle
 
 OLD = Address("10.9.9.9", 6379)
@@ -104,7 +104,7 @@ def test_then_all_meet_and_then_replicas_follow() -> None:
     replicas = (Replicate("valkey2", "valkey1", ids["valkey1"]), Replicate("valkey3", "valkey0", ids["valkey0"]))
     assert following(simulation) == replicas
     run(simulation, *replicas)
-    nudges = (Nudge("valkey0"), Nudge("valkey1"))
+    nudges = (AdvanceOffset("valkey0"), AdvanceOffset("valkey1"))
     assert following(simulation) == nudges
     run(simulation, *nudges)
     assert following(simulation) == ()
@@ -139,10 +139,10 @@ def test_large_clusters_are_introduced_by_hubs() -> None:
 def test_a_primary_whose_first_write_did_not_count_is_nudged_when_it_is_followed() -> None:
     simulation = Simulation.of(PLAN.nodes)
     settle(PLAN, simulation)
-    assert not [step for step in following(simulation) if isinstance(step, Nudge)]
+    assert not [step for step in following(simulation) if isinstance(step, AdvanceOffset)]
     for node in simulation.nodes.values():
         node.offset = 0
-    assert following(simulation) == tuple(Nudge(node.name) for node in PLAN.primaries)
+    assert following(simulation) == tuple(AdvanceOffset(node.name) for node in PLAN.primaries)
 
 
 def test_servers_that_are_not_blank_get_no_first_write() -> None:
@@ -159,7 +159,9 @@ def test_the_bus_port_is_named_where_it_is_not_the_usual_one() -> None:
 
 
 def test_names_are_met_by_the_address_that_they_resolved_to() -> None:
-    members = [(external_addresses(Address("localhost", port), "127.0.0.1"), Place("h")) for port in (7000, 7001)]
+    members = [
+        (external_addresses(Address("localhost", port), "127.0.0.1"), FailureDomain("h")) for port in (7000, 7001)
+    ]
     plan = plan_members(members, 0, ServerInfo("valkey", (9, 1, 0), ""))
     assert plan.nodes[0].addresses == external_addresses(Address("localhost", 7000), "127.0.0.1")
     simulation = Simulation.of(plan.nodes)
@@ -167,8 +169,10 @@ def test_names_are_met_by_the_address_that_they_resolved_to() -> None:
     assert words(following(simulation, plan)) == ["localhost:7000 CLUSTER MEET 127.0.0.1 7001"]
 
 
-@pytest.mark.parametrize("view", [Silent("cannot be reached"), NodeView("", "valkey", (9, 1, 0), cluster_mode=False)])
-def test_nothing_is_done_while_a_node_cannot_be_judged(view: Silent | NodeView) -> None:
+@pytest.mark.parametrize(
+    "view", [PollFailure("cannot be reached"), NodeView("", "valkey", (9, 1, 0), cluster_mode=False)]
+)
+def test_nothing_is_done_while_a_node_cannot_be_judged(view: PollFailure | NodeView) -> None:
     views = dict(Simulation.of(PLAN.nodes).views())
     views["valkey3"] = view
     assert next_steps(Goal(PLAN.nodes), views).steps == ()
@@ -193,7 +197,7 @@ def with_slots(view: View, shown: dict[str, tuple[SlotRange, ...]]) -> NodeView:
 
 def test_a_slot_that_only_its_owner_gave_up_returns_to_it() -> None:
     views = dict(formed().views())
-    owner = answering_nodes(views)["valkey0"]
+    owner = responding_servers(views)["valkey0"]
     views["valkey0"] = with_slots(owner, {owner.id: ((1, 8191),)})
     back = AddSlots("valkey0", ((0, 0),), again=True)
     assert next_steps(Goal(PLAN.nodes), views).steps == (back,)
@@ -204,7 +208,7 @@ def test_a_slot_that_only_its_owner_gave_up_returns_to_it() -> None:
 def test_a_slot_that_only_its_owner_gave_away_goes_to_the_new_one() -> None:
     """Only the owner was told ``CLUSTER SETSLOT NODE``. The new one may have the keys."""
     views = dict(formed().views())
-    owner, taker = answering_nodes(views)["valkey0"], answering_nodes(views)["valkey1"]
+    owner, taker = responding_servers(views)["valkey0"], responding_servers(views)["valkey1"]
     views["valkey0"] = with_slots(owner, {owner.id: ((1, 8191),), taker.id: ((0, 0), (8192, 16383))})
     assert next_steps(Goal(PLAN.nodes), views).steps == (TakeSlot("valkey1", 0, taker.id),)
     # With two primaries the numbers of nodes that show one or the other say nothing, but the keys do.
@@ -228,10 +232,10 @@ def test_a_slot_without_an_owner_goes_to_the_primary_that_has_its_keys() -> None
 
 def test_a_replica_that_is_shown_as_a_primary_for_ever() -> None:
     views = dict(formed().views())
-    replica, holder = answering_nodes(views)["valkey3"], answering_nodes(views)["valkey2"]
+    replica, holder = responding_servers(views)["valkey3"], responding_servers(views)["valkey2"]
     line = replace(holder.peers[replica.id], flags=frozenset({"master"}), primary=None, epoch=99)
     views["valkey2"] = replace(holder, peers={**holder.peers, replica.id: line})
-    leader = next(name for name, view in answering_nodes(views).items() if view.id == replica.myself.primary)
+    leader = next(name for name, view in responding_servers(views).items() if view.id == replica.myself.primary)
     assert next_steps(Goal(PLAN.nodes), views).steps == (BumpEpoch(leader),)
     # This node has not heard of the replica's new role yet.
     late = replace(line, epoch=1)
@@ -336,7 +340,7 @@ def test_a_node_that_was_asked_before_its_failover_is_not_reset() -> None:
     before = simulation.views()["valkey3"]
     simulation.fail_over("valkey3")
     views = {**simulation.views(), "valkey3": before}
-    layout = agree(simulation.views()).layout
+    layout = check_converged(simulation.views()).layout
     assert layout is not None
     assert "valkey3" in [shard.primary for shard in layout.shards]
     found = next_steps(Goal(PLAN.nodes, layout), views)
@@ -344,7 +348,7 @@ def test_a_node_that_was_asked_before_its_failover_is_not_reset() -> None:
 
 
 def test_the_best_copy_is_one_that_was_in_sync_and_has_received_most() -> None:
-    nodes = {name: replace(view, synced=True) for name, view in answering_nodes(formed().views()).items()}
+    nodes = {name: replace(view, synced=True) for name, view in responding_servers(formed().views()).items()}
     one, other, *_ = nodes
     nodes[one], nodes[other] = replace(nodes[one], offset=900), replace(nodes[other], offset=1000)
     assert best_copy([one, other], nodes) == other

@@ -7,8 +7,8 @@ from dataclasses import replace
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.spec import ClusterSpec
-from valkey_bootstrap.reconcile.rules.open_slots import Close, Stuck, repair
-from valkey_bootstrap.reconcile.rules.views import NodeView, Silent, View
+from valkey_bootstrap.reconcile.rules.open_slots import MarkStable, StuckSlot, repair
+from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure, View
 from valkey_bootstrap.testing.simulation import healthy_views
 
 PLAN = build_plan(ClusterSpec(nodes=3, replicas=0), Site.assumed())
@@ -28,13 +28,13 @@ def half_moved(node: str, direction: str) -> dict[str, View]:
 
 def test_a_slot_is_not_claimed_while_its_owner_may_come_back() -> None:
     views = half_moved(TARGET, "<")
-    assert repair(views, {}) == (Close(SLOT, TARGET, OWNER),)
+    assert repair(views, {}) == (MarkStable(SLOT, TARGET, OWNER),)
     for name, view in views.items():
         assert isinstance(view, NodeView)
         peers = {key: replace(peer, slots=()) if key == owner_id(views) else peer for key, peer in view.peers.items()}
         views[name] = replace(view, peers=peers)
-    (stuck,) = repair({**views, OWNER: Silent("is gone")}, {})
-    assert isinstance(stuck, Stuck)
+    (stuck,) = repair({**views, OWNER: PollFailure("is gone")}, {})
+    assert isinstance(stuck, StuckSlot)
     assert stuck.needs_silent
 
 
@@ -46,8 +46,8 @@ def owner_id(views: dict[str, View]) -> str:
 
 def test_a_move_to_a_node_that_does_not_answer_stays_open() -> None:
     views = half_moved(OWNER, ">")
-    (stuck,) = repair({**views, TARGET: Silent("is gone")}, {})
-    assert isinstance(stuck, Stuck), "clients may have written new keys at the target"
+    (stuck,) = repair({**views, TARGET: PollFailure("is gone")}, {})
+    assert isinstance(stuck, StuckSlot), "clients may have written new keys at the target"
     assert stuck.needs_silent
     del views[TARGET]
-    assert repair(views, {}) == (Close(SLOT, OWNER, OWNER),), "every node answers, so the target was removed"
+    assert repair(views, {}) == (MarkStable(SLOT, OWNER, OWNER),), "every node answers, so the target was removed"

@@ -11,7 +11,7 @@ from valkey_bootstrap.doctor.rules.permanent_failures import lasting
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.spec import ClusterSpec
-from valkey_bootstrap.reconcile.rules.views import NodeView, Silent, View
+from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure, View
 from valkey_bootstrap.testing.simulation import healthy_views
 
 PLAN = build_plan(ClusterSpec(nodes=4, replicas=1), Site.assumed())
@@ -48,7 +48,7 @@ def test_a_cause_that_keeps_nodes_apart_is_certain() -> None:
     [
         pytest.param(dict(healthy_views(PLAN)), id="the nodes work together"),
         pytest.param(without_link(copies=True), id="the replica copies data"),
-        pytest.param(without_link() | {"valkey3": Silent.busy("LOADING")}, id="a server loads its data"),
+        pytest.param(without_link() | {"valkey3": PollFailure.busy("LOADING")}, id="a server loads its data"),
     ],
 )
 def test_waiting_may_help(views: dict[str, View]) -> None:

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import pytest
 
-from valkey_bootstrap.planning.placement import Place, Placement, attach, describe, interleave, place
+from valkey_bootstrap.planning.placement import FailureDomain, Placement, attach, describe, interleave, place
 
 
-def on(*hosts: str) -> list[Place]:
+def on(*hosts: str) -> list[FailureDomain]:
     """Return one place for each name, "host" or "host@zone"."""
-    return [Place(*name.split("@")) for name in hosts]
+    return [FailureDomain(*name.split("@")) for name in hosts]
 
 
-def shards(places: list[Place], result: Placement, primaries: int) -> list[tuple[str, str]]:
+def shards(places: list[FailureDomain], result: Placement, primaries: int) -> list[tuple[str, str]]:
     """Return, for each shard, its primary's host and its replicas' hosts joined."""
     hosts = [places[index].host for index in result.order]
     pairs = list(zip(result.primary_of, hosts[primaries:], strict=True))
@@ -93,5 +93,5 @@ def test_places_and_replicas_must_match(nodes: int, replicas: list[int]) -> None
         ([on("x@a"), on("y@b")], ()),
     ],
 )
-def test_sentences(shards: list[list[Place]], lines: tuple[str, ...]) -> None:
+def test_sentences(shards: list[list[FailureDomain]], lines: tuple[str, ...]) -> None:
     assert describe(shards) == lines

@@ -12,16 +12,16 @@ from valkey_bootstrap.errors import Conflict, PortTaken
 from valkey_bootstrap.planning.addressing import HOST_GATEWAY, Address, Announcement, Strategy
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.configuration import render_config
-from valkey_bootstrap.planning.plan import Container, Facts, Kept, Plan, fill_symbols
+from valkey_bootstrap.planning.plan import Container, Plan, RetainedChoices, SymbolValues, fill_symbols
 from valkey_bootstrap.planning.ports import block_ports
-from valkey_bootstrap.planning.site import Engine, Host, Resolved, ServerInfo, Site
+from valkey_bootstrap.planning.site import Engine, Host, ResolvedAddress, ServerInfo, Site
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.planning.subnets import Network
 
 IMAGE = "valkey/valkey:9.1"
 NEW, REDIS = ServerInfo("valkey", (9, 1, 0), IMAGE), ServerInfo("redis", (7, 0, 15), "redis:7.0")
 STRATEGIES: tuple[Strategy, ...] = ("fixed-address", "gateway", "client-address")
-NAME = {"me.lan": Resolved("127.0.1.1", "loopback")}
+NAME = {"me.lan": ResolvedAddress("127.0.1.1", "loopback")}
 
 
 def site(server: ServerInfo = NEW, *, place: Any = "local", subnets: tuple[str, ...] = (), **facts: Any) -> Site:
@@ -149,7 +149,7 @@ def test_zones_of_a_new_server_reach_it() -> None:
     assert not any("availability-zone" in warning for warning in planned.warnings)
 
 
-KEPT = Kept(
+KEPT = RetainedChoices(
     7000,
     Announcement("gateway", "chosen with --announce"),
     Network("valkey-net", "172.28.0.0/26", "172.28.0.1", "172.28.0.32/27"),
@@ -176,7 +176,7 @@ def test_an_existing_cluster_gets_no_warnings_about_its_creation() -> None:
     full = replace(site(), engine=Engine("local", "28.0.0", neighbours=10))
     fresh = plan(full, announce="fixed-address")
     assert any("neighbour table" in warning for warning in fresh.warnings)
-    kept = Kept(6379, fresh.announcement, fresh.network, fresh.nodes)
+    kept = RetainedChoices(6379, fresh.announcement, fresh.network, fresh.nodes)
     assert not build_plan(ClusterSpec(announce="fixed-address"), full, kept=kept).warnings
 
 
@@ -211,7 +211,9 @@ def test_in_a_container_of_the_same_engine_nothing_is_published_on_our_own_loopb
         assert {each.host for each in node.container.published} == {node.addresses.control.host}
         assert node.addresses.host == node.addresses.control
     # The containers stay as they are when the machine itself plans the cluster again.
-    again = build_plan(ClusterSpec(), site(), kept=Kept(6379, planned.announcement, planned.network, planned.nodes))
+    again = build_plan(
+        ClusterSpec(), site(), kept=RetainedChoices(6379, planned.announcement, planned.network, planned.nodes)
+    )
     assert again.nodes == planned.nodes
 
 
@@ -225,7 +227,7 @@ def named(**asked: Any) -> Plan:
 def test_the_host_gateway_is_filled_in_where_nodes_meet_and_where_ports_are_published() -> None:
     before = named()
     assert {node.addresses.meet.host for node in before.nodes} == {HOST_GATEWAY}
-    bound = fill_symbols(before, Facts({"host_gateway": "172.17.0.1"}))
+    bound = fill_symbols(before, SymbolValues({"host_gateway": "172.17.0.1"}))
     for index, node in enumerate(bound.nodes):
         port = 6379 + index
         assert node.addresses.meet == Address("172.17.0.1", port)
@@ -250,17 +252,17 @@ def test_the_host_gateway_is_filled_in_where_nodes_meet_and_where_ports_are_publ
 def test_only_plans_with_a_host_name_have_symbols(announce: Strategy) -> None:
     planned = plan(announce=announce)
     assert "${" not in text(planned)
-    assert fill_symbols(planned, Facts({})) == planned
+    assert fill_symbols(planned, SymbolValues({})) == planned
 
 
 def test_a_fact_that_is_missing_is_a_mistake() -> None:
     with pytest.raises(KeyError, match="host_gateway"):
-        fill_symbols(named(), Facts({}))
+        fill_symbols(named(), SymbolValues({}))
 
 
 def test_symbols_in_the_users_settings_are_not_filled_in() -> None:
     wild = {"cluster-node-timeout": "${host_gateway}", "appendfilename": "${folder}", "save": "${nonsense} $x ${"}
-    bound = fill_symbols(named(settings=wild), Facts({"host_gateway": "172.17.0.1"}))
+    bound = fill_symbols(named(settings=wild), SymbolValues({"host_gateway": "172.17.0.1"}))
     for node in bound.nodes:
         assert {key: node.setting(key) for key in wild} == wild
         assert b'save "${nonsense} $x ${"' in render_config(node)
@@ -307,8 +309,8 @@ def test_bus_ports_that_are_not_published_cannot_be_taken() -> None:
 
 def test_a_port_is_published_once_where_a_name_leads_to_the_host_gateway() -> None:
     engine = Engine("nested", "28.0.0", taken_subnets=("172.17.0.0/16",))
-    nested = replace(site(), engine=engine, names={"host.lan": Resolved("172.17.0.1", "elsewhere")})
-    made = fill_symbols(plan(nested, announce_host="host.lan"), Facts({"host_gateway": "172.17.0.1"}))
+    nested = replace(site(), engine=engine, names={"host.lan": ResolvedAddress("172.17.0.1", "elsewhere")})
+    made = fill_symbols(plan(nested, announce_host="host.lan"), SymbolValues({"host_gateway": "172.17.0.1"}))
     (node, *_) = made.nodes
     assert node.container is not None
     assert [str(each) for each in node.container.published] == ["172.17.0.1:6379", "172.17.0.1:16379"]

@@ -15,13 +15,13 @@ from valkey_bootstrap.errors import Conflict
 from valkey_bootstrap.operations.plan_inputs import refuse_differences
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.members import counted_spec
-from valkey_bootstrap.planning.plan import Kept, Plan
-from valkey_bootstrap.planning.site import Engine, Resolved, Site
+from valkey_bootstrap.planning.plan import Plan, RetainedChoices
+from valkey_bootstrap.planning.site import Engine, ResolvedAddress, Site
 from valkey_bootstrap.planning.spec import DEFAULT_IMAGE, ClusterSpec
 from valkey_bootstrap.runtimes.base import Record
 from valkey_bootstrap.runtimes.records import differences, dump_record, load_record, reserved_ports
 
-NAMES = {"me.lan": Resolved("127.0.0.1", "loopback")}
+NAMES = {"me.lan": ResolvedAddress("127.0.0.1", "loopback")}
 
 
 def recorded(spec: ClusterSpec, site: Site | None = None) -> Record:
@@ -38,7 +38,7 @@ def test_a_record_keeps_ports_network_and_announcement() -> None:
     record = recorded(ClusterSpec(base_port=7000), LINUX)
     assert record.announcement is not None
     assert record.network is not None
-    assert record.kept == Kept(7000, record.announcement, record.network, record.nodes)
+    assert record.kept == RetainedChoices(7000, record.announcement, record.network, record.nodes)
     assert identity_of_nodes(record.nodes) == identity_of_nodes(build_plan(ClusterSpec(base_port=7000), LINUX).nodes)
 
 

@@ -14,7 +14,7 @@ from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.slots import key_slot
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.reconcile.nodes import Credentials
-from valkey_bootstrap.reconcile.rules.views import NodeView, Silent
+from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure
 from valkey_bootstrap.reconcile.rules.writes import NO_ANSWER, only_reads, refusals, write_probes
 from valkey_bootstrap.runtimes.servers import Server
 from valkey_bootstrap.testing.simulation import healthy_views
@@ -33,7 +33,7 @@ def test_every_primary_that_serves_is_tried_with_a_key_of_its_own() -> None:
         assert first <= key_slot(found[node.name][1]) <= last
     down = views["shop1"]
     assert isinstance(down, NodeView)
-    views |= {"shop0": Silent("does not answer"), "shop1": replace(down, state="fail")}
+    views |= {"shop0": PollFailure("does not answer"), "shop1": replace(down, state="fail")}
     assert list(write_probes(views)) == ["shop1", "shop2"], "a cluster that is down may refuse writes for other reasons"
 
 
@@ -128,7 +128,7 @@ def test_a_snapshot_that_fails_is_no_error_where_writes_succeed() -> None:
 
 
 def test_an_external_cluster_is_named_by_a_node_that_answers() -> None:
-    views = healthy() | {"shop0": Silent.busy("BUSY running a script")}
+    views = healthy() | {"shop0": PollFailure.busy("BUSY running a script")}
     found = next(each for each in diagnose(Evidence(views, credentials=APP)) if each.cause == "busy")
     assert found.repair.startswith("stop it: `valkey-bootstrap call -c shop1 --user app --node shop0 SCRIPT KILL`")
 

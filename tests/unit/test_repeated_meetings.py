@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import valkey_bootstrap
 from valkey_bootstrap.planning.addressing import Address
-from valkey_bootstrap.reconcile.loop import MEETING_SECONDS, Loop
+from valkey_bootstrap.reconcile.loop import MEETING_SECONDS, ReconcileLoop
 from valkey_bootstrap.reconcile.rules.commands import Meet
 from valkey_bootstrap.reconcile.rules.next_steps import Goal, next_steps
 from valkey_bootstrap.testing.simulation import Simulation, settle
@@ -19,7 +19,7 @@ def meet(node: str, peer: str, *, again: bool = True) -> Meet:
 def test_a_repeated_meeting_is_not_repeated_at_once(monkeypatch):
     now = 100.0
     monkeypatch.setattr("anyio.current_time", lambda: now)
-    loop = Loop(None, None, None)
+    loop = ReconcileLoop(None, None, None)
     loop._note_meetings([meet("a", "b"), meet("a", "c", again=False)])
     wanted = [meet("a", "b"), meet("b", "a"), meet("a", "c")]
     assert loop._due(wanted) == wanted[1:]

@@ -6,7 +6,7 @@ import pytest
 
 from valkey_bootstrap import Address, Conflict
 from valkey_bootstrap.operations.drivers.replication.faults import require_successor
-from valkey_bootstrap.operations.state.fault_kinds import Victims
+from valkey_bootstrap.operations.state.fault_kinds import FaultTargets
 from valkey_bootstrap.reconcile.rules.choose_primary import DataFiles, ShardState, choose_primary
 from valkey_bootstrap.reconcile.rules.replication_health import (
     agree_replicated,
@@ -16,9 +16,9 @@ from valkey_bootstrap.reconcile.rules.replication_health import (
     why_unserved,
 )
 from valkey_bootstrap.reconcile.rules.replication_views import (
+    MonitoredInstance,
     SentinelView,
     ServerView,
-    Watched,
     make_sentinel_view,
     make_server_view,
 )
@@ -29,7 +29,7 @@ SOFTWARE = {"flavor": "valkey", "version": (9, 1, 0)}
 
 
 def primary(name, **fields):
-    return ServerView(id=name, run=f"run of {name}", port=ord(name), **SOFTWARE, **fields)
+    return ServerView(id=name, run_id=f"run of {name}", port=ord(name), **SOFTWARE, **fields)
 
 
 def replica(name, of="a", link="up", **fields):
@@ -37,7 +37,7 @@ def replica(name, of="a", link="up", **fields):
 
 
 def watched(name, follows=None, **changes):
-    usual = Watched(name, Address("127.0.0.1", 1), (), f"run of {name}", follows, linked=True, pinged=False)
+    usual = MonitoredInstance(name, Address("127.0.0.1", 1), (), f"run of {name}", follows, linked=True, pinged=False)
     return replace(usual, **changes)
 
 
@@ -226,13 +226,13 @@ def test_which_nodes_have_a_gap(views, nodes):
 )
 def test_a_fault_is_refused_if_no_failover_can_follow(victims, change, reason):
     with pytest.raises(Conflict, match=reason):
-        require_successor(Victims(victims, None, READY | change), planned_sentinels=3)
+        require_successor(FaultTargets(victims, None, READY | change), planned_sentinels=3)
 
 
 def test_a_fault_is_allowed_if_a_failover_can_follow():
-    require_successor(Victims(["a"], None, READY), planned_sentinels=3)
+    require_successor(FaultTargets(["a"], None, READY), planned_sentinels=3)
     standalone = {"a": primary("a"), "b": replica("b", priority=0)}
-    require_successor(Victims(["a"], None, standalone), planned_sentinels=0)
+    require_successor(FaultTargets(["a"], None, standalone), planned_sentinels=0)
 
 
 @pytest.mark.parametrize(

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 from valkey_bootstrap import plan
 from valkey_bootstrap.operations.maintain.restart import restart_order
-from valkey_bootstrap.reconcile.rules.views import Silent
+from valkey_bootstrap.reconcile.rules.views import PollFailure
 from valkey_bootstrap.testing.simulation import healthy_views
 
 
@@ -13,5 +13,5 @@ def test_a_replica_without_a_link_comes_first_unless_it_may_have_the_last_copy()
     assert restart_order(views, views) == ([], ["valkey1", "valkey0"])
     views["valkey1"] = replace(views["valkey1"], link="down")
     assert restart_order(views, views) == (["valkey1"], ["valkey0"])
-    views["valkey0"] = Silent("stopped")
+    views["valkey0"] = PollFailure("stopped")
     assert restart_order(views, views) == (["valkey0"], ["valkey1"])

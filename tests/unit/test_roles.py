@@ -11,9 +11,9 @@ from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.layout import Shard, make_layout
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.reconcile.rules.commands import Failover, Replicate, Step, TakeOver
-from valkey_bootstrap.reconcile.rules.convergence import agree
-from valkey_bootstrap.reconcile.rules.next_steps import Goal, Next, may_part, next_steps
-from valkey_bootstrap.reconcile.rules.views import NodeView, Silent, View, Views
+from valkey_bootstrap.reconcile.rules.convergence import check_converged
+from valkey_bootstrap.reconcile.rules.next_steps import Goal, NextSteps, may_part, next_steps
+from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure, View, Views
 from valkey_bootstrap.testing.simulation import Simulation, settle
 
 
@@ -35,7 +35,7 @@ def restore_roles(plan: Plan, simulation: Simulation) -> int:
         views = simulation.views()
         steps = role_steps(plan, views)
         if not steps:
-            agreement = agree(views)
+            agreement = check_converged(views)
             assert agreement.healthy, agreement.doubts
             assert agreement.layout == plan.layout
             return rounds
@@ -61,7 +61,7 @@ def test_every_primary_leads_again(count: int) -> None:
     for node in plan.primaries[:count]:
         simulation.fail_over(successor(plan, node.name))
     simulation.gossip()
-    assert agree(simulation.views()).layout != plan.layout
+    assert check_converged(simulation.views()).layout != plan.layout
     assert restore_roles(plan, simulation) == count
 
 
@@ -102,7 +102,7 @@ def test_a_planned_primary_that_does_not_run_gets_no_command() -> None:
 # A replica takes over from a dead primary.
 
 
-def forced(plan: Plan, views: Views, *, absent: bool = True) -> Next:
+def forced(plan: Plan, views: Views, *, absent: bool = True) -> NextSteps:
     """Decide what is next if the first primary is dead, and its replica has to lead."""
     first, *others = plan.nodes
     leader = successor(plan, first.name)
@@ -119,7 +119,7 @@ def test_the_others_elect_the_replica_of_a_dead_primary_where_they_can(nodes: in
     first = plan.nodes[0].name
     simulation.set_up(first, up=False)
     replica = successor(plan, first)
-    assert forced(plan, simulation.views(), absent=False) == Next(
+    assert forced(plan, simulation.views(), absent=False) == NextSteps(
         waiting_for=f"the primary of {replica} does not answer"
     )
     (step,) = forced(plan, simulation.views()).steps
@@ -136,7 +136,7 @@ def test_a_primary_that_other_nodes_reach_is_not_replaced_by_force(link: str) ->
     assert isinstance(view, NodeView)
     views[replica] = replace(view, link=link)
     reason = f"not every node has noticed that the primary of {replica} is gone"
-    assert forced(plan, views) == Next(waiting_for=reason)
+    assert forced(plan, views) == NextSteps(waiting_for=reason)
 
 
 def test_a_replica_waits_until_it_follows_the_one_that_took_over_first() -> None:
@@ -155,7 +155,9 @@ def test_a_primary_that_a_single_node_suspects_is_not_replaced_by_force() -> Non
     reaching = dict(simulation.views())
     simulation.set_up(first, up=False)
     views = {**simulation.views(), "valkey1": reaching["valkey1"]}
-    assert forced(plan, views) == Next(waiting_for=f"not every node has noticed that the primary of {replica} is gone")
+    assert forced(plan, views) == NextSteps(
+        waiting_for=f"not every node has noticed that the primary of {replica} is gone"
+    )
 
 
 def test_a_node_that_never_heard_of_the_slots_of_a_dead_primary_is_no_witness() -> None:
@@ -197,11 +199,11 @@ def test_a_node_with_keys_does_not_become_a_replica() -> None:
 def test_a_node_that_others_reach_is_not_given_up() -> None:
     plan, simulation = formed(3, 0)
     gone, *others = plan.nodes
-    views: dict[str, View] = {**simulation.views(), gone.name: Silent("does not answer in time")}
+    views: dict[str, View] = {**simulation.views(), gone.name: PollFailure("does not answer in time")}
     shards = [shard for shard in plan.layout.shards if shard.primary != gone.name]
     first = replace(shards[0], slots=(*plan.layout.shards[0].slots, *shards[0].slots))
     goal = Goal(others, make_layout([first, *shards[1:]]), leaving=[gone], given_up=frozenset({gone.name}))
-    assert next_steps(goal, views) == Next(waiting_for=f"not every node has noticed that {gone.name} is gone")
+    assert next_steps(goal, views) == NextSteps(waiting_for=f"not every node has noticed that {gone.name} is gone")
 
 
 def test_nodes_part_only_when_all_others_agree() -> None:
@@ -209,9 +211,9 @@ def test_nodes_part_only_when_all_others_agree() -> None:
     leaving = plan.nodes[-1]
     goal = Goal(plan.nodes[:-1], leaving=[leaving])
     views = dict(simulation.views())
-    assert may_part(goal, agree(views), views)
+    assert may_part(goal, check_converged(views), views)
     one = views["valkey0"]
     assert isinstance(one, NodeView)
     other = simulation.nodes["valkey1"].id
     views["valkey0"] = replace(one, peers={**one.peers, other: replace(one.peers[other], slots=())})
-    assert not may_part(goal, agree(views), views)
+    assert not may_part(goal, check_converged(views), views)

@@ -7,8 +7,8 @@ import pytest
 import valkey_bootstrap
 from valkey_bootstrap.cli.screen_layout import Canvas, screen_lines
 from valkey_bootstrap.operations.observe.status import NodeStatus, Status
-from valkey_bootstrap.operations.observe.watch import Load, Sample
-from valkey_bootstrap.reconcile.rules.convergence import Agreement
+from valkey_bootstrap.operations.observe.watch import NodeLoad, Sample
+from valkey_bootstrap.reconcile.rules.convergence import HealthReport
 from valkey_bootstrap.reconcile.rules.history import Incident
 
 SMALL = Canvas(79, 23)
@@ -22,8 +22,8 @@ def sample(name="shop", nodes=6, **fields):
         NodeStatus(node.name, node.index, "", "", node.addresses, "id", node.role, node.slots, node.primary, "ok")
         for node in plan.nodes
     )
-    loads = {row.name: Load(100, 10 * MEGABYTE, 100 * MEGABYTE, 1000, None) for row in rows}
-    status = Status(name, "process", rows, Agreement(plan.layout, ()), **fields)
+    loads = {row.name: NodeLoad(100, 10 * MEGABYTE, 100 * MEGABYTE, 1000, None) for row in rows}
+    status = Status(name, "process", rows, HealthReport(plan.layout, ()), **fields)
     return Sample(status, frozenset({"valkey 9.1.0"}), loads, {}, ())
 
 

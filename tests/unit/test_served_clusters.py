@@ -10,18 +10,18 @@ import pytest
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.planning.addressing import Address, local_addresses
 from valkey_bootstrap.planning.build import build_plan
-from valkey_bootstrap.planning.plan import Kept, Plan
+from valkey_bootstrap.planning.plan import Plan, RetainedChoices
 from valkey_bootstrap.planning.site import ServerInfo, Site
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.reconcile.rules.serving import unserved
-from valkey_bootstrap.reconcile.rules.views import NodeView, Silent
+from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure
 from valkey_bootstrap.runtimes.records import dump_record, load_record
 from valkey_bootstrap.testing.simulation import healthy_views
 
 NEW, OLD = ServerInfo("valkey", (9, 1, 0), "x"), ServerInfo("redis", (7, 0, 15), "x")
 
 
-def plan(*, server: ServerInfo = NEW, kept: Kept | None = None, **fields: Any) -> Plan:
+def plan(*, server: ServerInfo = NEW, kept: RetainedChoices | None = None, **fields: Any) -> Plan:
     spec = ClusterSpec(name="shop", runtime="process", **fields)
     return build_plan(spec, replace(Site.assumed(spec), server=server), kept=kept)
 
@@ -30,13 +30,13 @@ def test_every_slot_needs_a_primary_that_takes_writes() -> None:
     views = healthy_views(plan())
     assert unserved(views, {}) == ""
     assert unserved(views, {"shop1": "OOM x"}) == "shop1 refuses writes: OOM x"
-    assert unserved({**views, "shop4": Silent("x")}, {}) == "", "a lost replica does not matter"
-    assert unserved({**views, "shop1": Silent("x")}, {}) == "no primary accepts writes for slots 5461-10922"
+    assert unserved({**views, "shop4": PollFailure("x")}, {}) == "", "a lost replica does not matter"
+    assert unserved({**views, "shop1": PollFailure("x")}, {}) == "no primary accepts writes for slots 5461-10922"
     primary = views["shop2"]
     assert isinstance(primary, NodeView)
     down = replace(primary, state="fail")
     assert unserved({**views, "shop2": down}, {}) == "no primary accepts writes for slots 10923-16383"
-    assert unserved(dict.fromkeys(views, Silent("x")), {}) == "no primary accepts writes for slots 0-16383"
+    assert unserved(dict.fromkeys(views, PollFailure("x")), {}) == "no primary accepts writes for slots 0-16383"
 
 
 def test_a_slot_that_changes_hands_between_two_answers_is_no_outage() -> None:
@@ -48,7 +48,7 @@ def test_a_slot_that_changes_hands_between_two_answers_is_no_outage() -> None:
     views = before | {"shop0": replace(giver, peers={**giver.peers, **{line.id: line for line in lines}})}
     assert unserved(views, {}, before) == ""
     assert unserved(views, {}, views) == "no primary accepts writes for slot 0", "it lasts"
-    dead = before | {"shop1": Silent("x")}
+    dead = before | {"shop1": PollFailure("x")}
     assert unserved(dead, {}, before) == "no primary accepts writes for slots 5461-10922", "at once"
 
 
@@ -96,7 +96,7 @@ def test_other_ports_for_clients_are_kept_in_the_record() -> None:
         replace(node, addresses=local_addresses(node.port, Address("127.0.0.1", 49153 + node.index)))
         for node in made.nodes
     )
-    changed = plan(kept=Kept(made.base_port, nodes=nodes))
+    changed = plan(kept=RetainedChoices(made.base_port, nodes=nodes))
     node = changed.nodes[2]
     assert node.setting("cluster-announce-client-port") == "49155"
     assert node.setting("cluster-announce-client-ipv4") == "127.0.0.1"

@@ -9,7 +9,7 @@ import anyio
 import pytest
 
 from tests.support.waiting import until
-from valkey_bootstrap.cli.signals import Interrupted, Interruption, run_async
+from valkey_bootstrap.cli.signals import Interrupted, SignalHandler, run_async
 
 
 def main_thread_sleeps():
@@ -31,6 +31,6 @@ def test_a_signal_that_another_thread_receives_wakes_the_event_loop():
         await anyio.sleep_forever()
 
     with pytest.raises(Interrupted) as caught:
-        run_async(wait_for_ever, Interruption(SimpleNamespace()))
+        run_async(wait_for_ever, SignalHandler(SimpleNamespace()))
     other.join()
     assert caught.value.code == 128 + signal.SIGTERM

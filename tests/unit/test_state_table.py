@@ -3,17 +3,17 @@
 import pytest
 
 from valkey_bootstrap import Conflict
-from valkey_bootstrap.cli.app import VERBS
-from valkey_bootstrap.operations.state.table import TABLE, WITHOUT_ROW, Condition, Intent, Lasting, decide
+from valkey_bootstrap.cli.app import COMMANDS
+from valkey_bootstrap.operations.state.table import TABLE, WITHOUT_ROW, Condition, Intent, PendingState, decide
 
 
 def lasting(condition, subject=""):
-    return Lasting(condition, "it lasts", "end it", code="its-code", subject=subject)
+    return PendingState(condition, "it lasts", "end it", code="its-code", subject=subject)
 
 
 def test_every_command_has_a_row_or_a_reason():
     with_row = {row.split()[0] for row in TABLE}
-    assert with_row | WITHOUT_ROW.keys() == VERBS.keys()
+    assert with_row | WITHOUT_ROW.keys() == COMMANDS.keys()
     assert with_row.isdisjoint(WITHOUT_ROW)
 
 

@@ -14,7 +14,7 @@ from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.reconcile.client import connector
 from valkey_bootstrap.reconcile.deployment import Access, Deployment
-from valkey_bootstrap.reconcile.rules.views import NodeView, Silent, View
+from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure, View
 from valkey_bootstrap.testing.simulation import healthy_views
 
 PLAN = build_plan(ClusterSpec(nodes=4, replicas=1), Site.assumed(ClusterSpec(runtime="process")))
@@ -60,7 +60,7 @@ def test_a_node_that_reports_another_one_as_failing_is_healthy() -> None:
 
 
 def test_a_node_that_does_not_answer_is_reported_once() -> None:
-    views = reported("valkey3", "valkey0", "valkey1") | {"valkey3": Silent("stopped", stopped=True)}
+    views = reported("valkey3", "valkey0", "valkey1") | {"valkey3": PollFailure("stopped", stopped=True)}
     assert health(views) == {"valkey0": "ok", "valkey1": "ok", "valkey2": "ok", "valkey3": "stopped"}
 
 

@@ -24,10 +24,10 @@ from valkey_bootstrap.reconcile.deployment import Access, Deployment, interrupte
 from valkey_bootstrap.reconcile.journal import Journal, read_entries
 from valkey_bootstrap.reconcile.nodes import Credentials, Reply, Unreachable
 from valkey_bootstrap.reconcile.rules.commands import Command
-from valkey_bootstrap.reconcile.rules.convergence import agree
+from valkey_bootstrap.reconcile.rules.convergence import check_converged
 from valkey_bootstrap.reconcile.rules.ping_interval import BRISK, CALM
 from valkey_bootstrap.reconcile.rules.views import NodeView, Views
-from valkey_bootstrap.reconcile.tuning import Tempo, fast_window, foreign_window, in_use, own_window, restore
+from valkey_bootstrap.reconcile.tuning import PingTuner, fast_window, foreign_window, in_use, own_window, restore
 from valkey_bootstrap.testing import FakeServers
 from valkey_bootstrap.testing.simulation import settle
 
@@ -245,20 +245,20 @@ async def test_primaries_get_a_low_timeout_while_they_wait_and_then_their_own() 
         async with fast_window(window, clients, Reporter("test")) as tempo:
             opened = len(timeouts(servers))
             waiting = not_ok(await clients.poll())
-            await tempo.keep(waiting, agree(waiting), met=False, round_trip=0)
+            await tempo.keep(waiting, check_converged(waiting), met=False, round_trip=0)
             assert set(timeouts(servers)[opened:]) == {(name, str(BRISK.timeout)) for name in primaries}
             opened = len(timeouts(servers))
             views = await clients.poll()
-            await tempo.keep(views, agree(views), met=False, round_trip=0)
+            await tempo.keep(views, check_converged(views), met=False, round_trip=0)
             assert set(timeouts(servers)[opened:]) == {(name, str(CALM.timeout)) for name in primaries}
         assert {server.known_settings()[TIMEOUT] for server in servers} == {PLAN.nodes[0].setting(TIMEOUT)}
 
 
 async def test_a_strained_machine_gets_the_calm_pace_once() -> None:
     async with formed() as (servers, clients):
-        tempo, views = Tempo(own_window(PLAN), clients, Reporter("test")), await clients.poll()
+        tempo, views = PingTuner(own_window(PLAN), clients, Reporter("test")), await clients.poll()
         for _ in range(2):
-            await tempo.keep(views, agree(views), met=True, round_trip=1)
+            await tempo.keep(views, check_converged(views), met=True, round_trip=1)
         assert sorted(timeouts(servers)) == [(node.name, str(CALM.timeout)) for node in PLAN.nodes]
 
 
@@ -266,9 +266,9 @@ async def test_only_a_few_nodes_ping_all_others_concurrently(monkeypatch: pytest
     monkeypatch.setattr("valkey_bootstrap.reconcile.rules.ping_interval.SPEAKERS_AT_ONCE", 2)
     monkeypatch.setattr("valkey_bootstrap.reconcile.tuning.speakers", lambda views, _: tuple(views))
     async with formed() as (servers, clients):
-        tempo = Tempo(replace(own_window(PLAN), pace=CALM), clients, Reporter("test"))
+        tempo = PingTuner(replace(own_window(PLAN), pace=CALM), clients, Reporter("test"))
         views = await clients.poll()
-        assert await tempo.keep(views, agree(views), met=False, round_trip=0)
+        assert await tempo.keep(views, check_converged(views), met=False, round_trip=0)
     intervals = [command[3] for _, command in servers.journal if command[1:3] == ("SET", "cluster-ping-interval")]
     pinging = list(accumulate(1 if interval == str(BRISK.ping) else -1 for interval in intervals))
     assert len(intervals) == 2 * len(PLAN.nodes)
@@ -280,9 +280,9 @@ async def test_a_node_that_leaves_keeps_its_settings() -> None:
     async with formed() as (servers, clients):
         window = replace(own_window(PLAN), pace=CALM)
         staying = {name: settings for name, settings in window.originals.items() if name != leaving}
-        tempo = Tempo(replace(window, originals=staying), clients.only(staying), Reporter("test"))
+        tempo = PingTuner(replace(window, originals=staying), clients.only(staying), Reporter("test"))
         waiting = not_ok(await clients.poll())
-        await tempo.keep(waiting, agree(waiting), met=False, round_trip=0)
+        await tempo.keep(waiting, check_converged(waiting), met=False, round_trip=0)
         assert {name for name, _ in timeouts(servers)} == {node.name for node in PLAN.primaries[1:]}
 
 
@@ -292,8 +292,8 @@ async def test_after_a_kill_restarted_servers_get_their_settings_back_too(journa
         window = await foreign_window(clients, Reporter("test"), "again")
         servers["valkey1"].restarts += 1
         late = not_ok(await clients.poll())
-        tempo = Tempo(replace(window, pace=CALM), clients, Reporter("test"))
-        await tempo.keep(late, agree(late), met=False, round_trip=0)
+        tempo = PingTuner(replace(window, pace=CALM), clients, Reporter("test"))
+        await tempo.keep(late, check_converged(late), met=False, round_trip=0)
         assert servers["valkey1"].known_settings()[TIMEOUT] == str(BRISK.timeout)
         assert window.journal
         window.journal.release()

@@ -5,12 +5,12 @@ from __future__ import annotations
 import click
 import pytest
 
-from valkey_bootstrap.cli.app import VERBS, cli
+from valkey_bootstrap.cli.app import COMMANDS, cli
 from valkey_bootstrap.cli.env_typos import PREFIX, VARIABLES, mistyped
 
 
 def test_the_variables_of_all_commands_are_known() -> None:
-    commands = [cli.get_command(click.Context(cli), verb) for verb in VERBS]
+    commands = [cli.get_command(click.Context(cli), verb) for verb in COMMANDS]
     found = [each.envvar or () for command in commands if command for each in command.params]
     names = {name for each in found for name in ([each] if isinstance(each, str) else each)}
     without_flag = {f"{PREFIX}PASSWORD", f"{PREFIX}PROGRAM", f"{PREFIX}RUN"}

@@ -14,7 +14,7 @@ from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.layout import Shard, make_layout
 from valkey_bootstrap.planning.plan import Plan
-from valkey_bootstrap.planning.site import Engine, Host, Resolved, ServerInfo, Site
+from valkey_bootstrap.planning.site import Engine, Host, ResolvedAddress, ServerInfo, Site
 from valkey_bootstrap.planning.slots import key_slot
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.reconcile.readiness import dial_commands, inside_dials, proof_commands
@@ -24,7 +24,7 @@ SITE = Site(
     (Host("vm"),),
     ServerInfo("valkey", (9, 1, 0), "image"),
     engine=Engine("local", "28.0.0"),
-    names={"me.lan": Resolved("127.0.0.1", "loopback")},
+    names={"me.lan": ResolvedAddress("127.0.0.1", "loopback")},
 )
 
 

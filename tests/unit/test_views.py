@@ -18,12 +18,12 @@ from valkey_bootstrap.planning.site import parse_version
 from valkey_bootstrap.reconcile.nodes import ServerError, read_poll
 from valkey_bootstrap.reconcile.rules.views import (
     NodeView,
-    Silent,
-    answering_nodes,
+    PollFailure,
     make_view,
     parse_functions,
     parse_listed,
     parse_nodes,
+    responding_servers,
 )
 
 LOOKS: dict[str, Any] = json.loads(Path(__file__).with_name("looks.json").read_text())
@@ -57,7 +57,7 @@ def test_a_blank_node(name: str, flavor: str, version: Version, port: int) -> No
 def test_a_server_without_cluster_mode(name: str, flavor: str, version: Version, port: int) -> None:
     view = look(name, "plain")
     assert (view.flavor, view.version, view.cluster_mode) == (flavor, version, False)
-    assert answering_nodes({"it": view}) == {}
+    assert responding_servers({"it": view}) == {}
 
 
 @servers
@@ -187,7 +187,7 @@ def test_lines_that_no_server_writes(line: str) -> None:
         parse_nodes(line)
     replies = ["", "", "", "cluster_enabled:1", "cluster_state:ok", line, [], []]
     view = read_poll(replies)
-    assert isinstance(view, Silent)
+    assert isinstance(view, PollFailure)
     assert view.code == "garbage"
     assert view.reason.startswith("its replies cannot be read: ")
 
@@ -227,7 +227,7 @@ def test_refused_sections_make_a_node_silent(at: int, error: str, code: str) -> 
     replies: list[Any] = list(LOOKS["valkey-9.1.2"]["primary"])
     replies[at] = ServerError(error)
     view = read_poll(replies)
-    assert isinstance(view, Silent)
+    assert isinstance(view, PollFailure)
     assert view.code == code
     assert error in view.reason
 
@@ -235,7 +235,7 @@ def test_refused_sections_make_a_node_silent(at: int, error: str, code: str) -> 
 def test_a_node_that_loads_its_data_is_silent() -> None:
     """Since Valkey 8, such a node refuses only the last command."""
     view = read_poll([*LOOKS["valkey-9.1.2"]["primary"][:-1], ServerError("LOADING it is")])
-    assert view == Silent.busy("LOADING it is")
+    assert view == PollFailure.busy("LOADING it is")
 
 
 anything: st.SearchStrategy[Any] = st.recursive(

@@ -2,7 +2,7 @@
 
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.reconcile.rules.history import History
-from valkey_bootstrap.reconcile.rules.views import NodeView, Peer, Silent
+from valkey_bootstrap.reconcile.rules.views import NodeView, Peer, PollFailure
 
 ALL = ((0, 16383),)
 
@@ -10,7 +10,7 @@ ALL = ((0, 16383),)
 def node(*slots, replica=False, run="first"):
     flags = frozenset({"slave" if replica else "master"})
     return NodeView(
-        "id", "valkey", (9, 1, 0), run=run, peers={"id": Peer("id", Address("", 1), 2, flags, None, True, 1, slots)}
+        "id", "valkey", (9, 1, 0), run_id=run, peers={"id": Peer("id", Address("", 1), 2, flags, None, True, 1, slots)}
     )
 
 
@@ -25,9 +25,9 @@ def told(*polls):
 def test_a_dead_primary_is_replaced_and_comes_back():
     assert told(
         {"a": node(*ALL), "b": node(replica=True)},
-        {"a": Silent(""), "b": node(replica=True)},
-        {"a": Silent(""), "b": node(replica=True)},
-        {"a": Silent(""), "b": node(*ALL)},
+        {"a": PollFailure(""), "b": node(replica=True)},
+        {"a": PollFailure(""), "b": node(replica=True)},
+        {"a": PollFailure(""), "b": node(*ALL)},
         {"a": node(*ALL), "b": node(*ALL)},
         {"a": node(replica=True), "b": node(*ALL)},
         {"a": node(*ALL), "b": node(replica=True, run="second")},

@@ -1,1 +1,1 @@
-"""The commands. Related ones share a file; `VERBS` in `cli.app` says which."""
+"""The commands. Related ones share a file; `COMMANDS` in `cli.app` says which."""

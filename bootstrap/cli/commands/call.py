@@ -9,7 +9,7 @@ import click
 
 from valkey_bootstrap._compat import REFUSED_AFTER_COMMAND
 from valkey_bootstrap.cli import options, style
-from valkey_bootstrap.cli.context import ClusterFrame, Exit, typed
+from valkey_bootstrap.cli.context import ClusterCliContext, Exit, typed
 from valkey_bootstrap.cli.progress import show_warning
 from valkey_bootstrap.cli.suggestions import late_options
 from valkey_bootstrap.errors import NodeFailed, UsageError
@@ -46,7 +46,7 @@ def call(
 
     The exit code is 5 if a node refused the command or did not answer.
     """
-    frame = ClusterFrame(flags, *nodes)
+    frame = ClusterCliContext(flags, *nodes)
     late = late_options(command, typed(), REFUSED_AFTER_COMMAND)
     if late:
         raise late

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, get_args
 import click
 
 from valkey_bootstrap.cli import options, style
-from valkey_bootstrap.cli.context import ClusterFrame
+from valkey_bootstrap.cli.context import ClusterCliContext
 from valkey_bootstrap.cli.input_files import read_first_line, read_text
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.planning.spec import Pull
@@ -63,7 +63,7 @@ def set_values(dry_run: bool, timeout: float, **flags: Any) -> None:
     """
     request = _SetRequest.take(flags)
     request.check()
-    frame = ClusterFrame(flags, *filter(None, [request.node]))
+    frame = ClusterCliContext(flags, *filter(None, [request.node]))
     if dry_run:
         frame.dry_run("Changes of", partial(_dry_run, frame, request, timeout))
     elif request.acl_file or request.keep_users:
@@ -132,7 +132,7 @@ class _SetRequest:
 
 
 async def _dry_run(
-    frame: ClusterFrame, request: _SetRequest, timeout: float, deployment: Deployment, preview: Preview
+    frame: ClusterCliContext, request: _SetRequest, timeout: float, deployment: Deployment, preview: Preview
 ) -> None:
     from valkey_bootstrap.operations.maintain import configure, passwords, users
 
@@ -156,7 +156,7 @@ async def _dry_run(
         raise UsageError("--dry-run needs a change to check", hint="add one, such as maxmemory=100mb")
 
 
-def _set_settings(frame: ClusterFrame, request: _SetRequest, timeout: float) -> None:
+def _set_settings(frame: ClusterCliContext, request: _SetRequest, timeout: float) -> None:
     async def work(cluster: Cluster) -> Settings:
         return await cluster.configure(request.settings, unset=request.unset, timeout=timeout, observer=frame.progress)
 
@@ -164,7 +164,7 @@ def _set_settings(frame: ClusterFrame, request: _SetRequest, timeout: float) -> 
     frame.show(found.as_dict(), _settings_table(found))
 
 
-def _set_users(frame: ClusterFrame, request: _SetRequest, timeout: float) -> None:
+def _set_users(frame: ClusterCliContext, request: _SetRequest, timeout: float) -> None:
     acl = request.read_acl()
 
     async def work(cluster: Cluster) -> Settings:
@@ -178,7 +178,7 @@ def _set_users(frame: ClusterFrame, request: _SetRequest, timeout: float) -> Non
     frame.show(found.as_dict(), _users_table(found))
 
 
-def _set_password(frame: ClusterFrame, password: str | None, *, retire: bool) -> None:
+def _set_password(frame: ClusterCliContext, password: str | None, *, retire: bool) -> None:
     async def work(cluster: Cluster) -> tuple[Status, bool]:
         protected = "password" in cluster.connection_kwargs()
         if retire:
@@ -198,7 +198,7 @@ def _set_password(frame: ClusterFrame, password: str | None, *, retire: bool) ->
     frame.show(status.as_dict(), told=told)
 
 
-def _protect_sentinels(frame: ClusterFrame) -> None:
+def _protect_sentinels(frame: ClusterCliContext) -> None:
     async def work(cluster: Cluster) -> Status:
         await cluster.protect_sentinels(observer=frame.progress)
         return await cluster.status()
@@ -263,7 +263,7 @@ def upgrade(
     Replicas come first. Then each primary hands over to a replica, and follows. A version that cannot read the data is
     refused. If the first node does not come up, it is put back. After an interruption, run the same command again.
     """
-    frame = ClusterFrame(flags)
+    frame = ClusterCliContext(flags)
     done = frame.on_cluster(
         lambda cluster: cluster.upgrade(
             image=new_image, server=new_server, pull=pull, dry_run=dry_run, timeout=timeout, observer=frame.progress

@@ -9,7 +9,14 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from valkey_bootstrap.cli import options
-from valkey_bootstrap.cli.context import ClusterFrame, Frame, from_environment, refuse_count, refuse_several, typed
+from valkey_bootstrap.cli.context import (
+    CliContext,
+    ClusterCliContext,
+    from_environment,
+    refuse_count,
+    refuse_several,
+    typed,
+)
 from valkey_bootstrap.cli.create_output import observe_creation, show_created
 from valkey_bootstrap.cli.dry_run import show_plan
 from valkey_bootstrap.cli.signals import CARRY_ON
@@ -39,7 +46,7 @@ def create(dry_run: bool, survey: bool, retain: bool, timeout: float, **flags: A
     If a cluster of this name exists, it is started or completed if necessary, and checked.
     """
     flags["name"] = take_name(flags)
-    frame = Frame(flags)
+    frame = CliContext(flags)
     login = options.take_login(flags)
     certificates = options.take_certificates(flags)
     sources = options.take_sources(flags)
@@ -102,7 +109,7 @@ def form(
     """
     if not (servers or shards):
         raise UsageError("no server is given", hint="give the HOST:PORT of each, or --shard HOST:PORT,HOST:PORT")
-    frame = Frame(flags)
+    frame = CliContext(flags)
     login = options.take_credentials(flags)
     if dry_run:
         from valkey_bootstrap.operations.lifecycle.form_external import plan_form
@@ -135,7 +142,7 @@ def announce(ports: tuple[int, ...], host: str | None, timeout: float, **flags: 
     from valkey_bootstrap.api import Cluster
     from valkey_bootstrap.operations.lifecycle.announce import announce as announce_ports
 
-    frame = ClusterFrame(flags)
+    frame = ClusterCliContext(flags)
     made = frame.on_deployment(lambda found: announce_ports(found, ports, frame.progress, host=host, timeout=timeout))
     show_created(Cluster(made.deployment, made), frame.output)
 
@@ -146,11 +153,11 @@ def take_name(flags: dict[str, Any]) -> str | None:
     named = flags["name"]
     line = typed()
     if words and line[0].startswith("-"):
-        from valkey_bootstrap.cli.app import COMMANDS
+        from valkey_bootstrap.cli.app import COMMAND_NAMES
 
         # Without this, `--timeout 90 statsu` would create a cluster called "statsu".
         right = f"for a new cluster use {quoted('create', *line)}"
-        raise late_verb(line, COMMANDS) or UsageError(f"there is no command {words[0]!r}", hint=right)
+        raise late_verb(line, COMMAND_NAMES) or UsageError(f"there is no command {words[0]!r}", hint=right)
     refuse_count(words, flags["nodes"])
     # A plain word overrides a name that comes from the environment.
     overridden = words and from_environment("name")

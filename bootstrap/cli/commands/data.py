@@ -10,7 +10,7 @@ from typing import Any
 import click
 
 from valkey_bootstrap.cli import options
-from valkey_bootstrap.cli.context import ClusterFrame, typed
+from valkey_bootstrap.cli.context import ClusterCliContext, typed
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.operations.lookup.cluster_query import is_address, quoted
 from valkey_bootstrap.operations.lookup.run_cluster import run_cluster
@@ -34,7 +34,7 @@ def save(same_moment: bool, timeout: float, **flags: Any) -> None:
     if "://" in folder:
         hint = "name a folder; to save the servers at that address, add -c HOST:PORT"
         raise UsageError(f"`{folder}` is a URL, and no folder", code="bad-folder", hint=hint)
-    frame = ClusterFrame(flags)
+    frame = ClusterCliContext(flags)
     saved = frame.on_cluster(
         lambda cluster: cluster.save(folder, same_moment=same_moment, timeout=timeout, observer=frame.progress)
     )
@@ -83,7 +83,7 @@ def load(sources: Sequence[str], replace: bool, keep_going: bool, dry_run: bool,
     allow_eviction = bool(flags.pop("allow_eviction"))
     if len(sources) > 1 and _is_cluster(sources[0], flags):
         flags["words"], sources = sources[:1], sources[1:]
-    frame = ClusterFrame(flags)
+    frame = ClusterCliContext(flags)
     if dry_run:
         from valkey_bootstrap.api import access_with
         from valkey_bootstrap.operations.transfer import load as operation

@@ -9,7 +9,7 @@ from typing import Any
 import click
 
 from valkey_bootstrap.cli import options, style
-from valkey_bootstrap.cli.context import Frame, take_clusters, take_place, typed
+from valkey_bootstrap.cli.context import CliContext, take_clusters, take_place, typed
 from valkey_bootstrap.cli.signals import report
 from valkey_bootstrap.errors import BootstrapError, UsageError
 from valkey_bootstrap.operations.lookup.cluster_query import ClusterQuery, no_cluster, similar_name
@@ -34,7 +34,7 @@ def delete(all_: bool, orphans: bool, dry_run: bool, **flags: Any) -> None:
 
     A cluster that does not exist is no error, unless its name looks like a typing mistake.
     """
-    frame = Frame(flags)
+    frame = CliContext(flags)
     given, default = take_clusters(flags)
     if sum((bool(given), all_, orphans)) > 1:
         raise UsageError("the name of a cluster, --all and --orphans cannot be combined", hint="give only one of them")

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import click
 
 from valkey_bootstrap.cli import options, render, style
-from valkey_bootstrap.cli.context import EXIT_NOT_HEALTHY, ClusterFrame, Exit
+from valkey_bootstrap.cli.context import EXIT_NOT_HEALTHY, ClusterCliContext, Exit
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.exports.client_access import make_client_access
 from valkey_bootstrap.exports.clients import CLIENTS, snippet_lines
@@ -48,7 +48,7 @@ def doctor(quick: bool, client: Client | None, primary_name: str | None, **flags
 
     The exit code is 7 if the cluster does not work. Warnings do not change the exit code.
     """
-    frame = ClusterFrame(flags)
+    frame = ClusterCliContext(flags)
     found = frame.run(lambda: _examine(frame, primary_name, quick=quick))
     document: object = found.as_dict()
     # Programs get the same commands however this one was started, unless they say what it is called.
@@ -63,7 +63,7 @@ def doctor(quick: bool, client: Client | None, primary_name: str | None, **flags
         raise Exit(EXIT_NOT_HEALTHY)
 
 
-async def _examine(frame: ClusterFrame, primary_name: str | None, *, quick: bool) -> Diagnosis:
+async def _examine(frame: ClusterCliContext, primary_name: str | None, *, quick: bool) -> Diagnosis:
     from valkey_bootstrap.api import Cluster
     from valkey_bootstrap.operations.lookup.discover_sentinel import SentinelSeeds, discover_watched
 

@@ -11,7 +11,7 @@ import click
 
 from valkey_bootstrap.cli import options
 from valkey_bootstrap.cli.config_file import ConfigFile
-from valkey_bootstrap.cli.context import ClusterFrame, Frame, refuse_several, take_clusters
+from valkey_bootstrap.cli.context import CliContext, ClusterCliContext, refuse_several, take_clusters
 from valkey_bootstrap.cli.progress import show_warning
 from valkey_bootstrap.errors import Conflict, RuntimeUnavailable, UsageError
 from valkey_bootstrap.exports.client_access import make_client_access
@@ -125,18 +125,18 @@ def export(client: Client, audience: Audience, kind: str, no_files: bool, **flag
     """
     _refuse_other_formats(kind)
     if kind == "kubernetes":
-        frame = Frame(flags)
+        frame = CliContext(flags)
         name, text = _kubernetes_file(flags, frame)
         document = {"name": name, "kubernetes": text}
     elif kind == "compose":
         from valkey_bootstrap.exports.compose import compose_file
 
-        frame = Frame(flags)
+        frame = CliContext(flags)
         spec = _new_cluster(flags, frame, *_OF_FILES, "base_port")
         text = compose_file(spec, audience, per_node=bool(flags["per_node"]))
         document = {"name": spec.name, "audience": audience, "compose": text}
     else:
-        frame = ClusterFrame(flags)
+        frame = ClusterCliContext(flags)
         cluster, primary = frame.run(partial(_find_with_primary, frame))
         access = make_client_access(cluster, audience, primary=primary)
         if no_files:
@@ -146,7 +146,7 @@ def export(client: Client, audience: Audience, kind: str, no_files: bool, **flag
     frame.show_verbatim({"format_version": FORMAT_VERSION, **document}, text.splitlines())
 
 
-async def _find_with_primary(frame: ClusterFrame) -> tuple[Deployment, str]:
+async def _find_with_primary(frame: ClusterCliContext) -> tuple[Deployment, str]:
     from valkey_bootstrap.operations.nodes.port_conflicts import find_taken_host_ports, taken_ports_error
 
     deployment = await frame.find()
@@ -198,7 +198,7 @@ def _refuse_other_formats(kind: str) -> None:
             raise UsageError(f"{flag} has no effect on a file for Kubernetes", hint=hint)
 
 
-def _new_cluster(flags: dict[str, Any], frame: Frame, *fields: str) -> ClusterSpec:
+def _new_cluster(flags: dict[str, Any], frame: CliContext, *fields: str) -> ClusterSpec:
     """Return the cluster of a file. Only these `fields` of the flags and of ``--config`` count."""
     config: ConfigFile | None = flags["config"]
     names, default = take_clusters({**flags, "config": None})
@@ -230,15 +230,15 @@ async def _refuse_other_mode(name: str, runtime: str, state_root: str | None) ->
             raise UsageError(f'"{name}" exists with --mode {mode}, but only flags count for a file', hint=hint)
 
 
-def _kubernetes_file(flags: dict[str, Any], frame: Frame) -> tuple[str, str]:
+def _kubernetes_file(flags: dict[str, Any], frame: CliContext) -> tuple[str, str]:
     """Return the name of the new cluster, and its manifests."""
-    from valkey_bootstrap.exports.kubernetes import Hosting, kubernetes_file
+    from valkey_bootstrap.exports.kubernetes import KubernetesOptions, kubernetes_file
     from valkey_bootstrap.planning.build import build_plan
     from valkey_bootstrap.planning.site import Site
 
     spec = _new_cluster(flags, frame, *_OF_FILES, *_OF_SERVERS, "tls")
     given = {name: flags[name] for name in _OF_HOSTING if flags[name] is not None}
-    text = kubernetes_file(spec, Hosting(tuple(_same_flags(spec)), **given))
+    text = kubernetes_file(spec, KubernetesOptions(tuple(_same_flags(spec)), **given))
     for warning in build_plan(spec, replace(Site.assumed(spec), engine=None)).warnings:
         show_warning(frame.output, warning)
     for key in filter(is_secret_name, spec.settings):

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from valkey_bootstrap.cli import options
-from valkey_bootstrap.cli.context import ClusterFrame
+from valkey_bootstrap.cli.context import ClusterCliContext
 
 if TYPE_CHECKING:
     from valkey_bootstrap.api import Cluster
@@ -47,7 +47,7 @@ def _command(
     @options.output_options("text", "json", quiet="Print only warnings and errors.")
     def command(key: str | None, no_wait: bool, timeout: float, **flags: Any) -> None:
         nodes = options.take_nodes(flags)
-        frame = ClusterFrame(flags, *nodes)
+        frame = ClusterCliContext(flags, *nodes)
 
         async def work(cluster: Cluster) -> tuple[str, Fault]:
             cause = getattr(cluster, name.replace("-", "_"))
@@ -87,5 +87,5 @@ hold_slot = _command(
 @options.output_options("text", "json")
 def heal(timeout: float, **flags: Any) -> None:
     """Undo `kill` and all other faults. Return when the cluster is healthy, and its old primaries lead again."""
-    frame = ClusterFrame(flags)
+    frame = ClusterCliContext(flags)
     frame.show_status(frame.on_cluster(lambda cluster: cluster.heal(timeout=timeout, observer=frame.progress)))

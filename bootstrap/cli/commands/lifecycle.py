@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from valkey_bootstrap.cli import options
-from valkey_bootstrap.cli.context import ClusterFrame, no_node
+from valkey_bootstrap.cli.context import ClusterCliContext, no_node
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
 from valkey_bootstrap.planning.text import listing, plural
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 @options.output_options("text", "json", quiet="Print only warnings and errors.")
 def stop(nodes: tuple[str, ...], **flags: Any) -> None:
     """Stop the servers of a cluster. Their data is kept, and `valkey-bootstrap start` starts them again."""
-    frame = ClusterFrame(flags, *nodes, for_one_node="stop --node")
+    frame = ClusterCliContext(flags, *nodes, for_one_node="stop --node")
 
     async def work(cluster: Cluster) -> tuple[str, tuple[str, ...]]:
         return cluster.name, await cluster.stop(*nodes, observer=frame.progress)
@@ -48,7 +48,7 @@ def start(nodes: tuple[str, ...], timeout: float, **flags: Any) -> None:
 
     The cluster keeps its nodes, ports, password and data.
     """
-    frame = ClusterFrame(flags, *nodes, for_one_node="start --node")
+    frame = ClusterCliContext(flags, *nodes, for_one_node="start --node")
     status = frame.on_cluster(lambda cluster: cluster.start(*nodes, timeout=timeout, observer=frame.progress))
     frame.show_status(status)
 
@@ -66,7 +66,7 @@ def restart(nodes: tuple[str, ...], dry_run: bool, timeout: float, **flags: Any)
     Replicas restart first. Each primary hands over to a replica before it stops. The slots of a primary without a
     replica are not available while it restarts.
     """
-    frame = ClusterFrame(flags, *nodes, for_one_node="restart --node")
+    frame = ClusterCliContext(flags, *nodes, for_one_node="restart --node")
     if dry_run:
         from valkey_bootstrap.operations.maintain import restart as operation
 
@@ -101,7 +101,7 @@ def failover(timeout: float, **flags: Any) -> None:
     if len(nodes) > 1:
         hint = "name one; a cluster needs its flag, -c CLUSTER"
         raise UsageError(f"one node is expected, and {len(nodes)} are named: {listing(nodes)}", hint=hint)
-    frame = ClusterFrame(flags, *nodes)
+    frame = ClusterCliContext(flags, *nodes)
 
     async def work(cluster: Cluster) -> Status:
         if not nodes:

@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from valkey_bootstrap.cli import options
-from valkey_bootstrap.cli.context import ClusterFrame
+from valkey_bootstrap.cli.context import ClusterCliContext
 from valkey_bootstrap.cli.signals import until_ctrl_c
-from valkey_bootstrap.concurrency import together
+from valkey_bootstrap.concurrency import run_concurrently
 from valkey_bootstrap.errors import UsageError
 
 if TYPE_CHECKING:
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 def logs(follow: bool, tail: int | None, export: str | None, **flags: Any) -> None:
     """Print the log of one node. With several nodes or all of them, each line begins with the name of its node."""
     nodes = [node for node in options.take_nodes(flags) if node]
-    frame = ClusterFrame(flags, *nodes)
+    frame = ClusterCliContext(flags, *nodes)
 
     async def work(deployment: Deployment) -> None:
         if export is None:
@@ -64,7 +64,7 @@ async def show_logs(deployment: Deployment, refs: Sequence[str], *, follow: bool
     if len(refs) != 1:
         width = max(len(node.name) for node in nodes)
     if follow:
-        await together(partial(follow_log, runtime, deployment.name, node, tail, width) for node in nodes)
+        await run_concurrently(partial(follow_log, runtime, deployment.name, node, tail, width) for node in nodes)
         return
     for node in nodes:
         _write(await runtime.logs(deployment.name, node.name, tail=tail), node, width)

@@ -9,7 +9,7 @@ import click
 
 from valkey_bootstrap.cli import options
 from valkey_bootstrap.cli.config_file import ConfigFile
-from valkey_bootstrap.cli.context import ClusterFrame, typed
+from valkey_bootstrap.cli.context import ClusterCliContext, typed
 from valkey_bootstrap.errors import BootstrapError, UsageError
 from valkey_bootstrap.operations.lookup.cluster_query import with_option
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
@@ -50,7 +50,7 @@ def reset(given: tuple[str, ...], empty: bool, dry_run: bool, timeout: float, **
     allow_eviction = flags.pop("allow_eviction")
     if allow_eviction is None:
         allow_eviction = config is not None and config.allows_eviction()
-    frame = ClusterFrame(flags)
+    frame = ClusterCliContext(flags)
     _require_name(frame.query.clusters, frame.query.name)
 
     async def read_sources(deployment: Deployment) -> Sources | None:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from valkey_bootstrap.cli import options, render, style
-from valkey_bootstrap.cli.context import ClusterFrame, no_node, refuse_count, typed
+from valkey_bootstrap.cli.context import ClusterCliContext, no_node, refuse_count, typed
 from valkey_bootstrap.cli.environment import hosts_line
 from valkey_bootstrap.cli.signals import CARRY_ON, Interrupted
 from valkey_bootstrap.errors import UsageError
@@ -216,7 +216,7 @@ def _change_shape(
         "slots_at_once": flags.pop("slots_at_once"),
         "allow_eviction": flags.pop("allow_eviction"),
     }
-    frame = ClusterFrame(flags, *nodes)
+    frame = ClusterCliContext(flags, *nodes)
     how["observer"] = frame.progress
     try:
         made = frame.on_cluster(lambda cluster: change(cluster, how), leave_hint=again)

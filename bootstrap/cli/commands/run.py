@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from valkey_bootstrap.cli import create_output, options, signals
-from valkey_bootstrap.cli.context import Exit, Frame
+from valkey_bootstrap.cli.context import CliContext, Exit
 from valkey_bootstrap.cli.environment import WITHOUT_CLUSTER_MODE
 from valkey_bootstrap.errors import BootstrapError, UsageError
 from valkey_bootstrap.operations.lookup.run_cluster import RunCluster, run_cluster
@@ -67,7 +67,7 @@ def run(command: tuple[str, ...], timeout: float, **flags: Any) -> None:
     The exit code is that of the command. It is 126 or 127 if the command cannot be run, and 128 + N if signal N ended
     it.
     """
-    frame = Frame(flags)
+    frame = CliContext(flags)
     login = options.take_login(flags)
     certificates = options.take_certificates(flags)
     child = Child(command)
@@ -113,7 +113,7 @@ def run(command: tuple[str, ...], timeout: float, **flags: Any) -> None:
         raise Exit(exit_code)
 
 
-async def _run_child(child: Child, cluster: Cluster, environment: Mapping[str, str], frame: Frame) -> int:
+async def _run_child(child: Child, cluster: Cluster, environment: Mapping[str, str], frame: CliContext) -> int:
     """Run the command, and return its exit code. Signals go to the command meanwhile."""
     import anyio.lowlevel
 

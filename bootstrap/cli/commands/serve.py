@@ -12,7 +12,7 @@ from valkey_bootstrap._compat import NO_NAMES
 from valkey_bootstrap.cli import options, style
 from valkey_bootstrap.cli.commands.create import take_name
 from valkey_bootstrap.cli.commands.logs import follow_log
-from valkey_bootstrap.cli.context import Frame, print_lines
+from valkey_bootstrap.cli.context import CliContext, print_lines
 from valkey_bootstrap.cli.create_output import show_created
 from valkey_bootstrap.cli.progress import show_warning
 from valkey_bootstrap.cli.signals import Interrupted
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from valkey_bootstrap.cli.output import OutputOptions
     from valkey_bootstrap.events import Event, Observer
     from valkey_bootstrap.operations import serve as operation
-    from valkey_bootstrap.operations.lifecycle.create_result import Created
+    from valkey_bootstrap.operations.lifecycle.create_result import CreateResult
     from valkey_bootstrap.planning.plan import Node
 
 OF_CONTAINERS = {
@@ -52,7 +52,7 @@ def serve(timeout: float, healthy_file: Path | None, **flags: Any) -> None:
     """
     words = flags["words"]
     flags["name"] = take_name(flags)
-    frame = Frame(flags)
+    frame = CliContext(flags)
     if words:
         _check_plain_name(words[0], frame.output)
     login = options.take_login(flags)
@@ -109,13 +109,13 @@ serve.params = [each for each in serve.params if each.name not in OF_CONTAINERS]
 
 def _check_plain_name(word: str, output: OutputOptions) -> None:
     """Notice a command in the place of the name, as in `docker run IMAGE status`: the image starts `serve`."""
-    from valkey_bootstrap.cli.app import COMMANDS
+    from valkey_bootstrap.cli.app import COMMAND_NAMES
 
     command = f"in a running container: `docker exec CONTAINER valkey-bootstrap {word}`"
     if word in NO_NAMES:
         hint = f"{command}; or for a cluster of this name: --name {word}"
         raise UsageError(f"{word!r} is a command, and no name for a cluster", hint=hint)
-    if word in COMMANDS:
+    if word in COMMAND_NAMES:
         show_warning(output, f"{word!r} is taken as the cluster's name; if you mean the command, run it {command}")
 
 
@@ -159,7 +159,7 @@ class HealthyFile:
 class _Foreground:
     """Prints the logs of a cluster, and reports when servers end and when the cluster's health changes."""
 
-    def __init__(self, made: Created, mark: HealthyFile, output: OutputOptions) -> None:
+    def __init__(self, made: CreateResult, mark: HealthyFile, output: OutputOptions) -> None:
         from valkey_bootstrap.reconcile.deployment import managed
 
         self._deployment = made.deployment

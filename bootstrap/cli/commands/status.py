@@ -8,7 +8,7 @@ from typing import Any
 import click
 
 from valkey_bootstrap.cli import options, render
-from valkey_bootstrap.cli.context import EXIT_NOT_HEALTHY, ClusterFrame, Exit, Frame, refuse_count
+from valkey_bootstrap.cli.context import EXIT_NOT_HEALTHY, CliContext, ClusterCliContext, Exit, refuse_count
 from valkey_bootstrap.cli.environment import hosts_line
 from valkey_bootstrap.cli.signals import until_ctrl_c
 from valkey_bootstrap.errors import UsageError
@@ -24,7 +24,7 @@ def list_clusters(runtime: str, state_root: str | None, **flags: Any) -> None:
     """List the clusters that this tool created, running and stopped."""
     from valkey_bootstrap import runtimes
 
-    frame = Frame(flags)
+    frame = CliContext(flags)
     inventory = frame.run(lambda: runtimes.list_clusters(runtime, state_root=state_root))
     reporter = Reporter("", frame.progress)
     records = [each.record for each in inventory.found if not each.record.error]
@@ -64,7 +64,7 @@ def status(exit_code: bool, watch: bool, **flags: Any) -> None:
     """
     from valkey_bootstrap.operations.observe.status import read_status
 
-    frame = ClusterFrame(flags)
+    frame = ClusterCliContext(flags)
     if watch:
         _watch(frame)
         return
@@ -75,7 +75,7 @@ def status(exit_code: bool, watch: bool, **flags: Any) -> None:
         raise Exit(EXIT_NOT_HEALTHY)
 
 
-def _watch(frame: ClusterFrame) -> None:
+def _watch(frame: ClusterCliContext) -> None:
     from valkey_bootstrap.cli.screen import Screen
     from valkey_bootstrap.operations.observe.watch import watch
 
@@ -99,7 +99,7 @@ def wait(nodes: int | None, serving: bool, timeout: float, **flags: Any) -> None
     from valkey_bootstrap.operations.observe.wait import wait_healthy
 
     refuse_count(flags["words"], nodes)
-    frame = ClusterFrame(flags)
+    frame = ClusterCliContext(flags)
     reporter = Reporter(",".join(frame.query.clusters) or frame.query.default, frame.progress)
     # `Cluster.wait` has a fixed list of nodes. Here the cluster is looked up each time, since nodes may still join.
     found = frame.run(lambda: wait_healthy(frame.find, reporter, nodes=nodes, timeout=timeout, serving=serving))

@@ -16,8 +16,8 @@ from valkey_bootstrap.errors import see_log
 from valkey_bootstrap.planning.settings import as_servers_read
 from valkey_bootstrap.planning.text import MEGABYTE, listing
 from valkey_bootstrap.reconcile.rules.cluster_health import lost_redundancy
-from valkey_bootstrap.reconcile.rules.convergence import agree
-from valkey_bootstrap.reconcile.rules.views import answering_nodes
+from valkey_bootstrap.reconcile.rules.convergence import check_converged
+from valkey_bootstrap.reconcile.rules.views import responding_servers
 from valkey_bootstrap.reconcile.rules.writes import NO_ANSWER, PROBE_KEY
 
 _USABLE_MEMORY = 0.75
@@ -69,7 +69,7 @@ def _too_few_in_sync(evidence: Evidence, name: str) -> Finding:
     key = "min-replicas-to-write"
     finding = Finding(name, "too-few-in-sync", "refuses writes: too few of its replicas are in sync", setting=key)
     lagging = _lagging(evidence, name)
-    if not evidence.cluster and not answering_nodes(evidence.views).keys() >= set(lagging):
+    if not evidence.cluster and not responding_servers(evidence.views).keys() >= set(lagging):
         # External servers that do not answer may be gone for good.
         lagging = []
     possible = _replicas_in_sync(evidence, name) + len(lagging)
@@ -86,7 +86,7 @@ def _too_few_in_sync(evidence: Evidence, name: str) -> Finding:
 
 def _fewest_replicas(evidence: Evidence) -> int:
     """Return the smallest number of replicas that a primary with slots has, whether they answer or not."""
-    nodes = answering_nodes(evidence.views).values()
+    nodes = responding_servers(evidence.views).values()
     owners = [view for view in nodes if view.myself.slots]
     return min((sum(peer.primary == view.id for peer in view.peers.values()) for view in owners), default=0)
 
@@ -156,7 +156,7 @@ def _lagging(evidence: Evidence, name: str) -> list[str]:
 
     Other findings say why.
     """
-    nodes = answering_nodes(evidence.views)
+    nodes = responding_servers(evidence.views)
     ids = {view.id: each for each, view in nodes.items()}
     lines = [peer for view in nodes.values() for peer in view.peers.values() if ids.get(peer.primary or "") == name]
     lacking = {
@@ -164,7 +164,7 @@ def _lagging(evidence: Evidence, name: str) -> list[str]:
         for peer in lines
         if "noaddr" not in peer.flags and (peer.id not in ids or nodes[ids[peer.id]].link != "up")
     }
-    gaps = lost_redundancy(evidence.views, agree(evidence.views))
+    gaps = lost_redundancy(evidence.views, check_converged(evidence.views))
     return sorted(lacking | {gap.spare for gap in gaps if gap.spare and gap.primary == name})
 
 
@@ -173,7 +173,7 @@ def _replicas_in_sync(evidence: Evidence, name: str) -> int:
     count = evidence.details.get(name, NodeDetails()).info.get("min_slaves_good_slaves", "")
     if count.isdecimal():
         return int(count)
-    nodes = answering_nodes(evidence.views)
+    nodes = responding_servers(evidence.views)
     ids = [view.id for each, view in nodes.items() if each == name]
     return sum(view.myself.primary in ids and view.link == "up" for view in nodes.values())
 

@@ -11,7 +11,7 @@ UNREADABLE_DATA = "append-only"
 """The name of every cause that keeps a server from loading its own data files, also a snapshot."""
 
 
-class Cause(NamedTuple):
+class ExitCause(NamedTuple):
     """Why a server has ended."""
 
     name: str  # stable, for programs
@@ -69,7 +69,7 @@ _OF_EVERY_SENTINEL = re.compile(r"^.*<lua> Unable to determine .*$", re.MULTILIN
 """What every Sentinel of Valkey 9.1 logs when it starts. It quotes the error "unknown command", and does no harm."""
 
 
-def cause_in_log(log: str) -> Cause:
+def cause_in_log(log: str) -> ExitCause:
     """Return why the last run of a server ended. The name is ``died`` if no cause is known."""
     _, _, last_run = log.rpartition(_STARTING)
     log = _OF_EVERY_SENTINEL.sub("", _CRASH_REPORT.sub("", last_run))
@@ -77,17 +77,17 @@ def cause_in_log(log: str) -> Cause:
     if module_error:
         path = module_error["path"]
         reason = module_error["reason"] or "see its log"
-        return Cause("module", f"it cannot load the module {path}: {reason.removeprefix(f'{path}: ')}")
+        return ExitCause("module", f"it cannot load the module {path}: {reason.removeprefix(f'{path}: ')}")
     acl_error = _ACL.search(log)
     if acl_error:
         lines = re.sub(rf"(/[^:]*/)?{re.escape(ACL_FILE)}:", "line ", acl_error["lines"])
-        return Cause("acl-file", f"it refuses its ACL file: {lines}")
+        return ExitCause("acl-file", f"it refuses its ACL file: {lines}")
     for mark, name, text in _LOG_CAUSES:
         if mark.lower() in log.lower():
-            return Cause(name, text)
+            return ExitCause(name, text)
     if _gave_up_loading(log):
-        return Cause(UNREADABLE_DATA, "it cannot load its data files")
-    return Cause("died", "it stopped")
+        return ExitCause(UNREADABLE_DATA, "it cannot load its data files")
+    return ExitCause("died", "it stopped")
 
 
 def _gave_up_loading(log: str) -> bool:

@@ -6,15 +6,15 @@ import re
 from collections.abc import Iterator
 from typing import Literal, NamedTuple
 
-from valkey_bootstrap.doctor.evidence import CopyWatch, Evidence, Finding, NodeDetails
-from valkey_bootstrap.doctor.repair_actions import Configure, Direct, Need, Turn, Wait
+from valkey_bootstrap.doctor.evidence import Evidence, Finding, NodeDetails, SyncObservation
+from valkey_bootstrap.doctor.repair_actions import Configure, ManualAction, RepairAction, Turn, Wait
 from valkey_bootstrap.doctor.rules.error_replies import REPAIR_DISK
 from valkey_bootstrap.planning.server_versions import can_follow
 from valkey_bootstrap.planning.settings import BUFFER_LIMITS, limits_by_class, plain_value
 from valkey_bootstrap.planning.text import MEGABYTE, plural
-from valkey_bootstrap.reconcile.rules.views import answering_nodes
+from valkey_bootstrap.reconcile.rules.views import responding_servers
 
-Progress = Literal["advances", "repeats", "stands", "unknown"]
+SyncProgress = Literal["advances", "repeats", "stands", "unknown"]
 
 REPEATS = 2
 """How many failed attempts show that the next one will fail, too."""
@@ -64,10 +64,10 @@ class _Reason(NamedTuple):
     text: str
     setting: str
     lines: tuple[str, ...]
-    need: Need
+    need: RepairAction
 
 
-def progress(evidence: Evidence, replica: str) -> Progress:
+def progress(evidence: Evidence, replica: str) -> SyncProgress:
     """Return how the full copy of a replica gets on. The first case that applies decides."""
     watch = evidence.copies[replica]
 
@@ -104,7 +104,7 @@ def is_certain(evidence: Evidence, replica: str) -> bool:
             return False
 
 
-def is_served(watch: CopyWatch) -> bool:
+def is_served(watch: SyncObservation) -> bool:
     """Return whether the primary is preparing or sending a full sync, or the replica is loading one."""
     states = " ".join(watch.last.primary.info.values())
     loading = watch.last.replica.number("loading") or watch.last.replica.number("async_loading")
@@ -126,7 +126,7 @@ def _finding(evidence: Evidence, replica: str, cause: str, words: str) -> Findin
     reason = next(_reasons(evidence, replica, repeats=cause == "copy-repeats"))
     if reason.text:
         words = f"{words}: {reason.text}"
-    needs: tuple[Need, ...] = (reason.need,)
+    needs: tuple[RepairAction, ...] = (reason.need,)
     if isinstance(reason.need, Configure):
         needs += (Wait("wait until it has its copy"),)
     return Finding(replica, cause, words, setting=reason.setting, evidence=reason.lines, needs=needs)
@@ -142,14 +142,14 @@ def _marks(replica: NodeDetails, primary: NodeDetails) -> tuple[int, ...]:
     )
 
 
-def _is_postponed(watch: CopyWatch) -> bool:
+def _is_postponed(watch: SyncObservation) -> bool:
     primary = watch.last.primary
     waits = primary.number("connected_slaves") and any("state=wait_bgsave" in text for text in primary.info.values())
     delay = int(primary.settings.get("repl-diskless-sync-delay", 0))
     return bool(waits) and not primary.number("rdb_bgsave_in_progress") and delay > LONGEST_DELAY
 
 
-def _is_overdue(watch: CopyWatch) -> bool:
+def _is_overdue(watch: SyncObservation) -> bool:
     """Return whether the primary had been writing the copy, or the replica waiting for it, long at the first look."""
     primary = watch.first.primary
     on_disk = primary.settings.get("repl-diskless-sync") == "no"
@@ -159,7 +159,7 @@ def _is_overdue(watch: CopyWatch) -> bool:
     return writing >= usual or waiting >= STANDING_SECONDS
 
 
-def _needless_copies(watch: CopyWatch) -> int:
+def _needless_copies(watch: SyncObservation) -> int:
     """Return how many more full copies a primary has begun since its start than it has replicas."""
     primary = watch.last.primary
     return primary.number("sync_full") - max(1, primary.number("connected_slaves"))
@@ -184,7 +184,7 @@ def _failed_attempts(evidence: Evidence, replica: str) -> int:
     return min(_needless_copies(watch), last.number("client_output_buffer_limit_disconnections"))
 
 
-def _buffer_fills(watch: CopyWatch) -> bool:
+def _buffer_fills(watch: SyncObservation) -> bool:
     first, last = watch.first.primary, watch.last.primary
     written = last.number("master_repl_offset") - first.number("master_repl_offset")
     seconds = (last.number("server_time_usec") - first.number("server_time_usec")) / 1e6
@@ -213,9 +213,9 @@ def _reasons(evidence: Evidence, replica: str, *, repeats: bool) -> Iterator[_Re
     primary = watch.primary
     shard = evidence.shard_of(primary)
 
-    nodes = answering_nodes(evidence.views)
+    nodes = responding_servers(evidence.views)
     if replica in nodes and not can_follow(nodes[replica], nodes[primary]):
-        upgrade = Direct(f"run it with {nodes[primary].server}, as its primary")
+        upgrade = ManualAction(f"run it with {nodes[primary].server}, as its primary")
         yield _Reason("it cannot read the format", "version", last_lines(evidence, replica), upgrade)
     if _is_postponed(watch):
         key = "repl-diskless-sync-delay"
@@ -233,7 +233,7 @@ def _reasons(evidence: Evidence, replica: str, *, repeats: bool) -> Iterator[_Re
         yield _Reason(f"{primary} cannot write the copy to its disk", "dir", lines[-1:], need)
     lines = _logged(evidence, primary, _CANNOT_FORK)
     if lines:
-        by_hand = Direct(f"set `vm.overcommit_memory=1` on the machine of {primary}, or give that more memory")
+        by_hand = ManualAction(f"set `vm.overcommit_memory=1` on the machine of {primary}, or give that more memory")
         yield _Reason(f"{primary} cannot start the process that writes the copy", "", lines[-1:], by_hand)
     lines = (*_logged(evidence, primary, _TIMED_OUT)[-1:], *_logged(evidence, replica, _TIMED_OUT)[-1:])
     timeouts = [int(each.settings.get("repl-timeout", USUAL_TIMEOUT)) for each in watch.last]
@@ -248,7 +248,7 @@ def _reasons(evidence: Evidence, replica: str, *, repeats: bool) -> Iterator[_Re
     # A primary ends the process that writes a copy if no replica waits for it any more.
     anew = evidence.call("CLIENT KILL TYPE replica", nodes=[primary])
     words = f"let it begin anew: {anew}; if that does not help, see the logs of both nodes"
-    yield _Reason("", "", last_lines(evidence, replica, primary), Direct(words, Turn.FIRST))
+    yield _Reason("", "", last_lines(evidence, replica, primary), ManualAction(words, Turn.FIRST))
 
 
 def _buffer_too_small(evidence: Evidence, replica: str) -> _Reason:

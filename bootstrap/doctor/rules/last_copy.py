@@ -5,23 +5,23 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterator
 
 from valkey_bootstrap.doctor.evidence import Evidence, Finding
-from valkey_bootstrap.doctor.repair_actions import Direct, Need, Turn
+from valkey_bootstrap.doctor.repair_actions import ManualAction, RepairAction, Turn
 from valkey_bootstrap.planning.text import plural
-from valkey_bootstrap.reconcile.rules.views import answering_nodes
+from valkey_bootstrap.reconcile.rules.views import responding_servers
 
 _FAR_MORE = 2
 """A replica with more than this many times the keys of its primary is not just behind it."""
 
 
-TakeOver = Callable[[str, str], Need]
+PromotionFactory = Callable[[str, str], RepairAction]
 """Takes some words and a server, and returns the need to make that server the primary."""
 
 
 def last_copy(
-    evidence: Evidence, primary_name: str, unlinked: Collection[str], take_over: TakeOver
+    evidence: Evidence, primary_name: str, unlinked: Collection[str], take_over: PromotionFactory
 ) -> Iterator[Finding]:
     """Compare a primary with the servers of its shard that have no link to it. All of them answer."""
-    nodes = answering_nodes(evidence.views)
+    nodes = responding_servers(evidence.views)
     primary = nodes[primary_name]
     fuller = [name for name in unlinked if nodes[name].key_count > _FAR_MORE * primary.key_count]
     if not fuller:
@@ -40,5 +40,5 @@ def last_copy(
         need = take_over(f"let it take over first, and {loss}", name)
     # Case 3: clients may have deleted the keys.
     else:
-        need = Direct("if they still count, stop here and save them; the next steps give them up", Turn.RESCUE)
+        need = ManualAction("if they still count, stop here and save them; the next steps give them up", Turn.RESCUE)
     yield Finding(name, "last-copy", words, needs=(need,))

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 
 from valkey_bootstrap.doctor.evidence import Evidence, Finding, LostFiles
-from valkey_bootstrap.doctor.repair_actions import Direct, Need, Resume
+from valkey_bootstrap.doctor.repair_actions import ManualAction, RepairAction, Resume
 from valkey_bootstrap.doctor.rules.error_replies import REPAIR_DISK
 from valkey_bootstrap.doctor.rules.exit_causes import UNREADABLE_DATA, cause_in_log, last_words
 from valkey_bootstrap.errors import see_log
 from valkey_bootstrap.planning.text import MEGABYTE
 from valkey_bootstrap.reconcile.rules.topology import unclaimed_slots
-from valkey_bootstrap.reconcile.rules.views import NodeView, Silent, answering_members, answering_nodes
+from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure, responding_nodes, responding_servers
 from valkey_bootstrap.runtimes.servers import Server
 
 LAST_LOG_LINES = 2
@@ -27,14 +27,14 @@ LOST_FILES: Mapping[LostFiles, str] = {
 NOT_CONNECTED = ("unreachable", "no-connection")
 """The codes of nodes at whose address nothing accepts a connection."""
 
-BringBack = Callable[[str], tuple[Need, ...]]
+RecoveryFactory = Callable[[str], tuple[RepairAction, ...]]
 """Returns what a stopped node needs. That depends on where its mode keeps other copies of the keys."""
 
 
-def not_running(evidence: Evidence, bring_back: BringBack) -> Iterator[Finding]:
+def not_running(evidence: Evidence, bring_back: RecoveryFactory) -> Iterator[Finding]:
     """Explain the nodes of `Evidence.not_running`, except for local processes that run without their directory."""
     for name, server in evidence.servers.items():
-        if server.state == "missing" and name not in answering_members(evidence.views):
+        if server.state == "missing" and name not in responding_nodes(evidence.views):
             words = f"the {evidence.kind_of(name)} does not exist any more"
             yield Finding(name, "server-missing", words, needs=bring_back(name))
         elif server.state == "missing" and server.container:
@@ -50,22 +50,22 @@ def not_running(evidence: Evidence, bring_back: BringBack) -> Iterator[Finding]:
 
 
 def _paused(evidence: Evidence, name: str, server: Server) -> Finding:
-    need: Need
+    need: RepairAction
     if evidence.cluster:
         need = Resume("resume it", name)
     elif server.container:
-        need = Direct(f"resume it: `docker unpause {server.container}`")
+        need = ManualAction(f"resume it: `docker unpause {server.container}`")
     else:
-        need = Direct(f"resume it: `kill -CONT {server.pid}`")
+        need = ManualAction(f"resume it: `kill -CONT {server.pid}`")
     words = f"the {evidence.kind_of(name)} is paused: it accepts connections, but does not answer"
     return Finding(name, "server-paused", words, evidence=(server.detail,), needs=(need,))
 
 
-def _stopped(evidence: Evidence, name: str, server: Server, needs: tuple[Need, ...]) -> Finding:
+def _stopped(evidence: Evidence, name: str, server: Server, needs: tuple[RepairAction, ...]) -> Finding:
     # The engine says whether a container ran out of memory. Its log does not.
     cause, why = cause_in_log(f"{server.log}\n{server.detail}")
     view = evidence.views.get(name)
-    if isinstance(view, Silent) and view.port_taken:
+    if isinstance(view, PollFailure) and view.port_taken:
         return port_taken(name, view, needs)
     if isinstance(view, NodeView) or (view is not None and view.code not in NOT_CONNECTED):
         cause = "port-taken"
@@ -75,7 +75,7 @@ def _stopped(evidence: Evidence, name: str, server: Server, needs: tuple[Need, .
         words = f"the {kind} is stopped"
         if name in evidence.lost_files:
             words += f", and {LOST_FILES[evidence.lost_files[name]]}"
-        elif evidence.cluster_mode and not unclaimed_slots(answering_nodes(evidence.views)):
+        elif evidence.cluster_mode and not unclaimed_slots(responding_servers(evidence.views)):
             words += ", and the other nodes serve all slots"
         detail = (server.detail,) if server.detail else ()
         return Finding(name, "server-stopped", words, evidence=detail, needs=needs)
@@ -84,7 +84,7 @@ def _stopped(evidence: Evidence, name: str, server: Server, needs: tuple[Need, .
     return Finding(name, f"server-{cause}", f"the {kind} stopped: {why}", repair, evidence=last, needs=needs)
 
 
-def port_taken(name: str, view: Silent, needs: tuple[Need, ...]) -> Finding:
+def port_taken(name: str, view: PollFailure, needs: tuple[RepairAction, ...]) -> Finding:
     return Finding(name, "server-port-taken", view.reason, "free the port", needs=needs)
 
 

@@ -7,7 +7,7 @@ from collections.abc import Collection, Sequence
 from valkey_bootstrap.doctor.evidence import Evidence, Finding
 from valkey_bootstrap.planning.configuration import ANNOUNCE_HOSTNAME
 from valkey_bootstrap.reconcile.rules.replication_views import ServerView
-from valkey_bootstrap.reconcile.rules.views import NodeView, Silent, answering_nodes
+from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure, responding_servers
 
 LASTING = frozenset({
     "replica-login", "replica-forbidden", "password-differs", "login-refused", "acl-forbidden", "no-cluster-mode",
@@ -25,7 +25,7 @@ def lasting(evidence: Evidence, findings: Sequence[Finding], awaited: Collection
     An address that only clients need, or that only this machine cannot reach, keeps no nodes apart. With `awaited`,
     only causes count that hold up one of these nodes.
     """
-    if any(isinstance(view, Silent) and view.code == "busy" for view in evidence.views.values()):
+    if any(isinstance(view, PollFailure) and view.code == "busy" for view in evidence.views.values()):
         return []  # for example a server that loads its data
     apart = _nodes_apart(evidence, awaited or evidence.views.keys())
 
@@ -43,7 +43,7 @@ def lasting(evidence: Evidence, findings: Sequence[Finding], awaited: Collection
 
 def _nodes_apart(evidence: Evidence, awaited: Collection[str]) -> set[str]:
     """Return the nodes that lack a connection to another one. As in findings, "" stands for the whole cluster."""
-    nodes = answering_nodes(evidence.views)
+    nodes = responding_servers(evidence.views)
     unlinked = evidence.unlinked
     apart: set[str] = set()
     for doubt in evidence.agree().of("unknown", "link", "flag", "replication", "silent", "mode", "sentinel"):

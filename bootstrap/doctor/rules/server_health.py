@@ -15,7 +15,7 @@ from valkey_bootstrap.doctor.rules.full_sync import LINES_PER_ATTEMPT, USUAL_TIM
 from valkey_bootstrap.doctor.rules.users import keeping_users, with_same_user
 from valkey_bootstrap.planning.spec import DEFAULT_USER
 from valkey_bootstrap.planning.text import listing
-from valkey_bootstrap.reconcile.rules.views import answering_nodes
+from valkey_bootstrap.reconcile.rules.views import responding_servers
 
 _FORBIDDEN = re.compile(r"NOPERM (?:User (?P<user>\S+) has no permissions|.*)")
 """What a primary replies to a replica whose user may not replicate."""
@@ -27,7 +27,7 @@ NEEDLESS_LOGIN = "without any password configured"
 def early_timeouts(evidence: Evidence) -> Iterator[Finding]:
     """Find replicas that give their primary up before its next sign of life, whenever no client writes."""
     key = "repl-timeout"
-    nodes = answering_nodes(evidence.views)
+    nodes = responding_servers(evidence.views)
     names = {view.id: name for name, view in nodes.items()}
     for name, view in nodes.items():
         primary = names.get(view.primary or "", "")
@@ -131,7 +131,7 @@ def saving(evidence: Evidence) -> Iterator[Finding]:
 
 def versions(evidence: Evidence) -> Iterator[Finding]:
     """Find nodes with different versions, and replicas that are older than their primary."""
-    nodes = answering_nodes(evidence.views)
+    nodes = responding_servers(evidence.views)
     names = {view.id: name for name, view in nodes.items()}
     kinds: dict[str, list[str]] = {}
     for name, view in nodes.items():

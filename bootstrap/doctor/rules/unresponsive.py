@@ -6,22 +6,22 @@ from dataclasses import replace
 
 from valkey_bootstrap.doctor.evidence import Evidence, Finding
 from valkey_bootstrap.doctor.repair_actions import (
-    Complete,
-    Need,
+    CompleteFormation,
+    RepairAction,
     Turn,
 )
 from valkey_bootstrap.doctor.rules.error_replies import explain
 from valkey_bootstrap.doctor.rules.users import keeping_users
 from valkey_bootstrap.errors import see_log
 from valkey_bootstrap.planning.spec import DEFAULT_USER
-from valkey_bootstrap.reconcile.rules.views import Silent, Views, answering_nodes
+from valkey_bootstrap.reconcile.rules.views import PollFailure, Views, responding_servers
 
 NEEDED_COMMANDS = "+info +ping +config|get +cluster +function|list +setrange"
 
 CREDENTIALS_ADVICE = "give the password with --password-file or VALKEY_BOOTSTRAP_PASSWORD, and its user with --user"
 
 
-def explain_silence(evidence: Evidence, name: str, view: Silent) -> Finding:  # noqa: PLR0911 - one per code
+def explain_silence(evidence: Evidence, name: str, view: PollFailure) -> Finding:  # noqa: PLR0911 - one per code
     """Explain why a node did not answer. Each mode has better explanations for failed connections and credentials."""
     match view.code:
         case "forbidden":
@@ -90,7 +90,7 @@ def certificate(evidence: Evidence, node: str, seen_as: str) -> Finding:
     if not evidence.cluster:
         return finding
     own = "unless it is your own certificate, which `create` replaces with --tls-ca, --tls-cert and --tls-key"
-    need: Need = Complete(f"{own}, renew it")
+    need: RepairAction = CompleteFormation(f"{own}, renew it")
     if cause != "certificate-expired":
         restart = evidence.restart(node, "installs its certificate again")
         need = replace(restart, words=f"{own}, {restart.words}")
@@ -103,5 +103,5 @@ def all_refuse(servers: Views) -> bool:
     The stored password may be lost, or the caller may have passed another one. It is right if one server accepts it,
     and a single refusal among several servers shows nothing.
     """
-    refusing = [view for view in servers.values() if isinstance(view, Silent) and view.code == "login"]
-    return not answering_nodes(servers) and (len(refusing) > 1 or len(refusing) == len(servers))
+    refusing = [view for view in servers.values() if isinstance(view, PollFailure) and view.code == "login"]
+    return not responding_servers(servers) and (len(refusing) > 1 or len(refusing) == len(servers))

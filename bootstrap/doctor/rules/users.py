@@ -5,36 +5,36 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 
 from valkey_bootstrap.doctor.evidence import Evidence, Finding
-from valkey_bootstrap.doctor.repair_actions import Change, Direct, Need
+from valkey_bootstrap.doctor.repair_actions import ManualAction, RepairAction, RunCommand
 from valkey_bootstrap.planning.text import listing
-from valkey_bootstrap.reconcile.rules.users import Rules, Users, disputed_names, typical_node
+from valkey_bootstrap.reconcile.rules.users import AclRules, Users, disputed_names, typical_node
 
 
 def differing_users(evidence: Evidence) -> Iterator[Finding]:
     disputed = disputed_names(evidence.users)
     if not disputed:
         return
-    need: Need
+    need: RepairAction
     if evidence.cluster:
         need = _users_of_most(evidence)
     else:
         compare = evidence.call("ACL LIST")
-        need = Direct(f"compare them: {compare}; make them equal with `ACL SETUSER`{evidence.in_file}")
+        need = ManualAction(f"compare them: {compare}; make them equal with `ACL SETUSER`{evidence.in_file}")
     lines = tuple(_difference(name, evidence.users) for name in disputed)
     words = f"the nodes do not have the same users: {listing(disputed, 10)}"
     yield Finding("", "users-differ", words, setting="ACL", evidence=lines, level="warning", needs=(need,))
 
 
-def keeping_users(evidence: Evidence) -> tuple[Need, ...]:
+def keeping_users(evidence: Evidence) -> tuple[RepairAction, ...]:
     """Return what a repair of a user needs to outlast a restart: an ACL file may have the fault, too."""
     if evidence.cluster and evidence.keeps_users and evidence.users and not evidence.watcher:
         return (_users_of_most(evidence),)
     return ()
 
 
-def _users_of_most(evidence: Evidence) -> Change:
+def _users_of_most(evidence: Evidence) -> RunCommand:
     node = typical_node(evidence.users)
-    return Change(f"give all nodes the users of {node} for good", "set", ("--keep-users", "--node", node))
+    return RunCommand(f"give all nodes the users of {node} for good", "set", ("--keep-users", "--node", node))
 
 
 def with_same_user(evidence: Evidence, node: str, user: str) -> tuple[str, ...]:
@@ -47,7 +47,7 @@ def with_same_user(evidence: Evidence, node: str, user: str) -> tuple[str, ...]:
 
 def _difference(name: str, by_node: Mapping[str, Users]) -> str:
     """Say on which nodes a user is missing, or else on which it has other rules than on most."""
-    groups: dict[Rules | None, list[str]] = {}
+    groups: dict[AclRules | None, list[str]] = {}
     for node, users in by_node.items():
         groups.setdefault(users.get(name), []).append(node)
     if None in groups:

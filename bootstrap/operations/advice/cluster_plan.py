@@ -5,21 +5,28 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from valkey_bootstrap.doctor.evidence import Evidence, Finding
-from valkey_bootstrap.doctor.planner import Obstacle, Planner
-from valkey_bootstrap.doctor.repair_actions import Complete, Configure, Refill, Regroup, ReplaceDead, Turn
+from valkey_bootstrap.doctor.planner import Planner, RepairBlocked
+from valkey_bootstrap.doctor.repair_actions import (
+    CompleteFormation,
+    Configure,
+    ForceFullSync,
+    ReassignReplicas,
+    ReplaceDead,
+    Turn,
+)
 from valkey_bootstrap.doctor.rules.cluster.redundancy import hosts_of
-from valkey_bootstrap.doctor.steps import Asked, grouped
+from valkey_bootstrap.doctor.steps import RequestedAction, grouped
 from valkey_bootstrap.operations.advice.dead_nodes import Replacement
 from valkey_bootstrap.operations.advice.goal import DeadNode, completed_layout, find_dead
 from valkey_bootstrap.operations.advice.predicted_views import after_forgetting
-from valkey_bootstrap.operations.advice.preflight import Rehearsal
+from valkey_bootstrap.operations.advice.preflight import PreflightCheck
 from valkey_bootstrap.planning.layout import Layout
 from valkey_bootstrap.planning.replica_reassignment import regroup
 from valkey_bootstrap.planning.text import listing
-from valkey_bootstrap.reconcile.deployment import Managed
+from valkey_bootstrap.reconcile.deployment import ManagedDeployment
 from valkey_bootstrap.reconcile.rules.convergence import claimed_twice
 from valkey_bootstrap.reconcile.rules.topology import kept_layout
-from valkey_bootstrap.reconcile.rules.views import answering_nodes
+from valkey_bootstrap.reconcile.rules.views import responding_servers
 
 _NO_FAILOVER = "cluster-replica-no-failover"
 
@@ -27,7 +34,7 @@ _NO_FAILOVER = "cluster-replica-no-failover"
 class ClusterPlanner(Planner[Evidence]):
     """Keeps what the nodes will report after the steps so far, and rehearses each command on that."""
 
-    def __init__(self, findings: Sequence[Finding], evidence: Evidence, rehearsal: Rehearsal) -> None:
+    def __init__(self, findings: Sequence[Finding], evidence: Evidence, rehearsal: PreflightCheck) -> None:
         super().__init__(findings, evidence, rehearsal)
         self._rehearsal = rehearsal
         self._views = evidence.views
@@ -42,7 +49,7 @@ class ClusterPlanner(Planner[Evidence]):
         if unsaved:
             self._add_direct(Turn.FIRST, only_cause="folder-deleted")
             servers = listing(unsaved)
-            raise Obstacle(
+            raise RepairBlocked(
                 f"change nothing until the keys of {servers} are saved; afterwards end {servers} with SHUTDOWN NOSAVE,"
                 " and load the keys when the cluster is repaired"
             )
@@ -63,7 +70,7 @@ class ClusterPlanner(Planner[Evidence]):
         for text in replacement.texts:
             self.steps.add(text, asked)
         if replacement.obstacle:
-            raise Obstacle(replacement.obstacle)
+            raise RepairBlocked(replacement.obstacle)
         self._views = replacement.views
         self._is_proven = replacement.is_complete
         if replacement.is_complete:
@@ -72,32 +79,34 @@ class ClusterPlanner(Planner[Evidence]):
             self._completing = [each for each in self._completing if each.finding not in done]
         else:
             words = "" if self._completing else "complete the cluster, and prove it"
-            self._completing += [Asked(Complete(words), each.finding) for each in asked]
+            self._completing += [RequestedAction(CompleteFormation(words), each.finding) for each in asked]
 
-    def _start_stopped(self, asked: Sequence[Asked[ReplaceDead]]) -> None:
+    def _start_stopped(self, asked: Sequence[RequestedAction[ReplaceDead]]) -> None:
         """A stopped server would come back with its memory of the dead ones, and may be the one that takes over."""
         cluster = self._rehearsal.cluster
-        if not isinstance(cluster, Managed) or not any(node.slots for node in self._dead):
+        if not isinstance(cluster, ManagedDeployment) or not any(node.slots for node in self._dead):
             return
         dead = {node.name for node in self._dead}
         stopped = [name for name in cluster.addresses if name not in cluster.record.running | dead]
         if not stopped:
             return
         if not self._rehearsal.may_run("start --node"):
-            raise Obstacle(f"finish the interrupted change: `{cluster.finishing}`")
+            raise RepairBlocked(f"finish the interrupted change: `{cluster.finishing}`")
         self.steps.add(f"start the other servers: {self._evidence.for_nodes('start', stopped)}", asked)
 
     def _refill(self) -> None:
         """Only a replica that was reset asks for a full copy. Any other goes on from its offset."""
-        for asked in grouped(self.steps.asked(Refill), lambda need: need.node):
+        for asked in grouped(self.steps.asked(ForceFullSync), lambda need: need.node):
             need = asked[0].need
             if need.successor:
                 if not self._rehearsal.may_hand_over(self._views):
-                    raise Obstacle(f"{need.successor} has to take over, which needs a healthy cluster")
+                    raise RepairBlocked(f"{need.successor} has to take over, which needs a healthy cluster")
                 failover = self._evidence.command("failover", need.successor)
                 self.steps.add(f"let {need.successor} take over, since it has the only keys: {failover}", asked)
             self.steps.add_command(self._evidence.call("CLUSTER RESET SOFT", nodes=[need.node]), asked)
-            self._completing += [Asked(Complete("fill the empty replica"), each.finding) for each in asked]
+            self._completing += [
+                RequestedAction(CompleteFormation("fill the empty replica"), each.finding) for each in asked
+            ]
 
     def _completing_command(self, flags: Sequence[str]) -> str:
         evidence = self._evidence
@@ -109,9 +118,9 @@ class ClusterPlanner(Planner[Evidence]):
 
     def _check_completion(self) -> None:
         views = self._views
-        nodes = answering_nodes(views)
-        if not self._evidence.cluster and claimed_twice(nodes, answering_nodes(self._evidence.before)):
-            raise Obstacle("wait some seconds, until no two primaries claim the same slots")
+        nodes = responding_servers(views)
+        if not self._evidence.cluster and claimed_twice(nodes, responding_servers(self._evidence.before)):
+            raise RepairBlocked("wait some seconds, until no two primaries claim the same slots")
         if not nodes:
             return
         if any(finding.cause == "foreign-node" for finding in self.steps.findings):
@@ -122,21 +131,23 @@ class ClusterPlanner(Planner[Evidence]):
             # Because of one server that is no member, `form` objects to the keys of all.
             blamed = [name for name in error.nodes if nodes[name].alone] or error.nodes
             reasons = listing([f"{name} {error.nodes[name]}" for name in blamed], 3, separator="; ")
-            raise Obstacle(f"the cluster cannot be completed while {reasons}: change that, or leave the server out")
+            raise RepairBlocked(
+                f"the cluster cannot be completed while {reasons}: change that, or leave the server out"
+            )
 
     def _goal(self) -> Layout:
         """Return the shards that the cluster has once it is complete."""
         cluster = self._rehearsal.cluster
-        nodes = answering_nodes(self._views)
-        if isinstance(cluster, Managed) and nodes.keys() == cluster.addresses.keys():
+        nodes = responding_servers(self._views)
+        if isinstance(cluster, ManagedDeployment) and nodes.keys() == cluster.addresses.keys():
             return kept_layout(cluster.record.nodes, nodes, self._evidence.holders)
         return completed_layout(self._evidence, self._views, self._dead)
 
     def _regroup(self) -> None:
-        asked = self.steps.asked(Regroup)
+        asked = self.steps.asked(ReassignReplicas)
         if not asked:
             return
-        nodes = answering_nodes(self._views)
+        nodes = responding_servers(self._views)
         hosts = hosts_of(self._evidence)
         goal = self._goal()
         before = _primaries(goal)

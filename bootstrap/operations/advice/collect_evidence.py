@@ -10,7 +10,7 @@ from valkey_bootstrap.doctor.evidence import Evidence
 from valkey_bootstrap.doctor.gather import gather, gather_reports
 from valkey_bootstrap.doctor.local_servers import with_local_facts
 from valkey_bootstrap.doctor.query_sentinels import watch_sentinels, with_sentinel_access
-from valkey_bootstrap.doctor.replication_evidence import ReplicatedEvidence
+from valkey_bootstrap.doctor.replication_evidence import ReplicationEvidence
 from valkey_bootstrap.doctor.stray_keys import with_stray_keys
 from valkey_bootstrap.doctor.watch_full_sync import watch_copies
 from valkey_bootstrap.errors import BootstrapError
@@ -22,9 +22,9 @@ from valkey_bootstrap.operations.observe.runtime_facts import known_of, with_run
 from valkey_bootstrap.operations.observe.status import with_stopped
 from valkey_bootstrap.operations.plan_inputs import plan_with
 from valkey_bootstrap.reconcile.clients import Clients, open_clients
-from valkey_bootstrap.reconcile.deployment import Deployment, Managed, interrupted
+from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment, interrupted
 from valkey_bootstrap.reconcile.nodes import ServerError
-from valkey_bootstrap.reconcile.rules.views import Silent, Views, answering_nodes
+from valkey_bootstrap.reconcile.rules.views import PollFailure, Views, responding_servers
 from valkey_bootstrap.reconcile.users import read_users
 
 
@@ -39,24 +39,24 @@ async def collect_evidence(deployment: Deployment, clients: Clients, reporter: R
     else:
         known, vantages = await with_runtime_facts(deployment, known)
         evidence = await with_local_facts(await gather(clients, known, vantages, reporter))
-        if isinstance(deployment, Managed):
+        if isinstance(deployment, ManagedDeployment):
             evidence = await with_lost_files(deployment, evidence)
             evidence = replace(evidence, start_error=await _find_start_error(deployment, clients))
-    if isinstance(evidence, ReplicatedEvidence):
+    if isinstance(evidence, ReplicationEvidence):
         evidence = await _with_replicated_facts(deployment, clients, evidence, reporter, quick=quick)
     elif not quick:
         evidence = await with_stray_keys(clients, evidence)
     evidence = await watch_copies(clients, evidence, reporter)
-    return replace(evidence, users=await read_users(clients.only(answering_nodes(evidence.views))))
+    return replace(evidence, users=await read_users(clients.only(responding_servers(evidence.views))))
 
 
 async def _with_replicated_facts(
-    deployment: Deployment, clients: Clients, evidence: ReplicatedEvidence, reporter: Reporter, *, quick: bool
-) -> ReplicatedEvidence:
+    deployment: Deployment, clients: Clients, evidence: ReplicationEvidence, reporter: Reporter, *, quick: bool
+) -> ReplicationEvidence:
     evidence = replace(evidence, locked=await _find_locked(deployment, evidence.views))
     if quick:
         evidence = replace(evidence, views=await with_stopped(deployment, evidence.views))
-    if isinstance(deployment, Managed) and _is_primary_in_doubt(evidence):
+    if isinstance(deployment, ManagedDeployment) and _is_primary_in_doubt(evidence):
         noted = (await recall(deployment)).lead.primary
         shard = await read_shard(deployment, noted, evidence.views, deployment.running_servers)
         evidence = replace(evidence, shard=shard)
@@ -69,16 +69,16 @@ async def _with_replicated_facts(
     return evidence
 
 
-def _is_primary_in_doubt(evidence: ReplicatedEvidence) -> bool:
+def _is_primary_in_doubt(evidence: ReplicationEvidence) -> bool:
     roles = [view.role for view in evidence.answering_servers.values()]
     return roles.count("primary") != 1 and bool(roles or evidence.lost_files)
 
 
-def _only_sentinels_lag(evidence: ReplicatedEvidence) -> bool:
+def _only_sentinels_lag(evidence: ReplicationEvidence) -> bool:
     return {finding.cause for finding in diagnose(evidence) if finding.level == "error"} == {"sentinel-not-ready"}
 
 
-async def _find_start_error(cluster: Managed, clients: Clients) -> BootstrapError | None:
+async def _find_start_error(cluster: ManagedDeployment, clients: Clients) -> BootstrapError | None:
     """Run the check with which `start` refuses a binary that cannot read the data. A container keeps its image."""
     record = cluster.record
     stopped = [name for name in cluster.addresses if name not in record.running]
@@ -94,7 +94,7 @@ async def _find_start_error(cluster: Managed, clients: Clients) -> BootstrapErro
 
 async def _find_locked(deployment: Deployment, views: Views) -> dict[str, bool]:
     """Return for each node that can be reached whether it refuses a client without a login."""
-    reached = {name for name, view in views.items() if not isinstance(view, Silent) or view.code == "login"}
+    reached = {name for name, view in views.items() if not isinstance(view, PollFailure) or view.code == "login"}
     addresses = {node.name: node.addresses.control for node in deployment.nodes if node.name in reached}
     anonymous = deployment.access.with_login(replace(deployment.credentials, user=None, password=None))
     async with open_clients(anonymous.connect, addresses) as clients:

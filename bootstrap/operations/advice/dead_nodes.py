@@ -15,13 +15,13 @@ from valkey_bootstrap.operations.advice.predicted_views import (
     after_reset,
     after_takeover,
 )
-from valkey_bootstrap.operations.advice.preflight import Rehearsal
+from valkey_bootstrap.operations.advice.preflight import PreflightCheck
 from valkey_bootstrap.operations.reshape.requests import RemoveNodes
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.slots import common, expand, slots_text
 from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.rules.commands import Meet
-from valkey_bootstrap.reconcile.rules.views import Views, answering_nodes
+from valkey_bootstrap.reconcile.rules.views import Views, responding_servers
 
 _STALE_FACTOR = 2
 """A server with more than this many times the keys of the present owners does not count as an old copy of theirs."""
@@ -41,7 +41,7 @@ class Replacement:
     """
 
     evidence: Evidence
-    rehearsal: Rehearsal
+    rehearsal: PreflightCheck
     views: Views
     texts: list[str] = field(default_factory=list)
     is_complete: bool = False
@@ -65,7 +65,7 @@ class Replacement:
             command = evidence.command("failover", node.name)
         else:
             command = evidence.call("CLUSTER FAILOVER TAKEOVER", nodes=[node.successor])
-        replica = answering_nodes(evidence.views).get(node.successor)
+        replica = responding_servers(evidence.views).get(node.successor)
         if replica is not None and replica.synced:
             words = f"let {node.successor} take over, and give up the writes that it has not received"
         else:
@@ -88,7 +88,7 @@ class Replacement:
 
     def _remove(self, dead: Sequence[DeadNode]) -> bool:
         """Add the step with `remove-node`, and return whether that is possible."""
-        nodes = answering_nodes(self.views).values()
+        nodes = responding_servers(self.views).values()
         # `remove-node` would give the slots to the primaries that have some, and leave an empty server without a task.
         has_spare = any(view.myself.role == "primary" and not view.myself.slots for view in nodes)
         if has_spare or not all(node.name for node in dead):
@@ -138,12 +138,12 @@ class Replacement:
         if node.name:
             return False
         ports = {0, *(where.meet.port for where in self.evidence.nodes.values())}
-        lines = [view.peers[node.id] for view in answering_nodes(self.views).values() if node.id in view.peers]
+        lines = [view.peers[node.id] for view in responding_servers(self.views).values() if node.id in view.peers]
         return all(line.faults and line.address.port in ports for line in lines)
 
     def _release_orphans(self, node: DeadNode) -> None:
         """A replica refuses to forget its primary, also one that has no slots any more."""
-        for name, view in answering_nodes(self.views).items():
+        for name, view in responding_servers(self.views).items():
             if view.myself.primary == node.id:
                 reset = self.evidence.call("CLUSTER RESET SOFT", nodes=[name])
                 self.texts.append(f"empty {name}, which still follows {node.label}, and has old keys: {reset}")
@@ -151,21 +151,21 @@ class Replacement:
 
     def _knowing(self, node: DeadNode, dead: Sequence[DeadNode]) -> list[str]:
         """Return the nodes that know a dead one. Those that do not answer now probably do."""
-        nodes = answering_nodes(self.views)
+        nodes = responding_servers(self.views)
         gone = {each.name for each in dead}
         return [name for name in self.views if name not in gone and (name not in nodes or node.id in nodes[name].peers)]
 
     def _settle_servers_without_identity(self, dead: Sequence[DeadNode]) -> None:
         """Plan for the servers of `former_ids`. `form` takes no server that has keys and is not in the cluster."""
         heirs = {node.heir for node in dead}
-        for name in former_ids(answering_nodes(self.evidence.views)):
+        for name in former_ids(responding_servers(self.evidence.views)):
             if name in heirs:
                 self._introduce(name)
             else:
                 self._empty(name)
 
     def _introduce(self, name: str) -> None:
-        nodes = answering_nodes(self.views)
+        nodes = responding_servers(self.views)
         member = max((each for each in nodes if each != name), key=lambda each: len(nodes[each].peers))
         where = Address(self.evidence.nodes[name].meet.host, nodes[name].myself.address.port)
         meet = self.evidence.call(*Meet(member, name, where, nodes[name].myself.bus_port).command, nodes=[member])
@@ -173,7 +173,7 @@ class Replacement:
         self.views = after_meeting(self.views, member, name)
 
     def _empty(self, name: str) -> None:
-        nodes = answering_nodes(self.views)
+        nodes = responding_servers(self.views)
         own = nodes.pop(name)
         owners = [each for each, view in nodes.items() if common(view.myself.slots, own.myself.slots)]
         theirs = sum(nodes[each].key_count for each in owners)
@@ -199,6 +199,6 @@ def _is_minority(views: Views) -> bool:
 
     If only the network is split, the other side has the majority: it goes on, and replaces the primaries on this side.
     """
-    nodes = answering_nodes(views).values()
+    nodes = responding_servers(views).values()
     owners = {peer.id for view in nodes for peer in view.peers.values() if peer.slots}
     return 2 * len(owners - {view.id for view in nodes}) > len(owners)

@@ -9,14 +9,14 @@ from typing import Any
 from valkey_bootstrap.doctor.diagnose import diagnose
 from valkey_bootstrap.doctor.evidence import Evidence, Finding
 from valkey_bootstrap.doctor.planner import THEN
-from valkey_bootstrap.doctor.repair_actions import Complete, Direct, Turn
-from valkey_bootstrap.doctor.replication_evidence import ReplicatedEvidence
+from valkey_bootstrap.doctor.repair_actions import CompleteFormation, ManualAction, Turn
+from valkey_bootstrap.doctor.replication_evidence import ReplicationEvidence
 from valkey_bootstrap.doctor.steps import RepairStep
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.advice.cluster_plan import ClusterPlanner
 from valkey_bootstrap.operations.advice.collect_evidence import collect_evidence
-from valkey_bootstrap.operations.advice.preflight import Rehearsal
-from valkey_bootstrap.operations.advice.replication_plan import ReplicatedPlanner
+from valkey_bootstrap.operations.advice.preflight import PreflightCheck
+from valkey_bootstrap.operations.advice.replication_plan import ReplicationPlanner
 from valkey_bootstrap.operations.observe.status import Status, make_status, observed_state, with_stopped
 from valkey_bootstrap.operations.security.auth_check import closing_advice, find_open_nodes, open_text, open_warning
 from valkey_bootstrap.operations.state.cluster_state import ClusterState
@@ -25,8 +25,8 @@ from valkey_bootstrap.operations.state.table import Condition
 from valkey_bootstrap.planning.addressing import EVERYWHERE, LOOPBACK, Address
 from valkey_bootstrap.planning.plan import FORMAT_VERSION, Node
 from valkey_bootstrap.planning.sentinel_exposure import describe_open_sentinels, sentinel_auth_command
-from valkey_bootstrap.reconcile.deployment import Deployment, Managed
-from valkey_bootstrap.reconcile.rules.views import answering_nodes
+from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment
+from valkey_bootstrap.reconcile.rules.views import responding_servers
 from valkey_bootstrap.runtimes.stored_state import InjectedFault
 
 _ALL_INTERFACES = (EVERYWHERE, "::", "")
@@ -100,12 +100,12 @@ async def examine(deployment: Deployment, reporter: Reporter, *, quick: bool = F
 
     # 2. Diagnose it. All other findings may follow from injected faults.
     findings = _on_purpose(deployment, state.stored.faults) or _with_unfinished_work(diagnose(evidence), state)
-    if isinstance(deployment, Managed) and deployment.record.blank and not evidence.cluster_mode:
+    if isinstance(deployment, ManagedDeployment) and deployment.record.blank and not evidence.cluster_mode:
         findings = _of_interrupted_creation(findings)
     findings += (*_open_to_all(deployment, evidence, open_nodes), *_open_sentinels(deployment))
 
     # 3. Plan the repairs.
-    steps = plan_repairs(findings, evidence, Rehearsal(deployment, state.lasting))
+    steps = plan_repairs(findings, evidence, PreflightCheck(deployment, state.lasting))
 
     views = await with_stopped(deployment, evidence.views)
     status = make_status(deployment, state, views, evidence.refusals, evidence.before)
@@ -115,10 +115,10 @@ async def examine(deployment: Deployment, reporter: Reporter, *, quick: bool = F
     return Diagnosis(status, _with_steps(findings, steps), evidence, mapped, steps, evidence.notes)
 
 
-def plan_repairs(findings: Sequence[Finding], evidence: Evidence, rehearsal: Rehearsal) -> tuple[RepairStep, ...]:
+def plan_repairs(findings: Sequence[Finding], evidence: Evidence, rehearsal: PreflightCheck) -> tuple[RepairStep, ...]:
     """Return the steps that repair all findings, in their order. This function is pure."""
-    if isinstance(evidence, ReplicatedEvidence):
-        return ReplicatedPlanner(findings, evidence, rehearsal).plan()
+    if isinstance(evidence, ReplicationEvidence):
+        return ReplicationPlanner(findings, evidence, rehearsal).plan()
     return ClusterPlanner(findings, evidence, rehearsal).plan()
 
 
@@ -128,7 +128,7 @@ def _of_interrupted_creation(findings: Sequence[Finding]) -> tuple[Finding, ...]
     if len(others) == len(findings):
         return tuple(findings)
     words = "no server has files: the creation was interrupted, or they were deleted"
-    return (Finding("", "unfinished", words, needs=(Complete("start them empty"),)), *others)
+    return (Finding("", "unfinished", words, needs=(CompleteFormation("start them empty"),)), *others)
 
 
 def _open_to_all(deployment: Deployment, evidence: Evidence, nodes: Sequence[str]) -> tuple[Finding, ...]:
@@ -138,18 +138,18 @@ def _open_to_all(deployment: Deployment, evidence: Evidence, nodes: Sequence[str
         advice = closing_advice(deployment)
     else:
         advice = f"switch that user off: {evidence.change('ACL SETUSER default off', nodes=nodes)}"
-    needs = (Direct(advice, Turn.GROW),)
+    needs = (ManualAction(advice, Turn.GROW),)
     return (Finding("", "open-to-all", open_text(deployment, nodes), setting="ACL", level="warning", needs=needs),)
 
 
 def _open_sentinels(deployment: Deployment) -> tuple[Finding, ...]:
-    if not isinstance(deployment, Managed):
+    if not isinstance(deployment, ManagedDeployment):
         return ()
     danger = describe_open_sentinels(deployment.spec, deployment.record.announcement)
     if not danger:
         return ()
     advice = f"give them the servers' password, which their clients then need: {sentinel_auth_command(deployment.name)}"
-    return (Finding("", "open-sentinels", danger, level="warning", needs=(Direct(advice, Turn.GROW),)),)
+    return (Finding("", "open-sentinels", danger, level="warning", needs=(ManualAction(advice, Turn.GROW),)),)
 
 
 def _with_steps(findings: Sequence[Finding], steps: Sequence[RepairStep]) -> tuple[Finding, ...]:
@@ -161,7 +161,7 @@ def _with_steps(findings: Sequence[Finding], steps: Sequence[RepairStep]) -> tup
 
 
 def _on_purpose(deployment: Deployment, faults: Sequence[InjectedFault]) -> tuple[Finding, ...]:
-    needs = (Direct(f"undo it: {deployment.command('heal')}"),)
+    needs = (ManualAction(f"undo it: {deployment.command('heal')}"),)
     return tuple(Finding(name, "on-purpose", effect_of(fault), needs=needs) for fault in faults for name in fault.nodes)
 
 
@@ -171,12 +171,12 @@ def _with_unfinished_work(findings: Sequence[Finding], state: ClusterState) -> t
     for each in state.lasting:
         if each.condition is Condition.PROTECTING and any(finding.level == "error" for finding in findings):
             # The nodes that have the password refuse this tool and each other.
-            return (Finding("", "unfinished", each.text, needs=(Direct(each.advice),)),)
+            return (Finding("", "unfinished", each.text, needs=(ManualAction(each.advice),)),)
         if each.condition in (Condition.PROTECTING, Condition.SETTING, Condition.LOADING):
-            needs = (Direct(each.advice, Turn.GROW),)
+            needs = (ManualAction(each.advice, Turn.GROW),)
             unfinished.append(Finding("", "unfinished", each.text, level="warning", needs=needs))
         if each.condition in (Condition.RESHAPING, Condition.UPGRADING):
-            finish = Complete("unless that command is still at work, finish it")
+            finish = CompleteFormation("unless that command is still at work, finish it")
             unfinished.append(Finding("", "unfinished", each.text, level="warning", needs=(finish,)))
             # These settings belong to that command.
             findings = [finding for finding in findings if finding.cause != "formation-settings"]
@@ -189,7 +189,7 @@ def remap(nodes: Sequence[Node], evidence: Evidence) -> dict[Address, Address]:
     Announced addresses without such an alternative are left out.
     """
     reached = {(dial.node, dial.address) for dial in evidence.dials if not dial.source and dial.outcome == "open"}
-    answering = answering_nodes(evidence.views)
+    answering = responding_servers(evidence.views)
     answered_at = {node.name: node.addresses.control for node in nodes if node.name in answering}
     reached.update(answered_at.items())
     alternatives: dict[Address, Address] = {}

@@ -12,8 +12,8 @@ from valkey_bootstrap.doctor.rules.cluster.slot_owners import former_ids, lines_
 from valkey_bootstrap.planning.layout import Layout, Shard, make_layout
 from valkey_bootstrap.planning.slots import SLOTS, SlotRange, common, count, divide, gaps, union
 from valkey_bootstrap.planning.text import short_id
-from valkey_bootstrap.reconcile.rules.topology import Lost, best_copy, current_layout, unclaimed_slots
-from valkey_bootstrap.reconcile.rules.views import LATE, NodeView, Peer, Silent, Views, answering_nodes
+from valkey_bootstrap.reconcile.rules.topology import LostNode, best_copy, current_layout, unclaimed_slots
+from valkey_bootstrap.reconcile.rules.views import LATE, NodeView, Peer, PollFailure, Views, responding_servers
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,7 +44,7 @@ class DeadNode:
 
 def find_dead(evidence: Evidence) -> list[DeadNode]:
     """Return the nodes that no other node reaches, and that no repair of a single server brings back."""
-    nodes = answering_nodes(evidence.views)
+    nodes = responding_servers(evidence.views)
     absent = _lines_of_absent(nodes)
     names = {node_id: _name_at(evidence, lines) for node_id, lines in absent.items()}
     dead_ids = [
@@ -94,7 +94,7 @@ def _is_gone(evidence: Evidence, name: str) -> bool:
         return evidence.lost_files.get(name) in ("all", "damaged") and had_only_copy(evidence, name)
     # Case 3: an external server does not answer, and no container or process of it is known.
     view = evidence.views.get(name)
-    return isinstance(view, Silent) and view.code in ("unreachable", *LATE) and name not in evidence.servers
+    return isinstance(view, PollFailure) and view.code in ("unreachable", *LATE) and name not in evidence.servers
 
 
 def _successor(node_id: str, nodes: Mapping[str, NodeView], returning: Mapping[str, Peer]) -> str:
@@ -109,7 +109,7 @@ def completed_layout(evidence: Evidence, views: Views, dead: Collection[DeadNode
 
     Servers without a task lead the shards that were lost. The others become replicas where these are needed most.
     """
-    nodes = answering_nodes(views)
+    nodes = responding_servers(views)
     present = current_layout(nodes, _returning(evidence, nodes, dead))
     serving = [shard for shard in present.shards if shard.slots]
     idle = [shard for shard in present.shards if not shard.slots]
@@ -130,14 +130,14 @@ def completed_layout(evidence: Evidence, views: Views, dead: Collection[DeadNode
     return make_layout(shards)
 
 
-def _returning(evidence: Evidence, nodes: Mapping[str, NodeView], dead: Collection[DeadNode]) -> dict[str, Lost]:
+def _returning(evidence: Evidence, nodes: Mapping[str, NodeView], dead: Collection[DeadNode]) -> dict[str, LostNode]:
     """Return what the nodes report about those that do not answer now, but will after their repair."""
     dead_ids = {node.id for node in dead}
     found = {}
     for node_id, lines in _lines_of_absent(nodes).items():
         name = _name_at(evidence, lines)
         if name and node_id not in dead_ids:
-            found[name] = Lost(node_id, lines[0].slots, lines[0].primary)
+            found[name] = LostNode(node_id, lines[0].slots, lines[0].primary)
     return found
 
 

@@ -11,13 +11,13 @@ from valkey_bootstrap.doctor.rules.exit_causes import UNREADABLE_DATA, cause_in_
 from valkey_bootstrap.operations.drivers.cluster.nodes_conf import new_nodes_files, read_claims
 from valkey_bootstrap.operations.nodes.data_files import inspect_data, read_files, without_aof
 from valkey_bootstrap.planning.configuration import NODES_FILE, saves_every_write
-from valkey_bootstrap.reconcile.deployment import Managed
+from valkey_bootstrap.reconcile.deployment import ManagedDeployment
 from valkey_bootstrap.reconcile.rules.replication_views import servers_of
 from valkey_bootstrap.reconcile.rules.slot_claims import cluster_shards
-from valkey_bootstrap.reconcile.rules.views import answering_nodes
+from valkey_bootstrap.reconcile.rules.views import responding_servers
 
 
-async def with_lost_files(cluster: Managed, evidence: Evidence) -> Evidence:
+async def with_lost_files(cluster: ManagedDeployment, evidence: Evidence) -> Evidence:
     """Add which servers have lost their data files, and the commands that repair damaged ones."""
     runtime, record = cluster.runtime, cluster.record
     states = {name: server.state for name, server in evidence.servers.items()}
@@ -31,13 +31,15 @@ async def with_lost_files(cluster: Managed, evidence: Evidence) -> Evidence:
     lost |= dict.fromkeys(await without_aof(runtime, record, settled), "data")
     damaged = [name for name, kind in lost.items() if kind == "damaged"]
     repairs = {name: file_repair_command(record, name, evidence.log(name)) for name in damaged}
-    if damaged and evidence.cluster_mode and not answering_nodes(evidence.views):
+    if damaged and evidence.cluster_mode and not responding_servers(evidence.views):
         shards = cluster_shards(await read_claims(runtime, record.name, record.with_files), ())
         evidence = replace(evidence, stored_shards=list(shards.values()))
     return replace(evidence, lost_files=lost, file_repairs=repairs)
 
 
-async def _find_lost_files(cluster: Managed, stopped: Collection[str], evidence: Evidence) -> dict[str, LostFiles]:
+async def _find_lost_files(
+    cluster: ManagedDeployment, stopped: Collection[str], evidence: Evidence
+) -> dict[str, LostFiles]:
     """Return what each of these stopped servers has lost, if anything."""
     runtime, record = cluster.runtime, cluster.record
     gone = record.empty.intersection(stopped)

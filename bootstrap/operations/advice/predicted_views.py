@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from dataclasses import replace
 
-from valkey_bootstrap.reconcile.rules.views import NodeView, Peer, View, Views, answering_nodes
+from valkey_bootstrap.reconcile.rules.views import NodeView, Peer, View, Views, responding_servers
 
 
 def after_takeover(views: Views, dead_id: str, replica: str) -> Views:
     """The replica has the slots of the dead primary, and its other replicas follow it."""
-    nodes = answering_nodes(views)
+    nodes = responding_servers(views)
     if replica not in nodes:
         return views
     successor = nodes[replica].id
@@ -45,19 +45,19 @@ def after_forgetting(views: Views, ids: Collection[str]) -> Views:
 
 def after_reset(views: Views, name: str) -> Views:
     """The node has no keys, no slots and no primary, and knows no other node."""
-    view = answering_nodes(views)[name]
+    view = responding_servers(views)[name]
     own = replace(view.myself, flags=frozenset({"myself", "master"}), primary=None, slots=(), open_slots=())
     return {**views, name: replace(view, peers={view.id: own}, keys={}, link="")}
 
 
 def after_meeting(views: Views, member: str, name: str) -> Views:
     """The `member` knows the node `name`."""
-    nodes = answering_nodes(views)
+    nodes = responding_servers(views)
     line = replace(nodes[name].myself, flags=nodes[name].myself.flags - {"myself"})
     return {**views, member: replace(nodes[member], peers={**nodes[member].peers, line.id: line})}
 
 
 def _each_changed(views: Views, changed: Callable[[NodeView], NodeView]) -> Views:
     found: dict[str, View] = dict(views)
-    found |= {name: changed(view) for name, view in answering_nodes(views).items()}
+    found |= {name: changed(view) for name, view in responding_servers(views).items()}
     return found

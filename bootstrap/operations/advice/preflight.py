@@ -11,29 +11,29 @@ from valkey_bootstrap.operations.drivers.cluster.admission import refusal
 from valkey_bootstrap.operations.drivers.cluster.failover import dead_primary
 from valkey_bootstrap.operations.maintain.configure import intent_to_set
 from valkey_bootstrap.operations.reshape.change import intent_of
-from valkey_bootstrap.operations.reshape.decision import Situation, decide_change
+from valkey_bootstrap.operations.reshape.decision import ChangeInputs, decide_change
 from valkey_bootstrap.operations.reshape.managed import recorded_plan
 from valkey_bootstrap.operations.reshape.requests import RemoveNodes
-from valkey_bootstrap.operations.state.table import Intent, Lasting, decide
+from valkey_bootstrap.operations.state.table import Intent, PendingState, decide
 from valkey_bootstrap.planning.build import plan_members
 from valkey_bootstrap.planning.layout import Layout
-from valkey_bootstrap.planning.placement import Place
+from valkey_bootstrap.planning.placement import FailureDomain
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.site import ASSUMED_SERVER, ServerInfo
-from valkey_bootstrap.reconcile.deployment import Deployment, Managed, as_member
+from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment, as_member
 from valkey_bootstrap.reconcile.rules.admission import admit
-from valkey_bootstrap.reconcile.rules.convergence import agree
+from valkey_bootstrap.reconcile.rules.convergence import check_converged
 from valkey_bootstrap.reconcile.rules.manual_failover import best_replica
 from valkey_bootstrap.reconcile.rules.shards import with_present_slots
 from valkey_bootstrap.reconcile.rules.views import NodeView, Views
 
 
 @dataclass(frozen=True, slots=True)
-class Rehearsal(Preflight):
+class PreflightCheck(Preflight):
     """A cluster, and what earlier commands have left in it. Each method gets the views that its command would get."""
 
     cluster: Deployment
-    lasting: Sequence[Lasting]
+    lasting: Sequence[PendingState]
 
     def may_run(self, row: str) -> bool:
         return self._may_begin(Intent(row))
@@ -56,15 +56,15 @@ class Rehearsal(Preflight):
 
     def may_hand_over(self, views: Views) -> bool:
         """Return whether `failover` would replace a primary that answers."""
-        return agree(views, self.cluster.announced).healthy
+        return check_converged(views, self.cluster.announced).healthy
 
     def may_remove(self, request: RemoveNodes, views: Views) -> bool:
         cluster = self.cluster
-        situation = Situation(request, cluster, tuple(map(as_member, cluster.nodes)))
-        if isinstance(cluster, Managed):
+        situation = ChangeInputs(request, cluster, tuple(map(as_member, cluster.nodes)))
+        if isinstance(cluster, ManagedDeployment):
             record = cluster.record
             replicas = cluster.spec.replicas_each
-            situation = Situation(request, cluster, record.nodes, replicas=replicas, unfinished=record.underway)
+            situation = ChangeInputs(request, cluster, record.nodes, replicas=replicas, unfinished=record.underway)
         try:
             decide_change(situation, views)
         except (Conflict, UsageError):
@@ -73,7 +73,7 @@ class Rehearsal(Preflight):
 
     def refusal_to_complete(self, goal: Layout, views: Views) -> BootstrapError | None:
         """Return the error of `start`, or of `form` with the shards of the goal. None if the command would begin."""
-        if isinstance(self.cluster, Managed):
+        if isinstance(self.cluster, ManagedDeployment):
             name = self.cluster.name
             faults = admit(recorded_plan(self.cluster), views, managed=True)
         else:
@@ -91,6 +91,6 @@ class Rehearsal(Preflight):
     def _plan_of(self, goal: Layout, views: Views) -> Plan:
         nodes = {node.name: node for node in self.cluster.nodes}
         shard_of = {name: number for number, shard in enumerate(goal.shards) for name in shard.nodes}
-        members = [(nodes[name].addresses, Place(nodes[name].host)) for name in shard_of]
+        members = [(nodes[name].addresses, FailureDomain(nodes[name].host)) for name in shard_of]
         plan = plan_members(members, None, ServerInfo("valkey", ASSUMED_SERVER, ""), shard_of=list(shard_of.values()))
         return with_present_slots(plan, views)

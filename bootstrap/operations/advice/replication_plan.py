@@ -8,25 +8,25 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from valkey_bootstrap.doctor.planner import Obstacle, Planner
-from valkey_bootstrap.doctor.repair_actions import AwaitFailover, Complete, Promote
-from valkey_bootstrap.doctor.replication_evidence import ReplicatedEvidence, SentinelAccess
+from valkey_bootstrap.doctor.planner import Planner, RepairBlocked
+from valkey_bootstrap.doctor.repair_actions import AwaitFailover, CompleteFormation, Promote
+from valkey_bootstrap.doctor.replication_evidence import ReplicationEvidence, SentinelAccess
 from valkey_bootstrap.doctor.rules.replication.monitoring import monitor_commands, remove_commands
 from valkey_bootstrap.doctor.rules.replication.sentinels import has_unknown_sentinels
-from valkey_bootstrap.doctor.steps import Asked
+from valkey_bootstrap.doctor.steps import RequestedAction
 from valkey_bootstrap.operations.drivers.replication.roles import FOLLOW_NO_SERVER
 from valkey_bootstrap.planning.text import listing
-from valkey_bootstrap.reconcile.rules.views import Silent, View
+from valkey_bootstrap.reconcile.rules.views import PollFailure, View
 
 
-class ReplicatedPlanner(Planner[ReplicatedEvidence]):
+class ReplicationPlanner(Planner[ReplicationEvidence]):
     """Promotes the server with the keys before any step could empty it."""
 
     def _rescue(self) -> None:
         super()._rescue()
         awaited = self.steps.asked(AwaitFailover)
         if awaited:
-            raise Obstacle(awaited[0].need.words)
+            raise RepairBlocked(awaited[0].need.words)
         asked = self.steps.asked(Promote)
         if not asked:
             return
@@ -40,7 +40,7 @@ class ReplicatedPlanner(Planner[ReplicatedEvidence]):
             self.steps.add(f"start the other nodes again: {self._completing_command(())}", asked)
         if is_deposing:
             # The other repairs were chosen for the former roles, and some would restore these.
-            raise Obstacle("leave the rest until all nodes have their new roles, which takes some seconds")
+            raise RepairBlocked("leave the rest until all nodes have their new roles, which takes some seconds")
 
     def _replace_nodes(self) -> None:
         """A stopped managed primary does no harm before `start`. So `failover` can follow the repairs that it needs."""
@@ -48,7 +48,7 @@ class ReplicatedPlanner(Planner[ReplicatedEvidence]):
         if asked and self._evidence.cluster:
             self._promote_managed(asked)
 
-    def _promote_managed(self, asked: Sequence[Asked[Promote]]) -> None:
+    def _promote_managed(self, asked: Sequence[RequestedAction[Promote]]) -> None:
         """`failover` promotes a replica that is not in sync only if no primary answers."""
         evidence = self._evidence
         need = asked[0].need
@@ -76,24 +76,24 @@ class ReplicatedPlanner(Planner[ReplicatedEvidence]):
         server = self._evidence.servers.get(name)
         if server is not None:
             return server.state in ("running", "paused")
-        return not (isinstance(view, Silent) and view.stopped)
+        return not (isinstance(view, PollFailure) and view.stopped)
 
     def _check_promotion(self, need: Promote) -> None:
-        """Raise `Obstacle` if an external server would refuse its promotion, or Sentinels would undo it."""
+        """Raise `RepairBlocked` if an external server would refuse its promotion, or Sentinels would undo it."""
         evidence = self._evidence
         leave = f"leave {need.former} as it is for now"
         if has_unknown_sentinels(evidence):
-            raise Obstacle(
+            raise RepairBlocked(
                 f"{leave}: further Sentinels watch these servers, and would undo a promotion; stop them, or add their"
                 " addresses to the next command"
             )
         if evidence.sentinel_access.get(need.node, SentinelAccess()).refuses_replicaof:
-            raise Obstacle(
+            raise RepairBlocked(
                 f"{leave}: {need.node} has to take over, but refuses REPLICAOF; pass a user who may run it with --user,"
                 " or promote it under the new name of that command"
             )
 
-    def _promote_external(self, asked: Sequence[Asked[Promote]]) -> None:
+    def _promote_external(self, asked: Sequence[RequestedAction[Promote]]) -> None:
         """The Sentinels forget their primary first, or they would undo the promotion.
 
         `SENTINEL FAILOVER` cannot choose the successor, and refuses one that is unknown or was long without a link.
@@ -117,12 +117,12 @@ class ReplicatedPlanner(Planner[ReplicatedEvidence]):
             self.steps.add(f"if {successor} has taken over, let the Sentinels watch it: {monitor}", asked)
         self._configure_absent(asked)
 
-    def _configure_absent(self, asked: Sequence[Asked[Promote]]) -> None:
+    def _configure_absent(self, asked: Sequence[RequestedAction[Promote]]) -> None:
         """Nodes that return with their old files would restore the old roles."""
         evidence = self._evidence
         successor = asked[0].need.node
         where = evidence.handed_out(successor)
-        absent = [name for name, view in evidence.views.items() if isinstance(view, Silent)]
+        absent = [name for name, view in evidence.views.items() if isinstance(view, PollFailure)]
         servers = listing([name for name in absent if name not in evidence.sentinels])
         sentinels = listing([name for name in absent if name in evidence.sentinels])
         if servers:
@@ -143,8 +143,10 @@ class ReplicatedPlanner(Planner[ReplicatedEvidence]):
             self.steps.add(f"{words}: {self._evidence.doctor_command}", asked)
 
     def _completing_command(self, flags: Sequence[str]) -> str:
-        ended = {self.steps.findings[each.finding].node for each in self.steps.asked(Complete)}
+        ended = {self.steps.findings[each.finding].node for each in self.steps.asked(CompleteFormation)}
         staying = [name for name in self._evidence.without_directory if name not in ended]
         if staying:
-            raise Obstacle(f"leave the rest for now, since `start` refuses while {listing(staying)} has no directory")
+            raise RepairBlocked(
+                f"leave the rest for now, since `start` refuses while {listing(staying)} has no directory"
+            )
         return super()._completing_command(flags)

@@ -7,13 +7,13 @@ from contextlib import AbstractAsyncContextManager
 from typing import NamedTuple, Protocol
 
 from valkey_bootstrap.operations.context import ManagedContext, OperationContext
-from valkey_bootstrap.operations.observe.polling import Tell
+from valkey_bootstrap.operations.observe.polling import ProgressCallback
 from valkey_bootstrap.operations.observe.status import Status
-from valkey_bootstrap.operations.state.fault_kinds import FaultKind, Victims
+from valkey_bootstrap.operations.state.fault_kinds import FaultKind, FaultTargets
 from valkey_bootstrap.planning.layout import Layout
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment
-from valkey_bootstrap.reconcile.rules.convergence import DoubtKind
+from valkey_bootstrap.reconcile.rules.convergence import HealthIssueKind
 from valkey_bootstrap.reconcile.rules.views import Views
 
 
@@ -55,7 +55,11 @@ class ModeDriver(Protocol):
     # Roles.
 
     async def converge(
-        self, ctx: ManagedContext, layout: Layout | None, tell: Tell, may_remain: Collection[DoubtKind]
+        self,
+        ctx: ManagedContext,
+        layout: Layout | None,
+        tell: ProgressCallback,
+        may_remain: Collection[HealthIssueKind],
     ) -> Views:
         """Give the servers the roles of a layout without losing a write, and wait until all nodes agree.
 
@@ -84,13 +88,13 @@ class ModeDriver(Protocol):
 
     # Injected faults.
 
-    def require_successor(self, ctx: ManagedContext, victims: Victims) -> None:
+    def require_successor(self, ctx: ManagedContext, victims: FaultTargets) -> None:
         """Raise `Conflict` unless a replica can take over from each primary among the victims."""
 
     async def persist_roles(self, ctx: ManagedContext) -> None:
         """Make sure that the present roles are on disk, whatever has changed them."""
 
     async def await_failover(
-        self, ctx: ManagedContext, kind: FaultKind, victims: Victims, tell: Tell
+        self, ctx: ManagedContext, kind: FaultKind, victims: FaultTargets, tell: ProgressCallback
     ) -> Mapping[str, str]:
         """Wait until clients are served without the victims. Return each lost primary -> its successor."""

@@ -7,10 +7,10 @@ from collections.abc import Collection, Sequence
 from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.drivers.base import ModeDriver
 from valkey_bootstrap.operations.nodes.safeguards import before_start, before_stop
-from valkey_bootstrap.operations.observe.polling import Tell, tell_nothing
+from valkey_bootstrap.operations.observe.polling import ProgressCallback, tell_nothing
 from valkey_bootstrap.planning.layout import Layout
 from valkey_bootstrap.reconcile.deployment import Deployment
-from valkey_bootstrap.reconcile.rules.convergence import DoubtKind
+from valkey_bootstrap.reconcile.rules.convergence import HealthIssueKind
 from valkey_bootstrap.reconcile.rules.views import Views
 
 
@@ -31,7 +31,7 @@ async def start_nodes(ctx: ManagedContext, names: Collection[str] | None = None,
     if names is None:
         names = [node.name for node in ctx.plan.nodes]
     await before_start(ctx, names, disposable=disposable)
-    return await driver_for(ctx.cluster).start(ctx, names, disposable=disposable)
+    return await driver_for(ctx.deployment).start(ctx, names, disposable=disposable)
 
 
 async def start_if_stopped(
@@ -46,7 +46,7 @@ async def stop_nodes(ctx: ManagedContext, names: Sequence[str]) -> None:
     running = [name for name in names if name in ctx.running]
     await before_stop(ctx, running)
     await ctx.all_clients.only(running).disconnect()
-    await driver_for(ctx.cluster).stop(ctx, running)
+    await driver_for(ctx.deployment).stop(ctx, running)
 
 
 async def stop_if_running(ctx: ManagedContext, names: Sequence[str]) -> None:
@@ -55,7 +55,10 @@ async def stop_if_running(ctx: ManagedContext, names: Sequence[str]) -> None:
 
 
 async def converge(
-    ctx: ManagedContext, layout: Layout | None = None, tell: Tell = tell_nothing, may_remain: Collection[DoubtKind] = ()
+    ctx: ManagedContext,
+    layout: Layout | None = None,
+    tell: ProgressCallback = tell_nothing,
+    may_remain: Collection[HealthIssueKind] = (),
 ) -> Views:
     """Do `ModeDriver.converge`, with the whole timeout."""
-    return await driver_for(ctx.cluster).converge(ctx.for_step(), layout, tell, may_remain)
+    return await driver_for(ctx.deployment).converge(ctx.for_step(), layout, tell, may_remain)

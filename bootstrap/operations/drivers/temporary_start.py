@@ -13,7 +13,7 @@ from valkey_bootstrap.operations.nodes.wait_progress import finish_anyway
 from valkey_bootstrap.operations.observe.polling import poll_until
 from valkey_bootstrap.planning.configuration import relies_on_snapshots
 from valkey_bootstrap.planning.text import listing
-from valkey_bootstrap.reconcile.rules.views import Views, answering_nodes
+from valkey_bootstrap.reconcile.rules.views import Views, responding_servers
 
 _SYNC_SECONDS = 4.0
 
@@ -25,7 +25,7 @@ async def trial_server(ctx: ManagedContext) -> str:
     if not (plan.replicas and relies_on_snapshots(plan.spec.settings)):
         return names[0]
     # A planned replica may be a primary by now. It would save its snapshot with a new replication id.
-    primaries = await driver_for(ctx.cluster).stored_primaries(ctx)
+    primaries = await driver_for(ctx.deployment).stored_primaries(ctx)
     return min(names, key=lambda name: name in primaries)
 
 
@@ -45,7 +45,7 @@ async def temporarily_started(
         try:
             await start_if_stopped(ctx.for_step(quiet=True), names)
         except Conflict as error:
-            stopped = [name for name in ctx.cluster.addresses if name not in ctx.running]
+            stopped = [name for name in ctx.deployment.addresses if name not in ctx.running]
             if error.code != "data-loss" or len(stopped) == len(names):
                 raise
             # Another server has newer data, and has to start first.
@@ -53,7 +53,7 @@ async def temporarily_started(
             await start_if_stopped(ctx.for_step(quiet=True), names)
         running = ctx.clients.only({*names, *ctx.running})
         if len(running.names) > 1 and (in_sync or relies_on_snapshots(ctx.plan.spec.settings)):
-            async with driver_for(ctx.cluster).fast_gossip(ctx, running):
+            async with driver_for(ctx.deployment).fast_gossip(ctx, running):
                 await poll_until(running, _unlinked_replicas, _SYNC_SECONDS)
         yield
     finally:
@@ -63,5 +63,5 @@ async def temporarily_started(
 
 
 def _unlinked_replicas(views: Views) -> str:
-    unlinked = [name for name, view in answering_nodes(views).items() if view.link == "down"]
+    unlinked = [name for name, view in responding_servers(views).items() if view.link == "down"]
     return f"{listing(unlinked, 3)} not in sync" if unlinked else ""

@@ -8,7 +8,7 @@ from dataclasses import replace
 from valkey_bootstrap.errors import NotConverged, UsageError
 from valkey_bootstrap.events import Observer, Reporter
 from valkey_bootstrap.operations.context import ManagedContext, begin_operation
-from valkey_bootstrap.operations.lifecycle.create_result import Created
+from valkey_bootstrap.operations.lifecycle.create_result import CreateResult
 from valkey_bootstrap.operations.nodes.certificate_reload import renew
 from valkey_bootstrap.operations.observe.polling import poll_until
 from valkey_bootstrap.operations.plan_inputs import prepared
@@ -26,15 +26,15 @@ from valkey_bootstrap.reconcile.deployment import (
     managed,
 )
 from valkey_bootstrap.reconcile.rules.commands import config_set
-from valkey_bootstrap.reconcile.rules.convergence import Agreement, agree
-from valkey_bootstrap.reconcile.rules.views import Views, answering_nodes
+from valkey_bootstrap.reconcile.rules.convergence import HealthReport, check_converged
+from valkey_bootstrap.reconcile.rules.views import Views, responding_servers
 from valkey_bootstrap.reconcile.tuning import fast_window, in_use, own_window
 from valkey_bootstrap.runtimes.base import Record
 
 
 async def announce(
     cluster: Deployment, ports: Sequence[int], observer: Observer | None, *, host: str | None, timeout: float
-) -> Created:
+) -> CreateResult:
     """Make the nodes send clients to other ports, for example those at which a container engine published them.
 
     The nodes still connect to each other at the real ports. The new addresses are recorded, so that servers keep them
@@ -42,7 +42,7 @@ async def announce(
     """
     reporter = Reporter(cluster.name, observer)
     async with begin_operation(managed(cluster), Intent("announce"), reporter, timeout=timeout) as ctx:
-        deployment = ctx.cluster
+        deployment = ctx.deployment
         runtime = deployment.runtime
         record = deployment.record
         spec = deployment.spec
@@ -64,7 +64,7 @@ async def announce(
         made = await deployment.refreshed()
         state = await ctx.final_state()
     seconds = reporter.elapsed
-    return Created(
+    return CreateResult(
         made, plan, views, made=False, changed=True, seconds=seconds, timeline=reporter.timeline, state=state
     )
 
@@ -96,25 +96,25 @@ async def _renew_certificates(ctx: ManagedContext) -> None:
     plan = ctx.plan
     stored = await ctx.load_secrets()
     # `start` renews the certificates of all others.
-    answering = answering_nodes(await ctx.clients.poll_patiently())
+    answering = responding_servers(await ctx.clients.poll_patiently())
     secrets = await certify(stored, [node for node in plan.nodes if node.name in answering])
     await renew(ctx, secrets, stored)
-    await ctx.cluster.runtime.store_secrets(plan.name, secrets.files)
+    await ctx.deployment.runtime.store_secrets(plan.name, secrets.files)
 
 
 async def _announce(plan: Plan, clients: Clients, reporter: Reporter, timeout: float) -> Views:
     """Set the addresses on the running servers, and wait until each server sends clients to the new ones."""
     views = await clients.poll_patiently()
-    running = clients.only(answering_nodes(views))
+    running = clients.only(responding_servers(views))
     commands = {}
     for node in plan.nodes:
         assert node.addresses.announced is not None, "it was just decided for all nodes"
         settings = client_settings(node.addresses.announced, node.port, plan.server, tls=plan.spec.tls)
         commands[node.name] = [config_set(settings)]
 
-    def old_addresses(now: Views) -> Agreement:
-        agreement = agree(now, {name: plan.announced[name] for name in running.names})
-        return Agreement(None, agreement.of("address"))
+    def old_addresses(now: Views) -> HealthReport:
+        agreement = check_converged(now, {name: plan.announced[name] for name in running.names})
+        return HealthReport(None, agreement.of("address"))
 
     async with fast_window(own_window(plan, in_use), running, reporter):
         await running.run_checked({name: commands[name] for name in running.names})

@@ -13,12 +13,12 @@ from typing import TYPE_CHECKING
 import anyio
 import anyio.lowlevel
 
-from valkey_bootstrap.concurrency import to_the_end
+from valkey_bootstrap.concurrency import run_shielded
 from valkey_bootstrap.errors import Conflict, PortTaken, Taken
 from valkey_bootstrap.events import FLOOR, Observer, Reporter
 from valkey_bootstrap.operations.context import DEFAULT_TIMEOUT, Deadline, ManagedContext, OperationContext
 from valkey_bootstrap.operations.drivers.dispatch import driver_for, start_nodes
-from valkey_bootstrap.operations.lifecycle.create_result import Created, announce_plan
+from valkey_bootstrap.operations.lifecycle.create_result import CreateResult, announce_plan
 from valkey_bootstrap.operations.lifecycle.delete import delete_claimed, delete_temporary
 from valkey_bootstrap.operations.lifecycle.rollback import Rollback, rollback
 from valkey_bootstrap.operations.nodes.certificate_reload import renew
@@ -49,7 +49,7 @@ from valkey_bootstrap.runtimes import choose_runtime
 from valkey_bootstrap.runtimes.base import Record, Runtime, Secrets
 
 if TYPE_CHECKING:
-    from valkey_bootstrap.operations.transfer.source_summary import Data
+    from valkey_bootstrap.operations.transfer.source_summary import SourceData
     from valkey_bootstrap.operations.transfer.sources import Sources
 
 PORT_TRIES = 5
@@ -97,7 +97,7 @@ async def create(
     runtime: Runtime | None = None,
     observer: Observer | None = None,
     options: CreateOptions | None = None,
-) -> Created:
+) -> CreateResult:
     """Create a cluster, continue an interrupted creation, start a stopped cluster, or verify a healthy one."""
     options = options or CreateOptions()
     spec = with_user(spec, options.login)
@@ -108,7 +108,7 @@ async def create(
         runtime = choice.runtime
         if choice.reason:
             reporter.emit("note.made", message=choice.reason, important=choice.important)
-    result: Created | None = None
+    result: CreateResult | None = None
     try:
         async with runtime.claim(spec.name):
             result = await create_claimed(spec, access, runtime, reporter, options)
@@ -118,7 +118,7 @@ async def create(
         if result is not None and result.made and not (options.retain or options.in_use()):
             # The call was cancelled while it released the claim. The caller never learns of the new cluster.
             reporter.mention("rollback.started", reason="interrupted")
-            await to_the_end(partial(delete_temporary, result.deployment))
+            await run_shielded(partial(delete_temporary, result.deployment))
             reporter.mention("rollback.finished", left=(), logs="")
         raise
     return result
@@ -126,7 +126,7 @@ async def create(
 
 async def create_claimed(
     spec: ClusterSpec, access: Access, runtime: Runtime, reporter: Reporter, options: CreateOptions
-) -> Created:
+) -> CreateResult:
     """Do the work of `create`, while the caller holds the claim on the cluster's name."""
     record = await record_of(spec.name, runtime)
     if record is not None and record.orphan and options.owner is not None:
@@ -171,7 +171,7 @@ class _Planned:
     fresh: bool
     old_secrets: Secrets
     secrets: Secrets
-    data: Data | None
+    data: SourceData | None
 
     @property
     def new(self) -> bool:
@@ -192,13 +192,13 @@ class _Creation:
     options: CreateOptions
     deadline: Deadline
 
-    async def run(self, ctx: ManagedContext | None, busy_ports: Mapping[int, str]) -> Created:
+    async def run(self, ctx: ManagedContext | None, busy_ports: Mapping[int, str]) -> CreateResult:
         """Plan, start, form, verify and load. If a step fails, a new cluster is removed again."""
         planned = await self._plan(ctx, busy_ports)
         undo = Rollback(made=planned.new, retain=self.options.retain, in_use=self.options.in_use)
         async with rollback(self.runtime, self.spec.name, self.reporter, undo):
             ctx = await self._prepare(ctx, planned)
-            driver = driver_for(ctx.cluster)
+            driver = driver_for(ctx.deployment)
             async with ctx.connected():
                 started = await self._start(ctx, planned)
                 async with watching(ctx.plan, self.runtime):
@@ -221,7 +221,7 @@ class _Creation:
         sources = self.options.sources
         return await sources.full_names() if sources else ()
 
-    async def run_on_free_ports(self, ctx: ManagedContext | None) -> Created:
+    async def run_on_free_ports(self, ctx: ManagedContext | None) -> CreateResult:
         """Call `run`. If another program takes a planned port or subnet first, call it again with a new plan."""
         busy_ports: dict[int, str] = {}
         for _ in range(PORT_TRIES - 1):
@@ -248,7 +248,7 @@ class _Creation:
     async def _plan(self, ctx: ManagedContext | None, busy_ports: Mapping[int, str]) -> _Planned:
         """Make the plan, and check the login, the certificates and the data. Nothing is changed."""
         options = self.options
-        record = ctx.cluster.record if ctx else None
+        record = ctx.deployment.record if ctx else None
         fresh = record is None or record.blank
         old_secrets = await self.runtime.stored_secrets(self.spec.name)
         values = SecretValues.of(old_secrets.files)
@@ -262,7 +262,7 @@ class _Creation:
         known = replace(old_secrets, files={**old_secrets.files, **values.files})
         secrets = protect(plan.spec, options.login, options.certificates, known, exists=not fresh)
         if ctx is not None:
-            secrets = await with_saved_users(secrets, ctx.cluster)
+            secrets = await with_saved_users(secrets, ctx.deployment)
         half_loaded = ctx is not None and ctx.stored.loading is not None
         data = await self._missing_data(plan, fresh=fresh, half_loaded=half_loaded)
         if data is not None:
@@ -270,7 +270,7 @@ class _Creation:
         announce_plan(plan, self.reporter, exists=record is not None)
         return _Planned(plan, record, fresh, old_secrets, secrets, data)
 
-    async def _missing_data(self, plan: Plan, *, fresh: bool, half_loaded: bool) -> Data | None:
+    async def _missing_data(self, plan: Plan, *, fresh: bool, half_loaded: bool) -> SourceData | None:
         """Return the checked data that the cluster still has to get."""
         sources = self.options.sources
         if sources is None:
@@ -370,24 +370,24 @@ class _Creation:
             disposable=planned.new and not self.options.retain,
             first_data=True,
         )
-        await fill(ctx.cluster, planned.data, self.reporter, how)
+        await fill(ctx.deployment, planned.data, self.reporter, how)
         self.options.sources.was_loaded = True
         if planned.fresh:
             await ctx.record(replace(ctx.stored, loading=None))
         else:
             await ctx.note_data_loaded()
 
-    async def _report(self, ctx: ManagedContext, views: Views, *, new: bool, changed: bool) -> Created:
+    async def _report(self, ctx: ManagedContext, views: Views, *, new: bool, changed: bool) -> CreateResult:
         """Report that the cluster is ready, unless a part of its first data is still missing. Return the result."""
         await ctx.prove_keys()
-        unprotected = await warn_if_open(ctx.cluster, views, self.reporter)
+        unprotected = await warn_if_open(ctx.deployment, views, self.reporter)
         state = await ctx.final_state()
         ready = not state.has(Condition.LOADING)
         seconds = self.reporter.elapsed
         if ready:
             self.reporter.emit("cluster.ready", seconds=round(seconds, 3), created=new, **FLOOR)
-        return Created(
-            ctx.cluster,
+        return CreateResult(
+            ctx.deployment,
             ctx.plan,
             views,
             made=new,

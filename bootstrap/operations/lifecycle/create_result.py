@@ -19,7 +19,7 @@ else:
 
 
 @dataclass(frozen=True, slots=True)
-class Created:
+class CreateResult:
     """What `create` or `form` did.
 
     Args:

@@ -16,22 +16,22 @@ from valkey_bootstrap.operations.drivers.cluster.admission import refusal, witho
 from valkey_bootstrap.operations.drivers.cluster.bootstrap_setup import form_cluster, until_loaded
 from valkey_bootstrap.operations.drivers.cluster.new_nodes import copy_users
 from valkey_bootstrap.operations.drivers.cluster.verify import verify_cluster
-from valkey_bootstrap.operations.lifecycle.create_result import Created, announce_plan
+from valkey_bootstrap.operations.lifecycle.create_result import CreateResult, announce_plan
 from valkey_bootstrap.operations.lookup.server_addresses import ServerAddress
 from valkey_bootstrap.operations.observe.polling import poll_until
 from valkey_bootstrap.operations.security.auth_check import warn_if_open
 from valkey_bootstrap.planning.addressing import NodeAddresses, external_addresses
 from valkey_bootstrap.planning.build import plan_members
-from valkey_bootstrap.planning.placement import Place
+from valkey_bootstrap.planning.placement import FailureDomain
 from valkey_bootstrap.planning.plan import Node, Plan
 from valkey_bootstrap.planning.site import ASSUMED_SERVER, ServerInfo
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.clients import Clients, open_clients
 from valkey_bootstrap.reconcile.deployment import Access, Deployment, deployment_of_others
-from valkey_bootstrap.reconcile.rules.admission import Fault, admit
+from valkey_bootstrap.reconcile.rules.admission import Rejection, admit
 from valkey_bootstrap.reconcile.rules.shards import with_present_slots
-from valkey_bootstrap.reconcile.rules.views import LATE, NodeView, Silent, Views, answering_nodes
+from valkey_bootstrap.reconcile.rules.views import LATE, NodeView, PollFailure, Views, responding_servers
 from valkey_bootstrap.runtimes.port_probes import resolve
 
 _APPEAR_POLL_SECONDS = 0.25
@@ -55,7 +55,7 @@ async def form(
     observer: Observer | None = None,
     timeout: float = 60.0,
     wait: bool = False,
-) -> Created:
+) -> CreateResult:
     """Form a cluster of these servers, and prove that it is ready.
 
     If an earlier call for the same servers was interrupted, this call continues its work. `wait` lets servers that
@@ -96,7 +96,7 @@ async def form(
     unprotected = await warn_if_open(deployment, views, reporter)
     seconds = reporter.elapsed
     reporter.emit("cluster.ready", seconds=round(seconds, 3), created=formed.changed, **FLOOR)
-    return Created(
+    return CreateResult(
         deployment,
         plan,
         views,
@@ -132,7 +132,7 @@ async def _await_servers(clients: Clients, reporter: Reporter, deadline: Deadlin
     with reporter.phase("appear", "Waiting for the servers", "All servers are there", total=total) as phase:
         with anyio.move_on_after(deadline.remaining):
             while True:
-                silent = {name: view for name, view in (await clients.poll()).items() if isinstance(view, Silent)}
+                silent = {name: view for name, view in (await clients.poll()).items() if isinstance(view, PollFailure)}
                 absent = {name: view.reason for name, view in silent.items() if view.code in ("unreachable", *LATE)}
                 if not absent:
                     return
@@ -169,16 +169,16 @@ async def _survey(
         order = list(names)
         error = refusal(sorted(faults, key=lambda fault: order.index(fault.node)))
         if {fault.kind for fault in faults} == {"port"}:
-            from valkey_bootstrap.operations.observe.timeout_causes import Inquiry
+            from valkey_bootstrap.operations.observe.timeout_causes import TimeoutDiagnoser
 
-            inquiry = Inquiry(plan, clients, access.credentials, (), managed=False)
+            inquiry = TimeoutDiagnoser(plan, clients, access.credentials, (), managed=False)
             error.hint = await inquiry.containers_hint(views) or error.hint
         raise error
-    return plan, not all(view.blank for view in answering_nodes(views).values())
+    return plan, not all(view.blank for view in responding_servers(views).values())
 
 
 def _open_handshake(views: Views) -> str:
-    meeting = any(peer.handshake for view in answering_nodes(views).values() for peer in view.peers.values())
+    meeting = any(peer.handshake for view in responding_servers(views).values() for peer in view.peers.values())
     return "servers are still meeting" if meeting else ""
 
 
@@ -203,7 +203,7 @@ def _loopback_warning(plan: Plan) -> str:
     return ""
 
 
-async def _resolve(names: Mapping[str, ServerAddress]) -> tuple[dict[str, str], tuple[Fault, ...]]:
+async def _resolve(names: Mapping[str, ServerAddress]) -> tuple[dict[str, str], tuple[Rejection, ...]]:
     """Return the servers' IP addresses, since CLUSTER MEET takes no host names, and a fault for each unknown name."""
 
     async def resolve_host(name: str) -> str:
@@ -213,12 +213,12 @@ async def _resolve(names: Mapping[str, ServerAddress]) -> tuple[dict[str, str], 
             raise NodeFailed(f"cannot be resolved: {(error.strerror or str(error)).lower()}") from error
 
     ips, errors = await run_per_node(names, resolve_host)
-    return ips, tuple(Fault(name, "unreachable", error.message) for name, error in errors.items())
+    return ips, tuple(Rejection(name, "unreachable", error.message) for name, error in errors.items())
 
 
 def _members(
     targets: Sequence[ServerAddress], ips: Mapping[str, str], views: Views
-) -> list[tuple[NodeAddresses, Place]]:
+) -> list[tuple[NodeAddresses, FailureDomain]]:
     members = []
     for target in targets:
         name = str(target.address)
@@ -239,6 +239,6 @@ def _oldest_server(views: Views) -> ServerInfo:
     return min(servers, key=lambda server: server.version, default=ServerInfo("valkey", ASSUMED_SERVER, ""))
 
 
-def _given_twice(targets: Sequence[ServerAddress]) -> tuple[Fault, ...]:
+def _given_twice(targets: Sequence[ServerAddress]) -> tuple[Rejection, ...]:
     names = [str(target.address) for target in targets]
-    return tuple(Fault(name, "twice", "is given twice") for name in dict.fromkeys(names) if names.count(name) > 1)
+    return tuple(Rejection(name, "twice", "is given twice") for name in dict.fromkeys(names) if names.count(name) > 1)

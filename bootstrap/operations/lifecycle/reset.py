@@ -21,7 +21,7 @@ from valkey_bootstrap.operations.lifecycle.unblock import end_write_pauses, reco
 from valkey_bootstrap.operations.nodes.port_conflicts import find_taken_host_ports
 from valkey_bootstrap.operations.nodes.shutdown import delete_nodes
 from valkey_bootstrap.operations.plan_inputs import plan_with, prepared
-from valkey_bootstrap.operations.state.preview import Preview, Step
+from valkey_bootstrap.operations.state.preview import Preview, PreviewStep
 from valkey_bootstrap.operations.state.table import Intent
 from valkey_bootstrap.planning.plan import Plan, PlannedNode
 from valkey_bootstrap.planning.ports import taken_error
@@ -29,13 +29,13 @@ from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import (
     Deployment,
-    Managed,
+    ManagedDeployment,
     managed,
 )
 from valkey_bootstrap.reconcile.nodes import ServerError, Unreachable
 from valkey_bootstrap.reconcile.rules.commands import CLEAR_ANY_SERVER, CLEAR_PRIMARY, Command
-from valkey_bootstrap.reconcile.rules.convergence import Agreement
-from valkey_bootstrap.reconcile.rules.views import NodeView, View, Views, answering_nodes
+from valkey_bootstrap.reconcile.rules.convergence import HealthReport
+from valkey_bootstrap.reconcile.rules.views import NodeView, View, Views, responding_servers
 from valkey_bootstrap.runtimes.base import Record, Runtime
 
 if TYPE_CHECKING:
@@ -73,19 +73,19 @@ async def reset(
     async with begin_operation(
         cluster, intent, reporter, timeout=timeout, wait_for_lock=True, dry_run=preview is not None
     ) as ctx:
-        await _refuse_taken_ports(ctx.cluster, plan)
-        loading: list[Step] = []
+        await _refuse_taken_ports(ctx.deployment, plan)
+        loading: list[PreviewStep] = []
         if sources is not None and not sources.was_loaded:
             loading = await _check_sources(ctx, sources)
             ctx.deadline.begin_again()  # the time for reading the data does not count
         if preview is not None:
             preview.steps += [*await _deleting_steps(ctx), *loading]
-            return ctx.cluster
+            return ctx.deployment
         if sources is not None and not sources.was_loaded:
             await ctx.record(replace(ctx.stored, loading=await sources.full_names()))
         await ctx.finish_other_work()
         plan = await _restore_nodes(ctx, plan)
-        cluster = ctx.cluster
+        cluster = ctx.deployment
         await _empty_and_repair(ctx.with_plan(plan))
         if sources is not None:
             await _load(cluster, plan, sources, reporter, timeout, allow_eviction=allow_eviction)
@@ -94,7 +94,7 @@ async def reset(
     return cluster
 
 
-async def _refuse_taken_ports(cluster: Managed, plan: Plan | None) -> None:
+async def _refuse_taken_ports(cluster: ManagedDeployment, plan: Plan | None) -> None:
     """Raise `PortTaken` if a node could not start again. By then, the other nodes would have left the cluster."""
     if plan is not None:
         planned = {node.name for node in plan.nodes}
@@ -105,23 +105,23 @@ async def _refuse_taken_ports(cluster: Managed, plan: Plan | None) -> None:
         raise taken_error(taken)
 
 
-async def _deleting_steps(ctx: ManagedContext) -> list[Step]:
-    nodes = answering_nodes(await ctx.clients.only(ctx.running).poll_patiently())
+async def _deleting_steps(ctx: ManagedContext) -> list[PreviewStep]:
+    nodes = responding_servers(await ctx.clients.only(ctx.running).poll_patiently())
     steps = []
-    for name in ctx.cluster.addresses:
+    for name in ctx.deployment.addresses:
         if name not in nodes:
-            steps.append(Step(name, "bring it back, and delete its keys"))
+            steps.append(PreviewStep(name, "bring it back, and delete its keys"))
         elif nodes[name].slots:
-            steps.append(Step(name, f"delete {plural(sum(nodes[name].keys.values()), 'key')}"))
+            steps.append(PreviewStep(name, f"delete {plural(sum(nodes[name].keys.values()), 'key')}"))
     return steps
 
 
-async def _check_sources(ctx: ManagedContext, sources: Sources) -> list[Step]:
+async def _check_sources(ctx: ManagedContext, sources: Sources) -> list[PreviewStep]:
     """Raise an error for seed data that the cluster could not take. Return the steps that load it."""
     from valkey_bootstrap.operations.lifecycle.seed_data import read_for_plan
     from valkey_bootstrap.operations.transfer.load import LoadOptions, check_commands, loading_steps
 
-    cluster = ctx.cluster
+    cluster = ctx.deployment
     data = await read_for_plan(sources, await plan_with(cluster), cluster.runtime, ctx.reporter, ctx.timeout)
     if data.scripts:
         check = partial(check_commands, ctx, data=data, options=LoadOptions(ctx.timeout))
@@ -142,7 +142,7 @@ async def _check_if_possible(ctx: ManagedContext, check: _CommandCheck) -> None:
 
 async def _recover_and_check(ctx: ManagedContext, check: _CommandCheck) -> None:
     """Let a server check the commands of the seed data. No data file is given up for that."""
-    cluster = ctx.cluster
+    cluster = ctx.deployment
 
     async def check_on(names: Collection[str]) -> bool:
         views = await ctx.clients.only(names).poll()
@@ -169,7 +169,13 @@ async def _recover_and_check(ctx: ManagedContext, check: _CommandCheck) -> None:
 
 
 async def _load(
-    cluster: Managed, plan: Plan, sources: Sources, reporter: Reporter, timeout: float, *, allow_eviction: bool
+    cluster: ManagedDeployment,
+    plan: Plan,
+    sources: Sources,
+    reporter: Reporter,
+    timeout: float,
+    *,
+    allow_eviction: bool,
 ) -> None:
     from valkey_bootstrap.operations.transfer.load import LoadOptions, fill
 
@@ -190,7 +196,7 @@ async def _restore_nodes(ctx: ManagedContext, plan: Plan | None) -> Plan:
     """Record the planned nodes again, and remove added ones. What `set` and `upgrade` have changed stays."""
     if plan is None:
         return await ctx.load_plan()
-    cluster = ctx.cluster
+    cluster = ctx.deployment
     if not _is_configured_as_planned(cluster, plan):
         with_planned_nodes = replace(cluster, record=replace(cluster.record, nodes=plan.nodes))
         plan = await plan_with(with_planned_nodes, nodes=len(plan.servers), replicas=plan.spec.replicas)
@@ -202,7 +208,7 @@ async def _restore_nodes(ctx: ManagedContext, plan: Plan | None) -> Plan:
 
 
 async def _empty_and_repair(ctx: ManagedContext) -> None:
-    cluster = ctx.cluster
+    cluster = ctx.deployment
     plan = ctx.plan
     clients = ctx.all_clients
     # Stopped servers are not polled. On a network of containers, that would only end with a timeout.
@@ -219,7 +225,7 @@ async def _empty_and_repair(ctx: ManagedContext) -> None:
     await _empty(plan, clients, views)
 
 
-def _is_configured_as_planned(cluster: Managed, plan: Plan) -> bool:
+def _is_configured_as_planned(cluster: ManagedDeployment, plan: Plan) -> bool:
     spec = cluster.spec
     return (
         spec.settings == plan.spec.settings
@@ -244,7 +250,7 @@ async def _undo_changes(plan: Plan, record: Record, runtime: Runtime) -> bool:
     return True
 
 
-def _is_as_planned(plan: Plan, found: Agreement) -> bool:
+def _is_as_planned(plan: Plan, found: HealthReport) -> bool:
     return found.healthy and found.layout == plan.layout
 
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import anyio
 
-from valkey_bootstrap.concurrency import in_thread, run_per_node, to_the_end
+from valkey_bootstrap.concurrency import in_thread, run_per_node, run_shielded
 from valkey_bootstrap.errors import BootstrapError, Conflict, Taken
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.runtimes.base import Runtime
@@ -56,7 +56,7 @@ async def rollback(runtime: Runtime, name: str, reporter: Reporter, undo: Rollba
             )
         elif not (isinstance(error, Conflict) and error.code == "busy"):
             # If another command holds the name, that command cleans up.
-            await to_the_end(partial(_undo_in_time, runtime, name, reporter, error))
+            await run_shielded(partial(_undo_in_time, runtime, name, reporter, error))
         raise
 
 

@@ -7,7 +7,7 @@ import re
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.nodes.binary_compat import with_format
-from valkey_bootstrap.operations.transfer.source_summary import Data
+from valkey_bootstrap.operations.transfer.source_summary import SourceData
 from valkey_bootstrap.operations.transfer.sources import Sources
 from valkey_bootstrap.operations.transfer.target_checks import Target, refuse_unfit
 from valkey_bootstrap.planning.plan import Plan
@@ -29,7 +29,9 @@ def recorded_sources(record: Record) -> tuple[str, ...]:
     raise UsageError(message, code="unknown-sources", hint="name the data by `from_`, or none by `from_=()`")
 
 
-async def read_for_plan(sources: Sources, plan: Plan, runtime: Runtime, reporter: Reporter, timeout: float) -> Data:
+async def read_for_plan(
+    sources: Sources, plan: Plan, runtime: Runtime, reporter: Reporter, timeout: float
+) -> SourceData:
     """Return the data of some sources. Raises `UsageError` unless the planned servers, which need not run, take it."""
     data = await sources.read(reporter, timeout)
     server = plan.server

@@ -9,7 +9,7 @@ from valkey_bootstrap.events import Observer, Reporter
 from valkey_bootstrap.operations.context import begin_operation
 from valkey_bootstrap.operations.drivers.dispatch import driver_for, start_if_stopped
 from valkey_bootstrap.operations.lifecycle.create import CreateOptions, create_claimed
-from valkey_bootstrap.operations.lifecycle.create_result import Created
+from valkey_bootstrap.operations.lifecycle.create_result import CreateResult
 from valkey_bootstrap.operations.lookup.find import find_node
 from valkey_bootstrap.operations.observe.status import Status, make_status, with_stopped
 from valkey_bootstrap.operations.security.protection import open_deployment, own_login
@@ -21,7 +21,7 @@ NOTHING_GIVEN = frozenset[str]()
 """The user gave no field of the specification, so an existing cluster keeps all of its recorded values."""
 
 
-async def start(deployment: Deployment, observer: Observer | None, *, timeout: float) -> Created:
+async def start(deployment: Deployment, observer: Observer | None, *, timeout: float) -> CreateResult:
     """Start all servers of a cluster that do not run, and prove that the cluster is ready.
 
     This also completes a creation that was interrupted, since the record has the requested specification.
@@ -46,7 +46,7 @@ async def start_some(
     """Start some servers, and wait until they are part of the cluster again. Other servers may stay stopped."""
     intent = Intent("start --node")
     async with begin_operation(managed(deployment), intent, reporter, timeout=timeout) as ctx:
-        cluster = ctx.cluster
+        cluster = ctx.deployment
         names = {(await find_node(cluster, ref)).name for ref in refs}
         await ctx.load_plan()
         await ctx.end_faults_of(names)

@@ -17,7 +17,7 @@ from valkey_bootstrap.reconcile.deployment import Deployment, managed
 async def stop(cluster: Deployment, refs: Sequence[str | int], reporter: Reporter) -> tuple[str, ...]:
     """Stop the running servers of a cluster, or those of `refs`, and return their names."""
     async with begin_operation(managed(cluster), Intent("stop"), reporter) as ctx:
-        deployment = ctx.cluster
+        deployment = ctx.deployment
         record = deployment.record
         named = [await find_node(deployment, ref) for ref in refs]
         chosen = {node.name for node in named or deployment.nodes}

@@ -8,14 +8,14 @@ from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.drivers.dispatch import start_if_stopped
 from valkey_bootstrap.reconcile.clients import Clients
-from valkey_bootstrap.reconcile.deployment import Managed
-from valkey_bootstrap.reconcile.rules.views import LATE, Silent, Views, answering_nodes
+from valkey_bootstrap.reconcile.deployment import ManagedDeployment
+from valkey_bootstrap.reconcile.rules.views import LATE, PollFailure, Views, responding_servers
 from valkey_bootstrap.runtimes.servers import Server
 
 
 async def recover_servers(ctx: ManagedContext, servers: Mapping[str, Server], *, disposable: bool) -> Views | None:
     """Make all servers respond. Return the views of the last poll, or None if servers were started since."""
-    cluster = ctx.cluster
+    cluster = ctx.deployment
     running = {name for name, server in servers.items() if server.state == "running"}
     # This refuses a wrong password, with which healthy servers would seem to hang.
     await ctx.load_secrets()
@@ -31,7 +31,7 @@ async def recover_servers(ctx: ManagedContext, servers: Mapping[str, Server], *,
     return None if started else views
 
 
-async def _unblock(clients: Clients, cluster: Managed) -> Views:
+async def _unblock(clients: Clients, cluster: ManagedDeployment) -> Views:
     """End scripts and `CLIENT PAUSE`, and kill the servers that still hang. Return the views of the last poll."""
     views = await _end_scripts(clients)
     # No command ends `CLIENT PAUSE ALL`, or a script that has written.
@@ -42,13 +42,13 @@ async def _unblock(clients: Clients, cluster: Managed) -> Views:
 
 
 async def end_write_pauses(clients: Clients, views: Views) -> None:
-    await run_per_node(answering_nodes(views), lambda name: clients.run(name, ("CLIENT", "UNPAUSE")))
+    await run_per_node(responding_servers(views), lambda name: clients.run(name, ("CLIENT", "UNPAUSE")))
 
 
 async def _end_scripts(clients: Clients) -> Views:
     """End the scripts that keep servers busy, and return the views of the last poll."""
     views = await clients.poll_patiently()
-    busy = [name for name, view in views.items() if isinstance(view, Silent) and view.code == "busy"]
+    busy = [name for name, view in views.items() if isinstance(view, PollFailure) and view.code == "busy"]
     if not busy:
         return views
     # The client of the script gets an error. If the server were killed, the client would send the script again.
@@ -61,7 +61,7 @@ def _hanging(views: Views) -> list[str]:
 
     If all servers refuse the caller, for example for a wrong password, the servers are not at fault.
     """
-    silent = {name: view for name, view in views.items() if isinstance(view, Silent)}
+    silent = {name: view for name, view in views.items() if isinstance(view, PollFailure)}
     if len(silent) == len(views) and not any(view.code in ("busy", *LATE) for view in silent.values()):
         return []
     return [name for name, view in silent.items() if not view.loading]

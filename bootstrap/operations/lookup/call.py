@@ -16,7 +16,7 @@ from valkey_bootstrap.reconcile.clients import Clients, error_text
 from valkey_bootstrap.reconcile.deployment import Deployment, resolve_node
 from valkey_bootstrap.reconcile.nodes import Reply, ServerError, harmless_reply
 from valkey_bootstrap.reconcile.rules.commands import Command
-from valkey_bootstrap.reconcile.rules.views import Silent, Views, answering_nodes
+from valkey_bootstrap.reconcile.rules.views import PollFailure, Views, responding_servers
 
 Which = Literal["all", "primaries", "replicas", "owner"]
 
@@ -71,7 +71,7 @@ async def call(
         if which == "owner":
             which = await _owner_of_first_key(command, clients, views, nodes) or "all"
         chosen = [node.name for node in await _choose_nodes(deployment, which, roles, views)]
-        limits = {name: None if isinstance(view, Silent) else timeout for name, view in views.items()}
+        limits = {name: None if isinstance(view, PollFailure) else timeout for name, view in views.items()}
         replies, errors = await run_per_node(chosen, lambda name: clients.read(name, command, within=limits[name]))
     answers = []
     for name in chosen:
@@ -98,7 +98,7 @@ async def _owner_of_first_key(
     primary refuses the command, and says so.
     """
     replies, _ = await run_per_node(
-        answering_nodes(views), lambda name: clients.read(name, ("COMMAND", "GETKEYS", *command))
+        responding_servers(views), lambda name: clients.read(name, ("COMMAND", "GETKEYS", *command))
     )
     keys = next((reply for [reply] in replies.values() if isinstance(reply, list)), [])
     if command[0].upper() in _WITH_SHARD_CHANNELS:
@@ -107,7 +107,7 @@ async def _owner_of_first_key(
         return []
     slot = key_slot(keys[0].encode(errors="surrogateescape"))
     slots = {node.name: node.slots for node in nodes} | {
-        name: view.slots for name, view in answering_nodes(views).items()
+        name: view.slots for name, view in responding_servers(views).items()
     }
     return [name for name, ranges in slots.items() if slot in expand(ranges)]
 
@@ -121,7 +121,9 @@ async def _choose_nodes(
         return [node for node in deployment.nodes if roles[node.name] == "primary"]
     if which == "replicas":
         return [node for node in deployment.nodes if roles[node.name] == "replica"]
-    ids = {name: part.id for name, part in deployment.topology.parts(views).items() if name in answering_nodes(views)}
+    ids = {
+        name: part.id for name, part in deployment.topology.parts(views).items() if name in responding_servers(views)
+    }
     refs = [which] if isinstance(which, str | int) else which
     names = await by_host_names(deployment, refs)
     found = [resolve_node(names.get(ref, ref), deployment.nodes, ids) for ref in refs]

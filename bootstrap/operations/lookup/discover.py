@@ -18,7 +18,15 @@ from valkey_bootstrap.planning.spec import BUS_OFFSET
 from valkey_bootstrap.reconcile.clients import open_clients
 from valkey_bootstrap.reconcile.deployment import Access, Deployment, deployment_of_others
 from valkey_bootstrap.reconcile.nodes import Unreachable
-from valkey_bootstrap.reconcile.rules.views import NodeView, Peer, Silent, SilentCode, View, Views, answering_nodes
+from valkey_bootstrap.reconcile.rules.views import (
+    NodeView,
+    Peer,
+    PollFailure,
+    PollFailureCode,
+    View,
+    Views,
+    responding_servers,
+)
 
 
 class _Advice(NamedTuple):
@@ -29,7 +37,7 @@ class _Advice(NamedTuple):
 
 
 _ADVICE: Mapping[str, _Advice] = {
-    # The key is the `Silent.code` of a node that could not be asked.
+    # The key is the `PollFailure.code` of a node that could not be asked.
     "login": _Advice(code="login-failed", hint="give the password with --password-file"),
     "certificate": _Advice(
         code="certificate",
@@ -43,7 +51,7 @@ _ADVICE: Mapping[str, _Advice] = {
     ),
 }
 
-_SERVER_FAULTS: frozenset[SilentCode] = frozenset({"forbidden", "protected", "full", "certificate"})
+_SERVER_FAULTS: frozenset[PollFailureCode] = frozenset({"forbidden", "protected", "full", "certificate"})
 """Why a server that runs does not answer as a node, if the cause is on its side."""
 
 
@@ -68,7 +76,7 @@ async def discover(seeds: Sequence[Address], access: Access, *, every_seed: bool
     """
     async with open_clients(access.connect, {str(seed): seed for seed in seeds}) as clients:
         views = await clients.poll()
-    nodes = answering_nodes(views)
+    nodes = responding_servers(views)
     if not nodes and every_seed and any(map(_may_be_sentinel, views.values())):
         sentinels = await find_sentinel_seeds(seeds, access)
         if sentinels is not None:
@@ -81,12 +89,12 @@ async def discover(seeds: Sequence[Address], access: Access, *, every_seed: bool
     found: dict[str, _Found] = {}
     _add_members(found, nodes, tls=access.credentials.tls)
     answers = await _ask_other_members(found, views, access)
-    if nodes and len(answering_nodes(answers)) < len(answers):
+    if nodes and len(responding_servers(answers)) < len(answers):
         first_seed = Address.parse(next(iter(nodes)))
         await _look_at_host(first_seed.host, found, answers, access)
     addresses_before_renaming = {member.address for member in found.values()}
     if any(map(_has_host_name, seeds)):
-        await _use_host_names(found, answering_nodes({**views, **answers}), access)
+        await _use_host_names(found, responding_servers({**views, **answers}), access)
 
     ordered = sorted(found.values(), key=lambda member: (member.is_replica, member.slots, str(member.address)))
     locations = [_Location(member.address, member.reported_host, member.bus_port) for member in ordered]
@@ -108,7 +116,7 @@ def _may_be_sentinel(view: View) -> bool:
 
 def _hint_for_sentinels(views: Views) -> str:
     """Return the end of the doctor's hint. A node that cannot be asked does not tell whether it is a Sentinel."""
-    codes = {view.code for view in views.values() if isinstance(view, Silent)}
+    codes = {view.code for view in views.values() if isinstance(view, PollFailure)}
     if "login" in codes:
         return "; for a Sentinel, that may be another one than the servers have"
     if "no-answer" in codes:
@@ -135,7 +143,7 @@ async def _ask_other_members(found: dict[str, _Found], seed_views: Views, access
     unasked = {name: address for name, address in alive.items() if name not in seed_views}
     async with open_clients(access.connect, unasked) as clients:
         answers = await clients.poll()
-    _add_members(found, answering_nodes(answers), tls=access.credentials.tls, only_alive=True)
+    _add_members(found, responding_servers(answers), tls=access.credentials.tls, only_alive=True)
     return answers
 
 
@@ -151,7 +159,7 @@ async def _use_host_names(found: dict[str, _Found], nodes: Mapping[str, NodeView
         named = Address(names[node_id], before.port)
         if named != before and before.host not in await addresses_of(named.host):
             async with open_clients(access.connect, {node_id: named}) as clients:
-                answering = answering_nodes(await clients.poll())
+                answering = responding_servers(await clients.poll())
                 if [view.id for view in answering.values()] != [node_id]:
                     return
         found[node_id] = found[node_id]._replace(address=named)
@@ -168,10 +176,10 @@ async def _look_at_host(host: str, found: dict[str, _Found], answers: Views, acc
     expected_ids = {
         str(Address(host, member.address.port)): node_id
         for node_id, member in found.items()
-        if isinstance(answers.get(str(member.address)), Silent)
+        if isinstance(answers.get(str(member.address)), PollFailure)
     }
     async with open_clients(access.connect, {name: Address.parse(name) for name in expected_ids}) as clients:
-        for name, view in answering_nodes(await clients.poll()).items():
+        for name, view in responding_servers(await clients.poll()).items():
             if view.id == expected_ids[name]:
                 found[view.id] = found[view.id]._replace(address=Address.parse(name))
 
@@ -184,10 +192,10 @@ def _have_faults(views: Views) -> bool:
 def _unreachable(views: Views, seeds: Sequence[Address], access: Access) -> Unreachable:
     """Return the error for seeds of which none answers as a cluster node. It gives the reason for each seed."""
     reasons = {
-        name: view.reason if isinstance(view, Silent) else "is not in cluster mode" for name, view in views.items()
+        name: view.reason if isinstance(view, PollFailure) else "is not in cluster mode" for name, view in views.items()
     }
     name, reason = next(iter(reasons.items()))
-    codes = {view.code for view in views.values() if isinstance(view, Silent)}
+    codes = {view.code for view in views.values() if isinstance(view, PollFailure)}
     code, hint = next((advice for kind, advice in _ADVICE.items() if kind in codes), _ADVICE["unreachable"])
     if not codes:
         code = "no-cluster-mode"

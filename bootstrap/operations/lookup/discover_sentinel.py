@@ -12,14 +12,14 @@ from typing import NamedTuple
 from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.errors import NodeFailed, UsageError
 from valkey_bootstrap.planning.addressing import Address, NodeAddresses
-from valkey_bootstrap.planning.modes import Discovery
+from valkey_bootstrap.planning.modes import ModeInfo
 from valkey_bootstrap.planning.plan import Node
 from valkey_bootstrap.planning.spec import DEFAULT_USER
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.clients import TRIES, open_clients
 from valkey_bootstrap.reconcile.deployment import Access, Deployment, deployment_of_others
-from valkey_bootstrap.reconcile.health_checkers.base import Topology
-from valkey_bootstrap.reconcile.health_checkers.replication import ReplicatedTopology
+from valkey_bootstrap.reconcile.health_checkers.base import HealthChecker
+from valkey_bootstrap.reconcile.health_checkers.replication import ReplicationHealthChecker
 from valkey_bootstrap.reconcile.nodes import Credentials, Reply, ServerError, Unreachable
 from valkey_bootstrap.reconcile.rules.commands import Command
 from valkey_bootstrap.reconcile.rules.views import as_map, mode_of, parse_info
@@ -58,13 +58,13 @@ class ExternalSentinels(Deployment):
         return {name: self.accepted.get(name, self.credentials) for name in self.names}
 
     @property
-    def discovery(self) -> Discovery:
+    def discovery(self) -> ModeInfo:
         locked = any(self.accepted[name].password for name in self.sentinels if name in self.accepted)
-        return Discovery("sentinel", self.primary_name, sentinel_auth=locked)
+        return ModeInfo("sentinel", self.primary_name, sentinel_auth=locked)
 
     @property
-    def topology(self) -> Topology:
-        return ReplicatedTopology(self.nodes, self.primary_name, self.aliases)
+    def topology(self) -> HealthChecker:
+        return ReplicationHealthChecker(self.nodes, self.primary_name, self.aliases)
 
 
 async def find_sentinel_seeds(seeds: Sequence[Address], access: Access) -> SentinelSeeds | None:

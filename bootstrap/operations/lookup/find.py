@@ -13,7 +13,7 @@ from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.plan import Node
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.deployment import Access, Deployment, resolve_node
-from valkey_bootstrap.runtimes import Found, Inventory, list_clusters
+from valkey_bootstrap.runtimes import Inventory, ListedCluster, list_clusters
 from valkey_bootstrap.runtimes.base import Record
 
 DIAL_SECONDS = 1.0
@@ -22,7 +22,7 @@ DIAL_SECONDS = 1.0
 
 async def find_any(
     query: ClusterQuery, runtime: str = "auto", *, state_root: str | None = None, stopped: bool = True
-) -> Found | tuple[str, ...]:
+) -> ListedCluster | tuple[str, ...]:
     """Return the managed cluster that is meant, or the given addresses if they belong to none.
 
     Args:
@@ -88,13 +88,13 @@ def _mention_stopped_engine(error: UsageError, inventory: Inventory, name: str) 
         error.hint = f"{start_engine}; or {error.hint}"
 
 
-async def open_found(found: Found | tuple[str, ...], access: Access, *, every_seed: bool = False) -> Deployment:
+async def open_found(found: ListedCluster | tuple[str, ...], access: Access, *, every_seed: bool = False) -> Deployment:
     """Return the deployment of a cluster that `find_any` found.
 
     Raises:
         Unreachable: no server answers at these addresses.
     """
-    if isinstance(found, Found):
+    if isinstance(found, ListedCluster):
         return await open_deployment(found.record, found.runtime, access)
     from valkey_bootstrap.operations.lookup.discover import discover
     from valkey_bootstrap.operations.lookup.server_addresses import parse_targets
@@ -102,7 +102,7 @@ async def open_found(found: Found | tuple[str, ...], access: Access, *, every_se
     return await discover([target.address for target in parse_targets(found)], access, every_seed=every_seed)
 
 
-async def _stopped_at(addresses: Sequence[str], found: Sequence[Found]) -> Found | None:
+async def _stopped_at(addresses: Sequence[str], found: Sequence[ListedCluster]) -> ListedCluster | None:
     """Return the stopped cluster that has these addresses, None if there are several or if a server answers there."""
     stopped = [each for each in found if not each.record.running and _spellings(each.record).issuperset(addresses)]
     if len(stopped) != 1:
@@ -110,7 +110,7 @@ async def _stopped_at(addresses: Sequence[str], found: Sequence[Found]) -> Found
     return None if await _any_accepts(addresses) else stopped[0]
 
 
-async def _are_foreign(addresses: Sequence[str], found: Found) -> bool:
+async def _are_foreign(addresses: Sequence[str], found: ListedCluster) -> bool:
     """Return whether these are the addresses of stopped nodes of a cluster, and another server has taken one."""
     record = found.record
     nodes = [node.name for node in record.nodes if not node.addresses.spellings.isdisjoint(addresses)]
@@ -121,10 +121,10 @@ async def _are_foreign(addresses: Sequence[str], found: Found) -> bool:
 
 
 async def _any_accepts(addresses: Sequence[str]) -> bool:
-    from valkey_bootstrap.runtimes.port_probes import LocalVantage
+    from valkey_bootstrap.runtimes.port_probes import LocalOrigin
 
     for address in map(Address.parse, addresses):
-        dial = await LocalVantage().dial(address.host, address.port, timeout=DIAL_SECONDS)
+        dial = await LocalOrigin().dial(address.host, address.port, timeout=DIAL_SECONDS)
         if dial.outcome == "open":
             return True
     return False
@@ -141,7 +141,7 @@ def _spellings(record: Record) -> frozenset[str]:
     return frozenset().union(*(node.addresses.spellings for node in record.nodes))
 
 
-def only(found: Sequence[Found], name: str) -> Found:
+def only(found: Sequence[ListedCluster], name: str) -> ListedCluster:
     """Return the one cluster of this name. Raises `UsageError` if several runtimes have one."""
     if len(found) == 1:
         return found[0]

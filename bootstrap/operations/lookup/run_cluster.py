@@ -26,9 +26,12 @@ class RunCluster(NamedTuple):
 
     def is_same(self, other: Deployment) -> bool:
         """Another runtime or state folder may have a cluster of the same name, but not of the same age."""
-        from valkey_bootstrap.reconcile.deployment import Managed
+        from valkey_bootstrap.reconcile.deployment import ManagedDeployment
 
-        return isinstance(other, Managed) and (other.name, other.record.created_at) == (self.name, self.created_at)
+        return isinstance(other, ManagedDeployment) and (other.name, other.record.created_at) == (
+            self.name,
+            self.created_at,
+        )
 
 
 def run_cluster() -> RunCluster | None:

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.operations.lookup.cluster_query import split_addresses
 from valkey_bootstrap.planning.addressing import Address
-from valkey_bootstrap.planning.placement import Place
+from valkey_bootstrap.planning.placement import FailureDomain
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,9 +28,9 @@ class ServerAddress:
         return cls(Address.parse(where), machine, zone)
 
     @property
-    def place(self) -> Place:
+    def place(self) -> FailureDomain:
         """The failure domain. If no machine is declared, each host counts as one, as in valkey-cli."""
-        return Place(self.machine or self.address.host, self.zone)
+        return FailureDomain(self.machine or self.address.host, self.zone)
 
     def __str__(self) -> str:
         if self.zone:

@@ -14,16 +14,24 @@ from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.drivers.temporary_start import temporarily_started
 from valkey_bootstrap.operations.nodes.persistence import APPEND_ONLY, SNAPSHOT, write_anew
 from valkey_bootstrap.operations.observe.status import require_answers
-from valkey_bootstrap.planning.config_risks import Case, Cost, Stake, Wording, find_costs, judged_settings, tightened
+from valkey_bootstrap.planning.config_risks import (
+    ConfigChange,
+    Risk,
+    RiskKind,
+    Wording,
+    find_costs,
+    judged_settings,
+    tightened,
+)
 from valkey_bootstrap.planning.configuration import relies_on_snapshots, saves_every_write
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.settings import with_changes
 from valkey_bootstrap.planning.slots import gaps
 from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.reconcile.clients import Clients
-from valkey_bootstrap.reconcile.deployment import Managed
+from valkey_bootstrap.reconcile.deployment import ManagedDeployment
 from valkey_bootstrap.reconcile.keyspace_stats import selected_databases, take_census
-from valkey_bootstrap.reconcile.rules.keyspace_stats import Census, leaders
+from valkey_bootstrap.reconcile.rules.keyspace_stats import KeyspaceStats, leaders
 from valkey_bootstrap.reconcile.tuning import read_settings
 
 
@@ -43,7 +51,7 @@ class NewSettings:
     modules: Collection[str]
     wording: Wording
 
-    def applied_to(self, case: Case) -> Case:
+    def applied_to(self, case: ConfigChange) -> ConfigChange:
         return replace(case, settings=with_changes(case.settings, self.given, self.unset))
 
 
@@ -53,7 +61,7 @@ async def weigh(ctx: ManagedContext, new: NewSettings) -> None:
     Only a server can tell what its files hold. So stopped servers run for a moment if their keys are at stake, except
     in a dry run.
     """
-    cluster = ctx.cluster
+    cluster = ctx.deployment
     clients = ctx.clients
     census = await take_census(clients.only(ctx.running))
     cases = await _cases(census, cluster, clients, new)
@@ -77,15 +85,15 @@ async def weigh(ctx: ManagedContext, new: NewSettings) -> None:
             await _rewrite_data_files(cluster, running, ctx.reporter)
 
 
-def _recorded_case(cluster: Managed) -> Case:
-    return replace(Case.of(cluster.spec), nodes=len(cluster.addresses))
+def _recorded_case(cluster: ManagedDeployment) -> ConfigChange:
+    return replace(ConfigChange.of(cluster.spec), nodes=len(cluster.addresses))
 
 
-def _removes_databases(cluster: Managed, at_stake: Collection[str]) -> bool:
+def _removes_databases(cluster: ManagedDeployment, at_stake: Collection[str]) -> bool:
     return _recorded_case(cluster).databases_setting in at_stake
 
 
-async def _rewrite_data_files(cluster: Managed, running: Clients, reporter: Reporter) -> None:
+async def _rewrite_data_files(cluster: ManagedDeployment, running: Clients, reporter: Reporter) -> None:
     """Remove emptied databases from the files. A server without them would replay their commands in database 0."""
     settings = cluster.spec.settings
     if saves_every_write(settings):
@@ -95,7 +103,9 @@ async def _rewrite_data_files(cluster: Managed, running: Clients, reporter: Repo
         await write_anew(SNAPSHOT, cluster, running, reporter)
 
 
-async def _cases(census: Census, cluster: Managed, clients: Clients, new: NewSettings) -> list[Case]:
+async def _cases(
+    census: KeyspaceStats, cluster: ManagedDeployment, clients: Clients, new: NewSettings
+) -> list[ConfigChange]:
     """Return each server with the settings that it has now, and with those of its next start."""
     present, _ = await run_per_node(census, partial(read_settings, clients=clients, keys=judged_settings()))
     recorded = _recorded_case(cluster)
@@ -110,7 +120,7 @@ async def _cases(census: Census, cluster: Managed, clients: Clients, new: NewSet
     return cases or [recorded]
 
 
-def _needed_servers(cluster: Managed, census: Census, at_stake: Collection[str]) -> list[str]:
+def _needed_servers(cluster: ManagedDeployment, census: KeyspaceStats, at_stake: Collection[str]) -> list[str]:
     """Return the stopped servers that have to be asked for their keys."""
     record = cluster.record
     all_keys_known = not gaps(pair for stock in leaders(census).values() for pair in stock.slots)
@@ -121,7 +131,7 @@ def _needed_servers(cluster: Managed, census: Census, at_stake: Collection[str])
 
 async def _plan_without(at_stake: set[str], ctx: ManagedContext, new: NewSettings) -> Plan:
     """Return the plan with the new settings, except those that are `at_stake`."""
-    cluster = ctx.cluster
+    cluster = ctx.deployment
     # With the old values of the other settings, the servers may not start or not answer.
     harmless = {key: value for key, value in new.given.items() if key not in at_stake}
     settings = with_changes(cluster.spec.settings, harmless, set(new.unset) - at_stake)
@@ -129,21 +139,21 @@ async def _plan_without(at_stake: set[str], ctx: ManagedContext, new: NewSetting
     return await ctx.plan_with(settings=settings, modules=tuple(new.modules))
 
 
-def _refuse_or_warn(cases: list[Case], new: NewSettings, reporter: Reporter) -> None:
+def _refuse_or_warn(cases: list[ConfigChange], new: NewSettings, reporter: Reporter) -> None:
     costs = find_costs(cases, [*new.given, *new.unset])
     _refuse(costs, new)
     for _, cost in costs:
         reporter.warn(cost.with_advice(new.wording))
 
 
-def _refuse(costs: Collection[tuple[Stake, Cost]], new: NewSettings) -> None:
+def _refuse(costs: Collection[tuple[RiskKind, Risk]], new: NewSettings) -> None:
     for stake, cost in costs:
         if cost.fatal:
             raise _refusal(stake, cost, new)
 
 
-def _refusal(stake: Stake, cost: Cost, new: NewSettings) -> BootstrapError:
+def _refusal(stake: RiskKind, cost: Risk, new: NewSettings) -> BootstrapError:
     hint = cost.hint(new.wording)
-    if stake is Stake.ACCESS:
+    if stake is RiskKind.ACCESS:
         return UsageError(cost.text, code="bad-setting", hint=hint)
     return Conflict(cost.text, code="data-loss", hint=hint)

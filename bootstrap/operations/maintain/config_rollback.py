@@ -36,7 +36,7 @@ class OldSettings:
     async def put_back(self) -> None:
         """Undo whatever part of the change was made. Evicted keys do not come back."""
         ctx = self.ctx
-        cluster = await ctx.cluster.refreshed()
+        cluster = await ctx.deployment.refreshed()
         running = ctx.clients.only(cluster.record.running)
         # Once the record says so, a server starts from its append-only file. So that file has to be written first.
         appending = [name for name, values in self.live.items() if values.get("appendonly") == "yes"]
@@ -66,6 +66,6 @@ class OldSettings:
             await start_if_stopped(ctx.for_step(quiet=True), stopped)
         runs = await run_ids(running)
         restarted = running.only([name for name, run in runs.items() if run != self.runs.get(name)])
-        outdated = await outdated_nodes(ctx.cluster, restarted, ctx.plan.spec.settings, self.fixed)
+        outdated = await outdated_nodes(ctx.deployment, restarted, ctx.plan.spec.settings, self.fixed)
         if stopped or outdated:
             await RollingRestart(ctx).run(outdated)

@@ -25,7 +25,7 @@ from valkey_bootstrap.operations.observe.status import require_answers
 from valkey_bootstrap.operations.security.protection import write_configuration
 from valkey_bootstrap.operations.state.cluster_state import ClusterState, is_recorded
 from valkey_bootstrap.operations.state.fault_kinds import MEMORY_SETTINGS
-from valkey_bootstrap.operations.state.preview import Preview, Step
+from valkey_bootstrap.operations.state.preview import Preview, PreviewStep
 from valkey_bootstrap.operations.state.table import Intent
 from valkey_bootstrap.planning.configuration import (
     relies_on_snapshots,
@@ -44,10 +44,10 @@ from valkey_bootstrap.planning.settings import (
 )
 from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.clients import Clients
-from valkey_bootstrap.reconcile.deployment import Deployment, Managed, managed
+from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment, managed
 from valkey_bootstrap.reconcile.nodes import ServerError
 from valkey_bootstrap.reconcile.rules.commands import config_set
-from valkey_bootstrap.reconcile.rules.views import NodeView, Silent, answering_nodes
+from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure, responding_servers
 from valkey_bootstrap.reconcile.tuning import read_settings
 from valkey_bootstrap.redaction import HIDDEN, harmless, is_secret_name, without_secrets
 from valkey_bootstrap.runtimes.stored_state import UnfinishedSet
@@ -138,7 +138,7 @@ class _Trial:
     outdated: Sequence[str] = ()
 
 
-def _own(deployment: Deployment) -> Managed:
+def _own(deployment: Deployment) -> ManagedDeployment:
     hint = "change their configuration files; until they restart, `valkey-bootstrap call CONFIG SET` is enough"
     return managed(deployment, "keep their settings", hint=hint)
 
@@ -146,10 +146,10 @@ def _own(deployment: Deployment) -> Managed:
 async def list_settings(deployment: Deployment) -> Settings:
     # This needs the claim, since the servers rewrite their configuration files to show their settings.
     async with begin_operation(_own(deployment), Intent("set"), Reporter(deployment.name)) as ctx:
-        return await _listed(ctx.cluster, ctx.state)
+        return await _listed(ctx.deployment, ctx.state)
 
 
-async def _listed(cluster: Managed, state: ClusterState) -> Settings:
+async def _listed(cluster: ManagedDeployment, state: ClusterState) -> Settings:
     async with cluster.clients() as clients:
         running = clients.only(cluster.record.running)
         by_hand = await set_by_hand(cluster, state, running)
@@ -181,7 +181,7 @@ async def configure(
     request = _checked_request(own, given, unset)
     intent = intent_to_set(request.given, request.unset)
     async with begin_operation(own, intent, reporter, timeout=timeout, dry_run=preview is not None) as ctx:
-        cluster = ctx.cluster
+        cluster = ctx.deployment
         if not ctx.dry_run:
             request = await _with_marks(cluster, request)
         # An interrupted change of the shape stays recorded.
@@ -204,12 +204,12 @@ async def configure(
         return await _listed(await cluster.refreshed(), await ctx.final_state())
 
 
-async def _planned_steps(before: ManagedContext, after: ManagedContext, request: _Request) -> list[Step]:
+async def _planned_steps(before: ManagedContext, after: ManagedContext, request: _Request) -> list[PreviewStep]:
     """Return the changes and the restarts for a dry run, which cannot try the settings on a node."""
-    if not after.cluster.running_servers:
+    if not after.deployment.running_servers:
         after.reporter.warn("no server runs, so none has checked the settings")
         return list(_setting_steps(request, {}, request.keys))
-    survey = await _survey_servers(after.cluster, after.clients, request)
+    survey = await _survey_servers(after.deployment, after.clients, request)
     await _refuse_bad_values(survey)
     present = await read_settings(survey.first, after.clients, request.keys) or {}
     steps = list(_setting_steps(request, present, survey.fixed))
@@ -219,7 +219,9 @@ async def _planned_steps(before: ManagedContext, after: ManagedContext, request:
     return steps
 
 
-def _setting_steps(request: _Request, present: Mapping[str, str], at_next_start: Collection[str]) -> Iterator[Step]:
+def _setting_steps(
+    request: _Request, present: Mapping[str, str], at_next_start: Collection[str]
+) -> Iterator[PreviewStep]:
     def shown(key: str, value: str) -> str:
         return harmless(_shown(key, value)) or '""'
 
@@ -231,7 +233,7 @@ def _setting_steps(request: _Request, present: Mapping[str, str], at_next_start:
             text += " when the servers start"
         if key in present:
             text += f"; it is {shown(key, present[key])} now"
-        yield Step(key, text)
+        yield PreviewStep(key, text)
 
 
 async def _refuse_bad_values(survey: _Survey) -> None:
@@ -246,7 +248,7 @@ async def _refuse_bad_values(survey: _Survey) -> None:
             raise _refusal(survey, reply)
 
 
-def _checked_request(cluster: Managed, given: Mapping[str, str], unset: Collection[str]) -> _Request:
+def _checked_request(cluster: ManagedDeployment, given: Mapping[str, str], unset: Collection[str]) -> _Request:
     refuse_unwritable(given)
     request = _Request(
         {key: unquoted_value(key, value) for key, value in given.items()}, tuple(unset), cluster.default_settings
@@ -255,7 +257,7 @@ def _checked_request(cluster: Managed, given: Mapping[str, str], unset: Collecti
     return request
 
 
-async def _with_marks(cluster: Managed, request: _Request) -> _Request:
+async def _with_marks(cluster: ManagedDeployment, request: _Request) -> _Request:
     """Store the secrets among the given values, and return the request with their marks."""
     values = SecretValues.of((await cluster.runtime.stored_secrets(cluster.name)).files)
     given = values.conceal_settings(request.given)
@@ -294,14 +296,14 @@ def intent_to_set(given: Collection[str], unset: Collection[str] = ()) -> Intent
     return Intent("set maxmemory=VALUE")
 
 
-def _refuse_appendonly_while_stopped(cluster: Managed, settings: Mapping[str, str]) -> None:
+def _refuse_appendonly_while_stopped(cluster: ManagedDeployment, settings: Mapping[str, str]) -> None:
     stopped = cluster.addresses.keys() - cluster.record.running
     if stopped and saves_every_write(settings) != saves_every_write(cluster.spec.settings):
         message = "appendonly only changes while all servers run: they have to write their keys to other files"
         raise Conflict(message, code="not-running", hint=f"start them first: {cluster.command('start')}")
 
 
-def _new_settings(cluster: Managed, request: _Request) -> NewSettings:
+def _new_settings(cluster: ManagedDeployment, request: _Request) -> NewSettings:
     def as_command(meant: Mapping[str, str]) -> str:
         unset = [key for key in request.unset if usual_name(key) not in meant]
         return set_command(cluster.name, with_changes(request.given, meant), unset)
@@ -309,13 +311,13 @@ def _new_settings(cluster: Managed, request: _Request) -> NewSettings:
     return NewSettings(request.given, request.unset, cluster.spec.modules, as_command)
 
 
-def _warn_of_risks(cluster: Managed, request: _Request, reporter: Reporter) -> None:
+def _warn_of_risks(cluster: ManagedDeployment, request: _Request, reporter: Reporter) -> None:
     risks = warned_settings(cluster.discovery.mode)
     for key in request.given.keys() & risks.keys():
         reporter.warn(f"{key} {request.given[key]} {risks[key]}")
 
 
-async def warn_if_served(cluster: Managed, reporter: Reporter) -> None:
+async def warn_if_served(cluster: ManagedDeployment, reporter: Reporter) -> None:
     try:
         async with cluster.runtime.claim(f"{cluster.name}.serve"):
             pass
@@ -327,7 +329,7 @@ async def warn_if_served(cluster: Managed, reporter: Reporter) -> None:
 
 async def _change_running(before: ManagedContext, after: ManagedContext, request: _Request) -> None:
     """Change the settings of a cluster in which servers run."""
-    survey = await _survey_servers(after.cluster, after.clients, request)
+    survey = await _survey_servers(after.deployment, after.clients, request)
     old = await _old_settings(before, request, survey)
     earlier = await _record_request(after, request, survey)
     try:
@@ -350,7 +352,7 @@ async def _undo(old: OldSettings, earlier: Sequence[UnfinishedSet], request: _Re
         await old.put_back()
         await _record_unfinished(ctx, earlier)
     except BootstrapError as second:
-        finish = set_command(ctx.cluster.name, request.given, request.unset)
+        finish = set_command(ctx.deployment.name, request.given, request.unset)
         ctx.reporter.warn(f"not all nodes got their old settings back: {second.message}; to go on: `{finish}`")
     else:
         # A refusal has changed nothing.
@@ -363,20 +365,20 @@ async def _old_settings(before: ManagedContext, request: _Request, survey: _Surv
     live, _ = await run_per_node(
         running.names, partial(read_settings, clients=running, keys=request.keys - survey.fixed)
     )
-    runs = {name: view.run for name, view in survey.views.items()}
+    runs = {name: view.run_id for name, view in survey.views.items()}
     return OldSettings(before, runs, {name: values or {} for name, values in live.items()}, survey.fixed)
 
 
 async def _write_snapshots(before: ManagedContext, after: ManagedContext, survey: _Survey) -> None:
     """Write snapshots if servers will start from these, and have not done so. Those that they have may be very old."""
     if relies_on_snapshots(after.plan.spec.settings) and not relies_on_snapshots(before.plan.spec.settings):
-        await write_anew(SNAPSHOT, after.cluster, survey.running, after.reporter)
+        await write_anew(SNAPSHOT, after.deployment, survey.running, after.reporter)
 
 
-async def _survey_servers(cluster: Managed, clients: Clients, request: _Request) -> _Survey:
+async def _survey_servers(cluster: ManagedDeployment, clients: Clients, request: _Request) -> _Survey:
     """Ask the running servers how they can take the settings, and refuse a request that they cannot follow."""
     running = clients.only(cluster.record.running)
-    nodes = answering_nodes(await require_answers(cluster, running))
+    nodes = responding_servers(await require_answers(cluster, running))
     first = min(nodes, key=lambda name: nodes[name].role == "primary")
     fixed = await _fixed_keys(first, running, [*request.known_values, *request.unknown_defaults])
     if "appendonly" in request.known_values and (fixed or request.unknown_defaults):
@@ -396,7 +398,7 @@ class _Restarts(NamedTuple):
 
 
 async def _restarts_needed(
-    cluster: Managed, settings: Mapping[str, str], request: _Request, survey: _Survey
+    cluster: ManagedDeployment, settings: Mapping[str, str], request: _Request, survey: _Survey
 ) -> _Restarts:
     outdated_in = partial(outdated_nodes, cluster, survey.running, settings)
     outdated = await outdated_in(survey.fixed)
@@ -415,7 +417,7 @@ async def _try_on_one_node(before: ManagedContext, after: ManagedContext, reques
     """Let one node take the settings: by a restart if that is needed, otherwise by `CONFIG SET`."""
     outdated, candidates = await _checked_restarts(before, after, request, survey)
     if not candidates:
-        await _try_live(after.cluster, survey)
+        await _try_live(after.deployment, survey)
         return _Trial(survey.live)
 
     restarted = await RollingRestart(after).try_first(candidates, before)
@@ -423,7 +425,7 @@ async def _try_on_one_node(before: ManagedContext, after: ManagedContext, reques
     return _Trial({**survey.live, **defaults}, restarted, [name for name in outdated if name not in restarted])
 
 
-async def _try_live(cluster: Managed, survey: _Survey) -> None:
+async def _try_live(cluster: ManagedDeployment, survey: _Survey) -> None:
     """Give the live values to the first node. Raises `UsageError` if it refuses them, or new connections then."""
     if not survey.live:
         return
@@ -439,11 +441,11 @@ def _refusal(survey: _Survey, reply: ServerError) -> UsageError:
     return UsageError(f"{survey.first} refuses {what}: {reason}; nothing was changed", code="bad-setting")
 
 
-async def _refuse_lockout(cluster: Managed, survey: _Survey) -> None:
+async def _refuse_lockout(cluster: ManagedDeployment, survey: _Survey) -> None:
     """Raise `UsageError` unless the first node takes a new connection. The open one can still undo the settings."""
     async with cluster.clients() as fresh:
         [view] = (await fresh.only([survey.first]).poll_patiently()).values()
-    if isinstance(view, Silent):
+    if isinstance(view, PollFailure):
         message = f"{listing(list(survey.live))} would lock this tool out: {survey.first} {view.reason}"
         raise UsageError(f"{message}; nothing was changed", code="bad-setting")
 
@@ -455,11 +457,11 @@ async def _checked_restarts(
     if not (survey.fixed or request.unknown_defaults):
         return _Restarts([], [])
     async with after.locked():
-        restarts = await _restarts_needed(after.cluster, after.plan.spec.settings, request, survey)
+        restarts = await _restarts_needed(after.deployment, after.plan.spec.settings, request, survey)
     names = restarts.candidates
     if names:
         views = await after.clients.poll_patiently()
-        refuse_unhealthy(after.cluster, views, names, patient=True)
+        refuse_unhealthy(after.deployment, views, names, patient=True)
         lone_primaries(after.plan, names, views)
         await RollingRestart(before).check(names, views)
         await warn_of_losses(after, survey.running.only(names), request.keys)
@@ -469,8 +471,8 @@ async def _checked_restarts(
 async def _record_request(ctx: ManagedContext, request: _Request, survey: _Survey) -> list[UnfinishedSet]:
     """Record that the new settings have not reached all nodes. Return what stays unfinished if their trial fails."""
     # An earlier command that was killed during its own trial has changed nothing that lasts.
-    begun = [each for each in ctx.stored.unfinished_sets if is_recorded(each, ctx.cluster)]
-    runs = {name: view.run for name, view in survey.views.items()}
+    begun = [each for each in ctx.stored.unfinished_sets if is_recorded(each, ctx.deployment)]
+    runs = {name: view.run_id for name, view in survey.views.items()}
     unfinished = UnfinishedSet(request.given, request.unset, runs)
     await _record_unfinished(ctx, [*_other_unfinished(ctx, request.keys), unfinished])
     return begun
@@ -479,8 +481,8 @@ async def _record_request(ctx: ManagedContext, request: _Request, survey: _Surve
 async def _record_settings(after: ManagedContext, trial: _Trial, survey: _Survey) -> None:
     # Once the record says so, a server starts from its append-only file. So that file has to be written first.
     if trial.live.get("appendonly", "").lower() == "yes":
-        await switch_on_appending(after.cluster, survey.running, after.reporter)
-    await after.cluster.runtime.amend(after.plan)
+        await switch_on_appending(after.deployment, survey.running, after.reporter)
+    await after.deployment.runtime.amend(after.plan)
 
 
 async def _change_other_nodes(after: ManagedContext, survey: _Survey, trial: _Trial) -> None:
@@ -491,7 +493,7 @@ async def _change_other_nodes(after: ManagedContext, survey: _Survey, trial: _Tr
         total = plural(len(running.names), "node")
         with after.reporter.phase("set", f"Setting {keys}", f"Set {keys} on {total}"):
             await running.run_checked({name: [config_set(trial.live)] for name in running.names})
-    await write_configuration(after.plan, after.cluster, running)
+    await write_configuration(after.plan, after.deployment, running)
     if trial.outdated:
         await RollingRestart(after).run(trial.outdated)
     elif survey.fixed and not trial.restarted:
@@ -529,9 +531,9 @@ async def _change_stopped(before: ManagedContext, after: ManagedContext) -> None
         except BootstrapError as error:
             error.hint = "nothing was changed"
             # Docker's own commands start a container with the file that it has.
-            await write_configuration(before.plan, before.cluster, before.clients.only([name]))
+            await write_configuration(before.plan, before.deployment, before.clients.only([name]))
             raise
-    await after.cluster.runtime.amend(plan)
+    await after.deployment.runtime.amend(plan)
 
 
 def _other_unfinished(ctx: ManagedContext, keys: Collection[str]) -> list[UnfinishedSet]:

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
-from valkey_bootstrap.concurrency import together
+from valkey_bootstrap.concurrency import run_concurrently
 from valkey_bootstrap.errors import Conflict, UsageError
 from valkey_bootstrap.events import PhaseReporter, Reporter
 from valkey_bootstrap.operations.context import ManagedContext, begin_operation
@@ -23,16 +23,16 @@ from valkey_bootstrap.operations.nodes.availability_warnings import (
     warn_of_refused_writes,
 )
 from valkey_bootstrap.operations.observe.polling import poll_until
-from valkey_bootstrap.operations.state.fault_kinds import KINDS, FaultKind, Victims
+from valkey_bootstrap.operations.state.fault_kinds import KINDS, FaultKind, FaultTargets
 from valkey_bootstrap.operations.state.table import Intent
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
 from valkey_bootstrap.planning.slots import key_slot
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.clients import Clients
-from valkey_bootstrap.reconcile.deployment import Deployment, Managed, managed
+from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment, managed
 from valkey_bootstrap.reconcile.rules.manual_failover import owner_of
 from valkey_bootstrap.reconcile.rules.topology import current_layout
-from valkey_bootstrap.reconcile.rules.views import Views, answering_members, answering_nodes
+from valkey_bootstrap.reconcile.rules.views import Views, responding_nodes, responding_servers
 from valkey_bootstrap.runtimes.stored_state import BeforeFaults, FaultName, InjectedFault, StoredState
 
 COPY_SECONDS = 1.0
@@ -89,7 +89,7 @@ async def cause(deployment: Deployment, request: FaultRequest, reporter: Reporte
     """Cause a fault, and wait for its effect if the request says so."""
     own = managed(deployment, f"{request.kind} them")
     async with begin_operation(own, Intent(request.kind), reporter, timeout=request.timeout) as ctx:
-        cluster = ctx.cluster
+        cluster = ctx.deployment
         # Each poll would wait for the nodes that earlier faults have made silent.
         clients = ctx.all_clients.only(cluster.record.running - ctx.state.lost_nodes)
         kind = KINDS[request.kind](cluster, clients)
@@ -108,7 +108,9 @@ async def cause(deployment: Deployment, request: FaultRequest, reporter: Reporte
         names = listing(victims.names)
         successors: Mapping[str, str] = {}
         with reporter.phase("fault", f"Breaking {names}", f"{names}: {kind.effect}") as phase:
-            await together(partial(_secure_last_writes, name, victims, clients, phase) for name in lost_primaries)
+            await run_concurrently(
+                partial(_secure_last_writes, name, victims, clients, phase) for name in lost_primaries
+            )
             await _record_and_cause(ctx, request, kind, victims)
             if request.wait and kind.loses_nodes:
                 successors = await driver.await_failover(ctx.for_step(), kind, victims, partial(phase.progress, 0))
@@ -118,7 +120,7 @@ async def cause(deployment: Deployment, request: FaultRequest, reporter: Reporte
 # Which nodes get the fault, and whether the cluster can do without them.
 
 
-def _refuse_unclear_nodes(cluster: Managed, request: FaultRequest) -> None:
+def _refuse_unclear_nodes(cluster: ManagedDeployment, request: FaultRequest) -> None:
     """Raise `UsageError` unless the request has either nodes or a key. Only a key says which slot to hold."""
     has_key = request.key is not None
     has_nodes = bool(request.nodes)
@@ -132,25 +134,27 @@ def _refuse_unclear_nodes(cluster: Managed, request: FaultRequest) -> None:
         raise UsageError(f"`{request.kind}` does not know which node is meant", hint=hint)
 
 
-async def _find_victims(cluster: Managed, request: FaultRequest, clients: Clients) -> Victims:
-    answering = answering_members(await clients.poll_patiently())
+async def _find_victims(cluster: ManagedDeployment, request: FaultRequest, clients: Clients) -> FaultTargets:
+    answering = responding_nodes(await clients.poll_patiently())
     if request.key is not None:
         slot = key_slot(request.key)
-        return Victims([owner_of(slot, answering)], slot, answering)
+        return FaultTargets([owner_of(slot, answering)], slot, answering)
     names = [(await find_node(cluster, ref)).name for ref in request.nodes]
     silent = [name for name in names if name not in answering]
     if silent:
         hint = f"bring it back first: {cluster.command('heal')}"
         raise Conflict(f"{listing(silent)} does not answer already", code="not-healthy", hint=hint)
-    return Victims(names, None, answering)
+    return FaultTargets(names, None, answering)
 
 
 # Before the fault.
 
 
-async def _warn_of_settings(victims: Victims, primaries: Sequence[str], clients: Clients, reporter: Reporter) -> None:
+async def _warn_of_settings(
+    victims: FaultTargets, primaries: Sequence[str], clients: Clients, reporter: Reporter
+) -> None:
     """Warn of settings under which the cluster does not go on without these nodes."""
-    servers = answering_nodes(victims.all_views)
+    servers = responding_servers(victims.all_views)
     layout = current_layout(servers)
     answering = clients.only(servers)
     await warn_of_refused_writes(replicas_left(layout, victims.names), "during this fault", answering, reporter)
@@ -158,7 +162,7 @@ async def _warn_of_settings(victims: Victims, primaries: Sequence[str], clients:
     await warn_of_no_takeover(clients.only(successors.difference(victims.names)), reporter)
 
 
-async def _secure_last_writes(name: str, victims: Victims, clients: Clients, phase: PhaseReporter) -> None:
+async def _secure_last_writes(name: str, victims: FaultTargets, clients: Clients, phase: PhaseReporter) -> None:
     """Give the replicas of a primary up to `COPY_SECONDS` for its last writes. Warn if none of them confirms these.
 
     Only replicas that have just answered are asked, since a silent node would use up the time.
@@ -167,7 +171,7 @@ async def _secure_last_writes(name: str, victims: Victims, clients: Clients, pha
     replicas = {other: view for other, view in victims.all_views.items() if view.primary == primary.id}
 
     def behind(views: Views) -> list[str]:
-        latest = replicas | answering_nodes(views)
+        latest = replicas | responding_servers(views)
         return [other for other, view in latest.items() if view.offset < primary.offset]
 
     def missing_writes(views: Views) -> str:
@@ -185,7 +189,7 @@ async def _secure_last_writes(name: str, victims: Victims, clients: Clients, pha
 # The fault itself.
 
 
-async def _record_and_cause(ctx: ManagedContext, request: FaultRequest, kind: FaultKind, victims: Victims) -> None:
+async def _record_and_cause(ctx: ManagedContext, request: FaultRequest, kind: FaultKind, victims: FaultTargets) -> None:
     """Record the fault first, so that `heal` finds it however this command ends."""
     without_fault = ctx.stored
     undo = await kind.settings_to_restore(victims)
@@ -199,11 +203,11 @@ async def _record_and_cause(ctx: ManagedContext, request: FaultRequest, kind: Fa
         raise
 
 
-def _with_fault(stored: StoredState, fault: InjectedFault, victims: Victims) -> StoredState:
+def _with_fault(stored: StoredState, fault: InjectedFault, victims: FaultTargets) -> StoredState:
     """Return the state with one more fault, and with what `heal` has to restore."""
     before = stored.before_faults
     if not stored.faults:
-        shards = current_layout(answering_nodes(victims.all_views)).shards
+        shards = current_layout(responding_servers(victims.all_views)).shards
         before = BeforeFaults({shard.primary: shard.replicas for shard in shards})
     if fault.kind == "hold-slot":
         assert victims.slot is not None, "it is refused without a key"

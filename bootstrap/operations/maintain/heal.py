@@ -14,10 +14,10 @@ from valkey_bootstrap.operations.observe.status import Status, make_status
 from valkey_bootstrap.operations.state.cluster_state import read_state
 from valkey_bootstrap.operations.state.table import Intent
 from valkey_bootstrap.planning.layout import Layout, Shard, make_layout
-from valkey_bootstrap.reconcile.deployment import Deployment, Managed, managed
+from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment, managed
 from valkey_bootstrap.reconcile.probe import refused_writes
 from valkey_bootstrap.reconcile.rules.topology import current_layout
-from valkey_bootstrap.reconcile.rules.views import answering_nodes
+from valkey_bootstrap.reconcile.rules.views import responding_servers
 from valkey_bootstrap.runtimes.stored_state import BeforeFaults
 
 
@@ -27,7 +27,7 @@ async def heal(deployment: Deployment, observer: Observer | None, *, timeout: fl
     reporter = Reporter(own.name, observer)
     await _return_held_slots(own, observer, timeout)
     async with begin_operation(own, Intent("heal"), reporter, timeout=timeout) as ctx:
-        cluster = ctx.cluster
+        cluster = ctx.deployment
         await ctx.load_plan()
         with reporter.phase("heal", "Healing", "Healed") as phase:
             tell = partial(phase.progress, 0)
@@ -38,7 +38,7 @@ async def heal(deployment: Deployment, observer: Observer | None, *, timeout: fl
                 await start_if_stopped(ctx.for_step(quiet=True))
                 # First the nodes that come back must learn who leads: their own data is older.
                 views = await converge(ctx, tell=tell)
-            present = current_layout(answering_nodes(views))
+            present = current_layout(responding_servers(views))
             earlier = layout_before(ctx.stored.before_faults.shards, present)
             if earlier != present:
                 views = await converge(ctx, earlier, tell)
@@ -48,7 +48,7 @@ async def heal(deployment: Deployment, observer: Observer | None, *, timeout: fl
         return make_status(cluster, await ctx.final_state(), views, refusals)
 
 
-async def _return_held_slots(cluster: Managed, observer: Observer | None, timeout: float) -> None:
+async def _return_held_slots(cluster: ManagedDeployment, observer: Observer | None, timeout: float) -> None:
     """Finish the moves of held slots, since both nodes may have keys of them. Then move them back.
 
     These are changes of their own. If one is killed, the cluster says so, and names the command that finishes it.
@@ -61,7 +61,7 @@ async def _return_held_slots(cluster: Managed, observer: Observer | None, timeou
     from valkey_bootstrap.operations.reshape.requests import Reshard
 
     started = await start(cluster, observer, timeout=timeout)
-    layout = current_layout(answering_nodes(started.views))
+    layout = current_layout(responding_servers(started.views))
     for slot, owner in owners.items():
         shard = layout.shard_of(owner)
         if shard is not None:

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.planning.text import listing
-from valkey_bootstrap.reconcile.deployment import Managed
+from valkey_bootstrap.reconcile.deployment import ManagedDeployment
 from valkey_bootstrap.reconcile.readiness import PROOF_KEY
 from valkey_bootstrap.reconcile.rules.commands import Command
-from valkey_bootstrap.reconcile.rules.users import ALL_PERMISSIONS, Rules
+from valkey_bootstrap.reconcile.rules.users import ALL_PERMISSIONS, AclRules
 from valkey_bootstrap.reconcile.sentinel_commands import MANAGED_SENTINEL_COMMANDS
-from valkey_bootstrap.reconcile.users import Trial
+from valkey_bootstrap.reconcile.users import AclValidation
 
 _OF_REPLICAS = ("PING", "REPLCONF", "PSYNC ? -1")
 _TO_LOOK = ("INFO", "CLUSTER INFO", "CLUSTER NODES", "CLUSTER SLOTS", "FUNCTION LIST", "CONFIG GET port", "ACL LIST")
@@ -20,7 +20,7 @@ _TO_CHANGE = (
 )  # fmt: skip
 
 
-def needed_commands(cluster: Managed) -> list[Command]:
+def needed_commands(cluster: ManagedDeployment) -> list[Command]:
     """Return examples of the commands that the cluster's own user runs. They are only checked, with `ACL DRYRUN`."""
     commands: list[Command] = [tuple(text.split()) for text in (*_OF_REPLICAS, *_TO_LOOK, *_TO_CHANGE)]
     if cluster.sentinels:
@@ -28,7 +28,7 @@ def needed_commands(cluster: Managed) -> list[Command]:
     return commands
 
 
-def refuse_lockout(cluster: Managed, user: str, trial: Trial, cause: str) -> None:
+def refuse_lockout(cluster: ManagedDeployment, user: str, trial: AclValidation, cause: str) -> None:
     """Raise `UsageError` unless `user` can be the cluster's own one, with the rules of a trial of `needed_commands`."""
     reason, hint = _login_fault(cluster, user, trial.users[user])
     if not reason and user in trial.forbidden:
@@ -41,7 +41,7 @@ def refuse_lockout(cluster: Managed, user: str, trial: Trial, cause: str) -> Non
         raise UsageError(message, code="locks-out", hint=hint)
 
 
-def _login_fault(cluster: Managed, user: str, rules: Rules) -> tuple[str, str]:
+def _login_fault(cluster: ManagedDeployment, user: str, rules: AclRules) -> tuple[str, str]:
     """Return why the cluster's login does not fit these rules, and what helps. Both are "" if it fits."""
     password = cluster.access.credentials.password
     change_password = f"`valkey-bootstrap set {cluster.name} --password-file FILE`"
@@ -57,7 +57,7 @@ def _login_fault(cluster: Managed, user: str, rules: Rules) -> tuple[str, str]:
     return "", ""
 
 
-def _other_user(cluster: Managed) -> str:
+def _other_user(cluster: ManagedDeployment) -> str:
     advice = "or let them use another user: add --user NAME to `set --acl-file`"
     if cluster.spec.user is None:
         return f"{advice}, after `valkey-bootstrap set {cluster.name} --password-file FILE`"

@@ -11,7 +11,7 @@ from dataclasses import replace
 from functools import partial
 from secrets import token_urlsafe
 
-from valkey_bootstrap.concurrency import run_per_node, together
+from valkey_bootstrap.concurrency import run_concurrently, run_per_node
 from valkey_bootstrap.errors import NodeFailed, UsageError
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.context import ManagedContext, begin_operation
@@ -30,14 +30,14 @@ from valkey_bootstrap.operations.security.protection import (
     with_user,
     write_configuration,
 )
-from valkey_bootstrap.operations.state.preview import Preview, Step
+from valkey_bootstrap.operations.state.preview import Preview, PreviewStep
 from valkey_bootstrap.operations.state.table import Intent
 from valkey_bootstrap.planning.configuration import ACL_FILE
 from valkey_bootstrap.planning.sentinel_exposure import open_sentinel_warnings
 from valkey_bootstrap.planning.spec import DEFAULT_USER
 from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.clients import Clients
-from valkey_bootstrap.reconcile.deployment import Deployment, Managed, managed
+from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment, managed
 from valkey_bootstrap.reconcile.nodes import ServerError
 from valkey_bootstrap.reconcile.rules.commands import Command
 from valkey_bootstrap.reconcile.rules.users import digest
@@ -47,26 +47,26 @@ _SENTINEL_AUTH = Intent("set --sentinel-auth")
 
 async def change_password(
     deployment: Deployment, password: str | None, reporter: Reporter, *, preview: Preview | None = None
-) -> Managed:
+) -> ManagedDeployment:
     """Let all nodes accept a new password beside the old one, and use it themselves. None generates one."""
     own = managed(deployment, "change their password")
     with_user(own.spec, Login(password))
     async with begin_operation(own, _intent(password), reporter, dry_run=preview is not None) as ctx:
         plan = await ctx.load_plan()
-        await warn_if_served(ctx.cluster, reporter)
-        if ctx.cluster.spec.user is None:
+        await warn_if_served(ctx.deployment, reporter)
+        if ctx.deployment.spec.user is None:
             return await _set_first_password(ctx, password, preview)
-        await require_answers(ctx.cluster, ctx.clients)
+        await require_answers(ctx.deployment, ctx.clients)
         present = (await ctx.load_secrets()).files[PASSWORD_FILE].decode()
         new = _new_password(ctx, present, password)
         if preview is not None:
             text = (
                 "keeps its password" if new == present else "gets a new password; the old one works until --retire-old"
             )
-            preview.steps.append(Step(ctx.cluster.spec.user, text))
-            return ctx.cluster
+            preview.steps.append(PreviewStep(ctx.deployment.spec.user, text))
+            return ctx.deployment
         await _add_password(ctx, present, new)
-        cluster = await with_stored_login(ctx.cluster)
+        cluster = await with_stored_login(ctx.deployment)
         await _update_sentinels(ctx.with_plan(plan), cluster)
         return cluster
 
@@ -78,7 +78,7 @@ def _intent(password: str | None) -> Intent:
 
 
 async def _add_password(ctx: ManagedContext, present: str, new: str) -> None:
-    cluster = ctx.cluster
+    cluster = ctx.deployment
     clients = ctx.clients
     total = plural(len(clients.names), "node")
     with ctx.reporter.phase("password", "Adding the password", f"Added the password on {total}"):
@@ -95,32 +95,34 @@ def _new_password(ctx: ManagedContext, present: str, given: str | None) -> str:
     if ctx.stored.two_passwords:
         # This call repeats the one that added the second password.
         if given is None:
-            retire = f"`valkey-bootstrap set {ctx.cluster.name} --retire-old`"
+            retire = f"`valkey-bootstrap set {ctx.deployment.name} --retire-old`"
             ctx.reporter.warn(f"no further password is generated while the old one works; first run {retire}")
         return present
     return given or token_urlsafe(PASSWORD_BYTES)
 
 
-async def retire_old_password(deployment: Deployment, reporter: Reporter, *, preview: Preview | None = None) -> Managed:
+async def retire_old_password(
+    deployment: Deployment, reporter: Reporter, *, preview: Preview | None = None
+) -> ManagedDeployment:
     """Let no node accept the password from before `change_password`. Clients that are logged in stay so."""
     own = managed(deployment, "change their password")
     async with begin_operation(own, Intent("set --retire-old"), reporter, dry_run=preview is not None) as ctx:
-        runtime = ctx.cluster.runtime
-        name = ctx.cluster.name
+        runtime = ctx.deployment.runtime
+        name = ctx.deployment.name
         plan = await ctx.load_plan()
         stored = await runtime.stored_secrets(name)
         new = newest_of_two_passwords(stored)
         if new is None:
             reporter.warn(f'"{name}" has no old password')
-            return ctx.cluster
+            return ctx.deployment
         old = digest(stored.files[OLD_PASSWORD_FILE].decode())
         has_acl_file = ACL_FILE in stored.files
-        cluster = await with_stored_login(ctx.cluster)
+        cluster = await with_stored_login(ctx.deployment)
         async with cluster.clients() as clients:
             await require_answers(cluster, clients)
             if preview is not None:
                 text = "loses its old password; clients that are logged in stay so"
-                preview.steps.append(Step(cluster.spec.user or DEFAULT_USER, text))
+                preview.steps.append(PreviewStep(cluster.spec.user or DEFAULT_USER, text))
                 return cluster
             total = plural(len(clients.names), "node")
             with reporter.phase("password", "Retiring the old password", f"Retired the old password on {total}"):
@@ -136,9 +138,9 @@ async def retire_old_password(deployment: Deployment, reporter: Reporter, *, pre
         return cluster
 
 
-async def _set_first_password(ctx: ManagedContext, password: str | None, preview: Preview | None) -> Managed:
+async def _set_first_password(ctx: ManagedContext, password: str | None, preview: Preview | None) -> ManagedDeployment:
     """Protect a cluster that had no password. Servers cannot accept clients with and without one at the same time."""
-    cluster = ctx.cluster
+    cluster = ctx.deployment
     runtime = cluster.runtime
     stored = await runtime.stored_secrets(cluster.name)
     begun = stored.files.get(PASSWORD_FILE, b"").decode()
@@ -148,7 +150,7 @@ async def _set_first_password(ctx: ManagedContext, password: str | None, preview
         await run_per_node(clients.names, lambda name: clients.run(name, ("AUTH", DEFAULT_USER, begun or new)))
         await require_answers(cluster, clients)
         if preview is not None:
-            preview.steps.append(Step(DEFAULT_USER, "gets a password, which new connections need at once"))
+            preview.steps.append(PreviewStep(DEFAULT_USER, "gets a password, which new connections need at once"))
             return cluster
         total = plural(len(clients.names), "node")
         with ctx.reporter.phase("password", "Setting the password", f"Set the password on {total}"):
@@ -168,19 +170,21 @@ async def _set_first_password(ctx: ManagedContext, password: str | None, preview
     return cluster
 
 
-async def protect_sentinels(deployment: Deployment, reporter: Reporter, *, preview: Preview | None = None) -> Managed:
+async def protect_sentinels(
+    deployment: Deployment, reporter: Reporter, *, preview: Preview | None = None
+) -> ManagedDeployment:
     """Let the Sentinels ask for the servers' password. Every call restarts those that run, so it can be repeated."""
     own = managed(deployment, "change their password")
     async with begin_operation(own, _SENTINEL_AUTH, reporter, dry_run=preview is not None) as ctx:
-        _require_sentinels_and_password(ctx.cluster)
+        _require_sentinels_and_password(ctx.deployment)
         plan = await ctx.load_plan()
         if preview is not None:
             text = "asks for the servers' password; it restarts if it runs"
-            preview.steps += [Step(name, text) for name in ctx.cluster.sentinels]
-            return ctx.cluster
+            preview.steps += [PreviewStep(name, text) for name in ctx.deployment.sentinels]
+            return ctx.deployment
         plan = replace(plan, spec=replace(plan.spec, sentinel_auth=True))
-        await ctx.cluster.runtime.amend(plan)
-        cluster = await with_stored_login(await ctx.cluster.refreshed())
+        await ctx.deployment.runtime.amend(plan)
+        cluster = await with_stored_login(await ctx.deployment.refreshed())
         await _update_sentinels(ctx.with_plan(plan), cluster)
         reporter.warn("clients need the password for the Sentinels from now on")
         stopped = [name for name in cluster.sentinels if name not in cluster.record.running]
@@ -189,13 +193,13 @@ async def protect_sentinels(deployment: Deployment, reporter: Reporter, *, previ
         return cluster
 
 
-async def _update_sentinels(ctx: ManagedContext, cluster: Managed) -> None:
+async def _update_sentinels(ctx: ManagedContext, cluster: ManagedDeployment) -> None:
     """Give running Sentinels the credentials that `cluster` has now."""
     await ctx.switch_to(cluster)
     await driver_for(cluster).update_credentials(ctx)
 
 
-def _require_sentinels_and_password(cluster: Managed) -> None:
+def _require_sentinels_and_password(cluster: ManagedDeployment) -> None:
     if not cluster.sentinels:
         raise UsageError(f'"{cluster.name}" has no Sentinels', hint="--sentinel-auth is only for --mode sentinel")
     if cluster.spec.user is None:
@@ -203,13 +207,13 @@ def _require_sentinels_and_password(cluster: Managed) -> None:
         raise UsageError("Sentinels ask for the servers' password, but there is none", hint=hint)
 
 
-async def _change_user(cluster: Managed, clients: Clients, *rules: str) -> None:
+async def _change_user(cluster: ManagedDeployment, clients: Clients, *rules: str) -> None:
     """Change the cluster's own user on all nodes, and in their ACL files."""
     await _run_everywhere(clients, [("ACL", "SETUSER", cluster.spec.user or DEFAULT_USER, *rules)])
     await _save_users(cluster, clients)
 
 
-async def _save_users(cluster: Managed, clients: Clients) -> None:
+async def _save_users(cluster: ManagedDeployment, clients: Clients) -> None:
     """Do what `ACL SAVE` does, if the nodes have ACL files. A server that got its file while it ran refuses that."""
 
     async def save(name: str) -> None:
@@ -217,7 +221,7 @@ async def _save_users(cluster: Managed, clients: Clients) -> None:
             users = await compare_users(cluster, name, clients)
             await cluster.runtime.put(cluster.name, name, {ACL_FILE: file_with(users.to_store)})
 
-    await together(partial(save, name) for name in clients.names)
+    await run_concurrently(partial(save, name) for name in clients.names)
 
 
 async def _run_everywhere(clients: Clients, commands: Sequence[Command]) -> None:

@@ -20,21 +20,30 @@ from valkey_bootstrap.operations.nodes.binary_compat import check_program
 from valkey_bootstrap.operations.nodes.safeguards import save_again
 from valkey_bootstrap.operations.nodes.unsaved_settings import warn_of_losses
 from valkey_bootstrap.operations.nodes.wait_progress import finish_anyway
-from valkey_bootstrap.operations.observe.polling import Tell
+from valkey_bootstrap.operations.observe.polling import ProgressCallback
 from valkey_bootstrap.operations.observe.status import Status, make_status, not_healthy
-from valkey_bootstrap.operations.state.preview import Preview, Step
+from valkey_bootstrap.operations.state.preview import Preview, PreviewStep
 from valkey_bootstrap.operations.state.table import Intent
 from valkey_bootstrap.planning.configuration import NODES_FILE, saves_nothing
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.clients import Clients
-from valkey_bootstrap.reconcile.deployment import Deployment, Managed, managed
-from valkey_bootstrap.reconcile.rules.convergence import DoubtKind
+from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment, managed
+from valkey_bootstrap.reconcile.rules.convergence import HealthIssueKind
 from valkey_bootstrap.reconcile.rules.manual_failover import best_replica, promoted
 from valkey_bootstrap.reconcile.rules.topology import current_layout, lost_nodes
-from valkey_bootstrap.reconcile.rules.views import Silent, View, Views, answering_members, answering_nodes
+from valkey_bootstrap.reconcile.rules.views import PollFailure, View, Views, responding_nodes, responding_servers
 
-_PASSING: tuple[DoubtKind, ...] = ("belief", "replication", "hidden", "link", "flag", "state", "files", "sentinel")
+_PASSING: tuple[HealthIssueKind, ...] = (
+    "belief",
+    "replication",
+    "hidden",
+    "link",
+    "flag",
+    "state",
+    "files",
+    "sentinel",
+)
 """The doubts that a restart or a hand-over causes for a moment. A killed command may have left them."""
 
 
@@ -51,13 +60,13 @@ async def restart(
         managed(deployment), Intent("restart"), reporter, timeout=timeout, dry_run=preview is not None
     ) as ctx:
         clients = ctx.all_clients
-        cluster = ctx.cluster
+        cluster = ctx.deployment
         views = await clients.poll_patiently()
         names = await _nodes_to_restart(cluster, refs, views)
         await ctx.load_plan()
         rolling = RollingRestart(ctx)
         await rolling.check(names, views)
-        await warn_of_losses(ctx, clients.only(answering_nodes(views).keys() & names))
+        await warn_of_losses(ctx, clients.only(responding_servers(views).keys() & names))
         if preview is not None:
             preview.steps += restart_steps(ctx.plan, names, views)
             return make_status(cluster, ctx.state, views)
@@ -65,14 +74,16 @@ async def restart(
         return make_status(cluster, await ctx.final_state(), views)
 
 
-async def _nodes_to_restart(cluster: Managed, refs: Sequence[str | int], views: Views) -> list[str]:
+async def _nodes_to_restart(cluster: ManagedDeployment, refs: Sequence[str | int], views: Views) -> list[str]:
     named = [(await find_node(cluster, ref)).name for ref in refs]
-    names = list(dict.fromkeys(named or answering_members(views)))
+    names = list(dict.fromkeys(named or responding_nodes(views)))
     refuse_unhealthy(cluster, views, names)
     return names
 
 
-def refuse_unhealthy(cluster: Managed, views: Views, names: Collection[str], *, patient: bool = False) -> None:
+def refuse_unhealthy(
+    cluster: ManagedDeployment, views: Views, names: Collection[str], *, patient: bool = False
+) -> None:
     """Raise `Conflict` unless a restart of the named nodes leaves a healthy cluster.
 
     With `patient`, doubts that pass by themselves are no obstacle: `RollingRestart.run` waits for their end.
@@ -81,7 +92,7 @@ def refuse_unhealthy(cluster: Managed, views: Views, names: Collection[str], *, 
     if not cluster.discovery.has_slots:
         # At any moment, a Sentinel may wait for a pong, or a replica may write its files.
         patient = patient or agreement.only("hidden", "files")
-    silent = views.keys() - answering_members(views).keys()
+    silent = views.keys() - responding_nodes(views).keys()
     # A server that runs a script does not stop before the script ends.
     busy = any(_is_busy(views[name]) for name in names)
     if silent and silent <= set(names) and (patient or not busy):
@@ -92,7 +103,7 @@ def refuse_unhealthy(cluster: Managed, views: Views, names: Collection[str], *, 
 
 
 def _is_busy(view: View) -> bool:
-    return isinstance(view, Silent) and view.code == "busy"
+    return isinstance(view, PollFailure) and view.code == "busy"
 
 
 def _until_running(names: Sequence[str]) -> str:
@@ -113,7 +124,7 @@ def restart_order(names: Collection[str], views: Views) -> RestartOrder:
     A primary can hand over only while all nodes agree. So nodes that do not answer come first, and so do replicas
     that cannot follow a primary that answers. Those of a silent one may have the last copy of its keys.
     """
-    nodes = answering_members(views)
+    nodes = responding_nodes(views)
     ids = {view.id for view in nodes.values()}
     stuck = {name for name, view in nodes.items() if view.link == "down" and view.primary in ids}
     working = {name: view.role for name, view in nodes.items() if name not in stuck}
@@ -128,7 +139,7 @@ def lone_primaries(plan: Plan, names: Collection[str], views: Views) -> list[str
     Raises:
         Conflict: they save nothing, so that a restart would delete the only copy of their keys.
     """
-    nodes = answering_nodes(views)
+    nodes = responding_servers(views)
     silent = [node for node in plan.nodes if node.name not in nodes]
     shards = current_layout(nodes, lost_nodes(silent, views)).shards
     alone = [shard.primary for shard in shards if shard.slots and not shard.replicas and shard.primary in names]
@@ -147,7 +158,7 @@ def lone_primaries(plan: Plan, names: Collection[str], views: Views) -> list[str
     return alone
 
 
-def restart_steps(plan: Plan, names: Collection[str], views: Views) -> tuple[Step, ...]:
+def restart_steps(plan: Plan, names: Collection[str], views: Views) -> tuple[PreviewStep, ...]:
     """Return these nodes in the order in which they restart, each with what happens to it."""
     at_once, following = restart_order(names, views)
     alone = lone_primaries(plan, names, views)
@@ -157,15 +168,15 @@ def restart_steps(plan: Plan, names: Collection[str], views: Views) -> tuple[Ste
             return "restarts in place: it has no replica, so clients wait until it has loaded its data"
         if name in alone:
             return "restarts in place: it has no replica, so its slots are away for 2 s and the time to load its data"
-        if name in at_once or not answering_members(views)[name].slots:
+        if name in at_once or not responding_nodes(views)[name].slots:
             return "restarts"
         return f"hands over to {best_replica(name, views) or 'its replica'}, and restarts"
 
-    return tuple(Step(name, describe(name)) for name in (*at_once, *following))
+    return tuple(PreviewStep(name, describe(name)) for name in (*at_once, *following))
 
 
 async def _warn_of_refused_writes(names: Collection[str], views: Views, clients: Clients, reporter: Reporter) -> None:
-    nodes = answering_nodes(views)
+    nodes = responding_servers(views)
     replicas = replicas_left(current_layout(nodes), names, in_turn=True)
     await warn_of_refused_writes(replicas, "while a server restarts", clients.only(nodes), reporter)
 
@@ -182,12 +193,12 @@ class RollingRestart:
 
     @property
     def _what_it_serves(self) -> str:
-        return "slots" if self.ctx.cluster.discovery.has_slots else "keys"
+        return "slots" if self.ctx.deployment.discovery.has_slots else "keys"
 
     async def check(self, names: Collection[str], views: Views) -> None:
         """Say before a server stops what would be lost or missing, such as keys, a password or a certificate."""
-        runtime = self.ctx.cluster.runtime
-        record = self.ctx.cluster.record
+        runtime = self.ctx.deployment.runtime
+        record = self.ctx.deployment.record
         if not self.upgrades:
             await check_program(self.ctx.plan, names, record, runtime, self.ctx.all_clients, self.ctx.reporter)
         await save_again(self.ctx)
@@ -225,7 +236,9 @@ class RollingRestart:
             if not at_once:
                 await converge(before, tell=tell)
             # An older server may not understand the file that a newer one writes.
-            known = {name: await self.ctx.cluster.runtime.read(self.ctx.plan.name, name, NODES_FILE) for name in first}
+            known = {
+                name: await self.ctx.deployment.runtime.read(self.ctx.plan.name, name, NODES_FILE) for name in first
+            }
             try:
                 if at_once:
                     await self._restart(at_once, tell)
@@ -238,21 +251,21 @@ class RollingRestart:
                 raise
         return first
 
-    async def put_back(self, known: Mapping[str, bytes], tell: Tell) -> None:
+    async def put_back(self, known: Mapping[str, bytes], tell: ProgressCallback) -> None:
         """Start nodes with the `nodes.conf` that they had, and record that no change is underway."""
         names = list(known)
         if self.upgrades:
-            await end_without_saving(names, self.ctx.plan.server, self.ctx.cluster, self.ctx.all_clients)
+            await end_without_saving(names, self.ctx.plan.server, self.ctx.deployment, self.ctx.all_clients)
         await stop_if_running(self.ctx, names)
         for name, content in known.items():
             if content:
-                await self.ctx.cluster.runtime.put(self.ctx.plan.name, name, {NODES_FILE: content})
+                await self.ctx.deployment.runtime.put(self.ctx.plan.name, name, {NODES_FILE: content})
         if self.upgrades:
-            await drop_newer_files(names, self.ctx.plan.server, self.ctx.cluster, self.ctx.all_clients)
+            await drop_newer_files(names, self.ctx.plan.server, self.ctx.deployment, self.ctx.all_clients)
         await self._restart(names, tell)
-        await self.ctx.cluster.runtime.amend(self.ctx.plan)
+        await self.ctx.deployment.runtime.amend(self.ctx.plan)
 
-    async def _in_turn(self, name: str, tell: Tell) -> Views:
+    async def _in_turn(self, name: str, tell: ProgressCallback) -> Views:
         before = await self.ctx.all_clients.poll_patiently()
         views = await self._hand_over(name, before, tell)
         # Clients may have written the first keys meanwhile.
@@ -263,14 +276,14 @@ class RollingRestart:
             self.ctx.reporter.warn(
                 f"the {self._what_it_serves} of {name} were not available for {anyio.current_time() - began:.1f} s"
             )
-        nodes = answering_nodes(before)
-        if driver_for(self.ctx.cluster).fails_back and name in nodes and nodes[name].slots:
+        nodes = responding_servers(before)
+        if driver_for(self.ctx.deployment).fails_back and name in nodes and nodes[name].slots:
             return await converge(self.ctx, current_layout(nodes), tell)
         return views
 
-    async def _hand_over(self, name: str, views: Views, tell: Tell) -> Views:
+    async def _hand_over(self, name: str, views: Views, tell: ProgressCallback) -> Views:
         """Let the best replica take over, if this node has slots and a replica. Return the views of the last poll."""
-        nodes = answering_nodes(views)
+        nodes = responding_servers(views)
         if name not in nodes or not nodes[name].slots:
             return views
         replica = best_replica(name, views)
@@ -280,7 +293,7 @@ class RollingRestart:
         handed_over = promoted(current_layout(nodes), replica)
         return await converge(self.ctx, handed_over, tell, may_remain=("replication", "hidden"))
 
-    async def _restart(self, names: Sequence[str], tell: Tell) -> Views:
+    async def _restart(self, names: Sequence[str], tell: ProgressCallback) -> Views:
         """Restart servers at the same time, and wait until every node agrees."""
         if names:
             tell(listing(names, 3))

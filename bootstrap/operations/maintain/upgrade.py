@@ -18,7 +18,7 @@ from valkey_bootstrap.operations.maintain.restart import (
     refuse_unhealthy,
     restart_steps,
 )
-from valkey_bootstrap.operations.nodes.binary_compat import Succession
+from valkey_bootstrap.operations.nodes.binary_compat import VersionCheck
 from valkey_bootstrap.operations.nodes.unsaved_settings import warn_of_losses
 from valkey_bootstrap.operations.observe.status import Status, make_status
 from valkey_bootstrap.operations.plan_inputs import plan_with, prepared
@@ -32,8 +32,8 @@ from valkey_bootstrap.planning.site import ServerInfo
 from valkey_bootstrap.planning.spec import Pull
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.clients import Clients
-from valkey_bootstrap.reconcile.deployment import Deployment, Managed, managed
-from valkey_bootstrap.reconcile.rules.views import Views, answering_nodes
+from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment, managed
+from valkey_bootstrap.reconcile.rules.views import Views, responding_servers
 from valkey_bootstrap.runtimes.base import Record
 
 
@@ -83,7 +83,7 @@ class _Survey:
     plan: Plan
     views: Views
     outdated: Sequence[str]
-    succession: Succession
+    succession: VersionCheck
 
     @property
     def running(self) -> dict[str, ServerInfo]:
@@ -98,7 +98,7 @@ async def upgrade(
     own = managed(deployment, "upgrade them")
     intent = Intent("upgrade")
     async with begin_operation(own, intent, reporter, timeout=timeout, dry_run=dry_run) as ctx:
-        cluster = ctx.cluster
+        cluster = ctx.deployment
         upgraded = _with_new_server(cluster, target)
         if not dry_run:
             await upgraded.runtime.fetch(cluster.record, reporter)
@@ -126,7 +126,7 @@ async def upgrade(
         return Upgrade(cluster.name, server, steps, make_status(cluster, await ctx.final_state(), views))
 
 
-async def finish_upgrade(cluster: Managed, reporter: Reporter, *, timeout: float) -> None:
+async def finish_upgrade(cluster: ManagedDeployment, reporter: Reporter, *, timeout: float) -> None:
     """Finish an interrupted upgrade, with the server that its recorded command names."""
     assert cluster.record.underway is not None
     _, flag, path = shlex.split(cluster.record.underway.command)
@@ -134,7 +134,7 @@ async def finish_upgrade(cluster: Managed, reporter: Reporter, *, timeout: float
     await upgrade(cluster, target, reporter, timeout=timeout)
 
 
-def _with_new_server(cluster: Managed, target: UpgradeTarget) -> Managed:
+def _with_new_server(cluster: ManagedDeployment, target: UpgradeTarget) -> ManagedDeployment:
     """Return the cluster with a runtime that starts the new server."""
     path = _new_server_path(cluster, target)
     if cluster.spec.ephemeral:
@@ -143,7 +143,7 @@ def _with_new_server(cluster: Managed, target: UpgradeTarget) -> Managed:
     return replace(cluster, runtime=cluster.runtime.with_server(path, pull=target.pull))
 
 
-def _new_server_path(cluster: Managed, target: UpgradeTarget) -> str:
+def _new_server_path(cluster: ManagedDeployment, target: UpgradeTarget) -> str:
     """Return the image or the binary. Raises `UsageError` unless the target names only the cluster's kind."""
     if cluster.record.network is not None:
         if target.image and not target.server:
@@ -154,26 +154,26 @@ def _new_server_path(cluster: Managed, target: UpgradeTarget) -> str:
     raise _wrong_target(cluster, runs="as local processes", flag="--server PATH")
 
 
-def _wrong_target(cluster: Managed, *, runs: str, flag: str) -> UsageError:
+def _wrong_target(cluster: ManagedDeployment, *, runs: str, flag: str) -> UsageError:
     hint = f"name its new server: `valkey-bootstrap upgrade {cluster.name} {flag}`"
     return UsageError(f'"{cluster.name}" runs {runs}, with {cluster.record.server_path}', hint=hint)
 
 
-async def _survey_servers(upgraded: Managed, target: UpgradeTarget, clients: Clients) -> _Survey:
+async def _survey_servers(upgraded: ManagedDeployment, target: UpgradeTarget, clients: Clients) -> _Survey:
     """Plan the cluster with the new server, and find the nodes that do not run it."""
     record = upgraded.record
     plan = await plan_with(upgraded)
     views = await clients.poll_patiently()
     new = plan.server
     plan = replace(plan, spec=replace(plan.spec, image=target.image, server=target.server and new.path))
-    nodes = answering_nodes(views)
+    nodes = responding_servers(views)
 
     def runs_it(name: str) -> bool:
         # A server that was started by hand may be another one than is noted.
         return name in nodes and nodes[name].server == str(new) and new.is_same(record.program_of(name))
 
     outdated = [name for name in views if not runs_it(name)]
-    return _Survey(plan, views, outdated, await Succession.ask(new, outdated, record, upgraded.runtime, clients))
+    return _Survey(plan, views, outdated, await VersionCheck.ask(new, outdated, record, upgraded.runtime, clients))
 
 
 def _needs_other_server(record: Record, survey: _Survey) -> bool:
@@ -189,7 +189,7 @@ def _refuse_unsafe(ctx: ManagedContext, survey: _Survey, *, lacks_server: bool) 
 
     `lacks_server` says that stopped nodes cannot be started in any other way.
     """
-    cluster = ctx.cluster
+    cluster = ctx.deployment
     may_be_silent = survey.outdated if lacks_server or ctx.state.has(Condition.UPGRADING) else ()
     refuse_unhealthy(cluster, survey.views, may_be_silent, patient=True)
     new = survey.plan.server
@@ -219,7 +219,7 @@ async def _check_restarts(after: ManagedContext, survey: _Survey) -> None:
     await warn_of_losses(after, after.clients.only(survey.running.keys() & survey.outdated))
 
 
-async def _with_old_server(cluster: Managed) -> Managed | None:
+async def _with_old_server(cluster: ManagedDeployment) -> ManagedDeployment | None:
     """Return the cluster with a runtime that starts the recorded server. Return None if that is gone or replaced."""
     recorded = cluster.record.program
     old = replace(cluster, runtime=cluster.runtime.with_server(recorded.path))
@@ -232,7 +232,7 @@ async def _with_old_server(cluster: Managed) -> Managed | None:
     return old if found.is_same(recorded) else None
 
 
-async def _plan_as_recorded(cluster: Managed, record: Record) -> Plan:
+async def _plan_as_recorded(cluster: ManagedDeployment, record: Record) -> Plan:
     """Return the plan with the recorded server, also if the runtime of `cluster` has another one."""
     site = await plan_inputs.survey(cluster.spec, cluster.runtime, record)
     if not site.server.is_same(record.program):
@@ -257,7 +257,7 @@ def _keep_host_name(new: PlannedNode, old: PlannedNode) -> PlannedNode:
     return replace(new, settings=tuple(settings.items()))
 
 
-async def _record_underway(cluster: Managed, old_plan: Plan, target: UpgradeTarget, new: ServerInfo) -> None:
+async def _record_underway(cluster: ManagedDeployment, old_plan: Plan, target: UpgradeTarget, new: ServerInfo) -> None:
     """Record the command that finishes this upgrade. `finish_upgrade` reads it."""
     flag = "--image" if target.image else "--server"
     command = shlex.join(["upgrade", flag, new.path])
@@ -270,7 +270,7 @@ async def _try_on_one_node(before: ManagedContext | None, mixed: ManagedContext,
     if not (survey.running and none_upgraded):
         return survey.outdated
     if before is None:
-        recorded = mixed.cluster.record.program
+        recorded = mixed.deployment.record.program
         gone = f"the {recorded} that the nodes run is no longer at {recorded.path}"
         mixed.reporter.warn(f"a node that fails with the new server cannot be put back: {gone}")
         return survey.outdated
@@ -297,5 +297,5 @@ async def _stop_preferring_host_names(after: ManagedContext) -> Views:
     """End what `_beside_older` began, now that no older server runs."""
     clients = after.clients
     await clients.run_checked({name: [("CONFIG", "SET", ENDPOINT_TYPE, "ip")] for name in clients.names})
-    await write_configuration(after.plan, after.cluster, clients)
+    await write_configuration(after.plan, after.deployment, clients)
     return await converge(after)

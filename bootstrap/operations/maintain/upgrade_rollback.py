@@ -13,12 +13,14 @@ from valkey_bootstrap.planning.server_versions import reads_format, reads_keys_o
 from valkey_bootstrap.planning.site import ServerInfo
 from valkey_bootstrap.reconcile.capabilities import with_formats
 from valkey_bootstrap.reconcile.clients import Clients
-from valkey_bootstrap.reconcile.deployment import Managed
+from valkey_bootstrap.reconcile.deployment import ManagedDeployment
 from valkey_bootstrap.reconcile.rules.slot_claims import kept_elsewhere
-from valkey_bootstrap.reconcile.rules.views import answering_nodes, parse_info
+from valkey_bootstrap.reconcile.rules.views import parse_info, responding_servers
 
 
-async def end_without_saving(names: Sequence[str], old: ServerInfo, cluster: Managed, clients: Clients) -> None:
+async def end_without_saving(
+    names: Sequence[str], old: ServerInfo, cluster: ManagedDeployment, clients: Clients
+) -> None:
     """Kill newer primaries that would replace the only snapshot of their keys with one that `old` cannot read.
 
     Raises:
@@ -26,7 +28,7 @@ async def end_without_saving(names: Sequence[str], old: ServerInfo, cluster: Man
     """
     if saves_every_write(cluster.spec.settings):
         return
-    nodes = await with_formats(answering_nodes(await clients.only(names).poll_patiently()), clients)
+    nodes = await with_formats(responding_servers(await clients.only(names).poll_patiently()), clients)
     newer = [name for name, view in nodes.items() if view.myself.slots and not reads_keys_of(view, old)]
     replies, _ = await run_per_node(newer, lambda name: clients.run(name, ("INFO", "persistence")))
     for name, [reply] in replies.items():
@@ -39,12 +41,12 @@ async def end_without_saving(names: Sequence[str], old: ServerInfo, cluster: Man
         await cluster.runtime.control(cluster.name, name, "kill")
 
 
-async def drop_newer_files(names: Sequence[str], old: ServerInfo, cluster: Managed, clients: Clients) -> None:
+async def drop_newer_files(names: Sequence[str], old: ServerInfo, cluster: ManagedDeployment, clients: Clients) -> None:
     """Empty stopped replicas whose files the `old` program cannot read. Their primaries fill them again."""
     runtime = cluster.runtime
     record = (await cluster.refreshed()).record
     old = await with_format(old, runtime)
-    others = answering_nodes(await clients.only(record.running).poll_patiently())
+    others = responding_servers(await clients.only(record.running).poll_patiently())
     claims = await read_claims(runtime, cluster.name, names)
     for name in names:
         if not kept_elsewhere(claims.get(name), others):

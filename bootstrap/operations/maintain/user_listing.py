@@ -8,8 +8,8 @@ from typing import Any
 
 from valkey_bootstrap.operations.nodes.unsaved_users import NodeUsers, compare_all, kind_of_change, saved_users
 from valkey_bootstrap.reconcile.clients import Clients
-from valkey_bootstrap.reconcile.deployment import Managed
-from valkey_bootstrap.reconcile.rules.users import Rules
+from valkey_bootstrap.reconcile.deployment import ManagedDeployment
+from valkey_bootstrap.reconcile.rules.users import AclRules
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,10 +44,10 @@ class User:
         }
 
 
-async def list_users(cluster: Managed, running: Clients) -> tuple[User, ...]:
+async def list_users(cluster: ManagedDeployment, running: Clients) -> tuple[User, ...]:
     """Return the users that are stored, and those that running nodes have. Changes by hand show their new rules."""
     compared = await compare_all(cluster, running)
-    rules: dict[str, Rules] = {}
+    rules: dict[str, AclRules] = {}
     for users in compared.values():
         rules = {**users.saved, **rules}
     for users in compared.values():
@@ -57,7 +57,7 @@ async def list_users(cluster: Managed, running: Clients) -> tuple[User, ...]:
     return tuple(_user(name, rules[name], compared) for name in sorted(rules))
 
 
-def _user(name: str, rules: Rules, compared: Mapping[str, NodeUsers]) -> User:
+def _user(name: str, rules: AclRules, compared: Mapping[str, NodeUsers]) -> User:
     return User(
         name=name,
         enabled=rules.enabled,

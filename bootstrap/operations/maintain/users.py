@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
 
-from valkey_bootstrap.concurrency import together
+from valkey_bootstrap.concurrency import run_concurrently
 from valkey_bootstrap.errors import Conflict, SpecError, UsageError
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.context import ManagedContext, begin_operation
@@ -37,19 +37,19 @@ from valkey_bootstrap.operations.security.protection import (
     with_user,
     write_configuration,
 )
-from valkey_bootstrap.operations.state.preview import Preview, Step
+from valkey_bootstrap.operations.state.preview import Preview, PreviewStep
 from valkey_bootstrap.operations.state.table import Intent
 from valkey_bootstrap.planning.configuration import ACL_FILE, CONFIG_FILE
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.spec import DEFAULT_USER
 from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.clients import Clients
-from valkey_bootstrap.reconcile.deployment import Deployment, Managed, managed
-from valkey_bootstrap.reconcile.rules.users import Rules, Users, disputed_names, typical_node
+from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment, managed
+from valkey_bootstrap.reconcile.rules.users import AclRules, Users, disputed_names, typical_node
 from valkey_bootstrap.reconcile.users import give_users, try_rules
 
 
-def _own(deployment: Deployment) -> Managed:
+def _own(deployment: Deployment) -> ManagedDeployment:
     hint = "change their ACL files; until they restart, `valkey-bootstrap call ACL SETUSER` is enough"
     return managed(deployment, "keep their users", hint=hint)
 
@@ -62,7 +62,7 @@ async def set_users(
     *,
     timeout: float,
     preview: Preview | None = None,
-) -> Managed:
+) -> ManagedDeployment:
     """Replace the users of a cluster by those of an ACL file. This tool and the replicas become `user`."""
     own = _own(deployment)
     with_user(own.spec, Login(acl=acl))
@@ -70,27 +70,27 @@ async def set_users(
     async with begin_operation(
         own, Intent("set --acl-file"), reporter, timeout=timeout, dry_run=preview is not None
     ) as ctx:
-        _check_new_user(ctx.cluster, user)
-        await warn_if_served(ctx.cluster, reporter)
+        _check_new_user(ctx.deployment, user)
+        await warn_if_served(ctx.deployment, reporter)
         await ctx.load_plan()
         # Only a server can judge rules.
-        needed = [] if ctx.cluster.running_servers else [await trial_server(ctx)]
+        needed = [] if ctx.deployment.running_servers else [await trial_server(ctx)]
         if needed and ctx.dry_run:
             message = f'no server of "{own.name}" runs, and only a server can check the users'
             raise Conflict(message, code="not-running", hint=f"start them first: {own.command('start')}")
         async with temporarily_started(ctx, needed):
             if needed:
-                await ctx.switch_to(await ctx.cluster.refreshed())
-            await _replace_users(ctx, acl, user or ctx.cluster.spec.user or DEFAULT_USER, preview)
-        return await with_stored_login(await ctx.cluster.refreshed())
+                await ctx.switch_to(await ctx.deployment.refreshed())
+            await _replace_users(ctx, acl, user or ctx.deployment.spec.user or DEFAULT_USER, preview)
+        return await with_stored_login(await ctx.deployment.refreshed())
 
 
-def _user_steps(old: Users, new: Users) -> tuple[Step, ...]:
+def _user_steps(old: Users, new: Users) -> tuple[PreviewStep, ...]:
     users = NodeUsers(present=new, saved=old, written=old)
-    return tuple(Step(name, f"is {kind_of_change(users, name)}") for name in users.changed)
+    return tuple(PreviewStep(name, f"is {kind_of_change(users, name)}") for name in users.changed)
 
 
-def _check_new_user(cluster: Managed, user: str | None) -> None:
+def _check_new_user(cluster: ManagedDeployment, user: str | None) -> None:
     if user is None:
         return
     problems = [each for each in replace(cluster.spec, user=user).problems() if each.field == "user"]
@@ -105,7 +105,7 @@ def _check_new_user(cluster: Managed, user: str | None) -> None:
 
 
 async def _replace_users(ctx: ManagedContext, acl: str, user: str, preview: Preview | None) -> None:
-    cluster = ctx.cluster
+    cluster = ctx.deployment
     plan = ctx.plan
     running = ctx.clients.only(cluster.record.running)
 
@@ -145,7 +145,7 @@ async def _replace_users(ctx: ManagedContext, acl: str, user: str, preview: Prev
 
 
 async def _users_of_file(
-    cluster: Managed, running: Clients, before: NodeUsers, acl: str, user: str
+    cluster: ManagedDeployment, running: Clients, before: NodeUsers, acl: str, user: str
 ) -> tuple[Users, Users]:
     """Return the users that an ACL file leads to: as they are written, and as servers list them."""
     old_user = cluster.spec.user or DEFAULT_USER
@@ -155,7 +155,7 @@ async def _users_of_file(
 
 async def _check_nodes(ctx: ManagedContext) -> None:
     """Raise an error if a node could not get the users. It would come back with its old ones."""
-    cluster = ctx.cluster
+    cluster = ctx.deployment
     await require_answers(cluster, ctx.clients.only(ctx.running))
     await ctx.load_secrets()
     for name in sorted(cluster.record.with_files.intersection(cluster.addresses) - cluster.record.running):
@@ -165,7 +165,12 @@ async def _check_nodes(ctx: ManagedContext) -> None:
 
 
 async def _tried_users(
-    cluster: Managed, running: Clients, written: Users, numbers: Mapping[str, int], user: str, own_rules: Rules
+    cluster: ManagedDeployment,
+    running: Clients,
+    written: Users,
+    numbers: Mapping[str, int],
+    user: str,
+    own_rules: AclRules,
 ) -> Users:
     """Return users as servers list them. Raises `UsageError` if they cannot be used, with the `numbers` of lines."""
     node = running.names[0]
@@ -180,7 +185,7 @@ async def _tried_users(
     return trial.users
 
 
-async def _let_replicas_log_in(cluster: Managed, running: Clients) -> None:
+async def _let_replicas_log_in(cluster: ManagedDeployment, running: Clients) -> None:
     if cluster.spec.user is not None:
         name = cluster.access.credentials.username or ""
         await running.run_checked(dict.fromkeys(running.names, (("CONFIG", "SET", "masteruser", name),)))
@@ -188,7 +193,7 @@ async def _let_replicas_log_in(cluster: Managed, running: Clients) -> None:
 
 async def _prove_login(ctx: ManagedContext, *, switched: bool) -> None:
     """Check that all nodes take new connections of this tool, and no others without a password."""
-    cluster = ctx.cluster
+    cluster = ctx.deployment
     async with cluster.clients() as clients:
         running = clients.only(cluster.record.running)
         views = await require_answers(cluster, running)
@@ -198,22 +203,22 @@ async def _prove_login(ctx: ManagedContext, *, switched: bool) -> None:
     await warn_if_open(cluster, views, ctx.reporter)
 
 
-async def store_users(cluster: Managed, plan: Plan, running: Clients, users: Users) -> None:
+async def store_users(cluster: ManagedDeployment, plan: Plan, running: Clients, users: Users) -> None:
     """Make these the users that all nodes start with, also stopped and new ones."""
     files = {ACL_FILE: file_with(users)}
     nodes = (cluster.record.with_files | cluster.record.running).intersection(cluster.addresses)
-    await together(partial(cluster.runtime.put, cluster.name, name, files) for name in nodes)
+    await run_concurrently(partial(cluster.runtime.put, cluster.name, name, files) for name in nodes)
     # Only now may a configuration name the file.
     await write_configuration(plan, cluster, running, also=nodes)
 
 
 async def keep_users(
     deployment: Deployment, ref: str | int | None, reporter: Reporter, *, preview: Preview | None = None
-) -> Managed:
+) -> ManagedDeployment:
     """Store the users that all running nodes agree on. With `ref`, give all nodes the users of this node."""
     intent = Intent("set --keep-users")
     async with begin_operation(_own(deployment), intent, reporter, dry_run=preview is not None) as ctx:
-        cluster = ctx.cluster
+        cluster = ctx.deployment
         if not cluster.running_servers:
             raise await _nothing_runs(cluster)
         plan = await ctx.load_plan()
@@ -236,7 +241,7 @@ async def keep_users(
         return cluster
 
 
-def _keeping_steps(compared: Mapping[str, NodeUsers], model: NodeUsers, ref: str | int | None) -> list[Step]:
+def _keeping_steps(compared: Mapping[str, NodeUsers], model: NodeUsers, ref: str | int | None) -> list[PreviewStep]:
     disputed = disputed_names({name: users.present for name, users in compared.items()})
     steps = {name: f"was {kind_of_change(model, name)} by hand, which is stored" for name in model.changed}
     for name in disputed:
@@ -244,23 +249,25 @@ def _keeping_steps(compared: Mapping[str, NodeUsers], model: NodeUsers, ref: str
             steps[name] = "is not stored, since the nodes differ in it"
         else:
             steps[name] = f"becomes on all nodes what it is on {ref}"
-    return [Step(name, text) for name, text in sorted(steps.items())]
+    return [PreviewStep(name, text) for name, text in sorted(steps.items())]
 
 
-async def _nothing_runs(cluster: Managed) -> Conflict:
+async def _nothing_runs(cluster: ManagedDeployment) -> Conflict:
     message = f'no server of "{cluster.name}" runs, so its users are those that are stored'
     restoring = await restoring_advice(cluster)
     return Conflict(message, code="not-running", hint=restoring and f"changes of users were lost; {restoring}")
 
 
-async def _of_node(cluster: Managed, compared: Mapping[str, NodeUsers], ref: str | int) -> NodeUsers:
+async def _of_node(cluster: ManagedDeployment, compared: Mapping[str, NodeUsers], ref: str | int) -> NodeUsers:
     node = (await find_node(cluster, ref)).name
     if node not in compared:
         raise Conflict(f"{node} does not run", code="not-running", hint="name a node that runs")
     return compared[node]
 
 
-async def _agreed_users(cluster: Managed, compared: Mapping[str, NodeUsers], reporter: Reporter) -> dict[str, Rules]:
+async def _agreed_users(
+    cluster: ManagedDeployment, compared: Mapping[str, NodeUsers], reporter: Reporter
+) -> dict[str, AclRules]:
     """Return the users that all nodes agree on. For the other ones, what is stored stays."""
     disputed = disputed_names({name: users.present for name, users in compared.items()})
     typical = compared[typical_node({name: users.saved for name, users in compared.items()})]
@@ -279,7 +286,7 @@ async def _agreed_users(cluster: Managed, compared: Mapping[str, NodeUsers], rep
     return agreed | {name: typical.written[name] for name in disputed if name in typical.written}
 
 
-async def _check_own_user(cluster: Managed, running: Clients, users: NodeUsers) -> None:
+async def _check_own_user(cluster: ManagedDeployment, running: Clients, users: NodeUsers) -> None:
     """Raise `UsageError` if the cluster's own user was changed by hand so that it must not last."""
     own = cluster.spec.user or DEFAULT_USER
     if own in users.changed:

@@ -28,12 +28,12 @@ from valkey_bootstrap.planning.site import ServerInfo
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.capabilities import with_formats
 from valkey_bootstrap.reconcile.clients import Clients
-from valkey_bootstrap.reconcile.rules.views import NodeView, answering_nodes
+from valkey_bootstrap.reconcile.rules.views import NodeView, responding_servers
 from valkey_bootstrap.runtimes.base import Record, Runtime
 
 
 @dataclass(frozen=True, slots=True)
-class Succession:
+class VersionCheck:
     """A program that is to start some nodes of a cluster, and what it finds there.
 
     Args:
@@ -55,7 +55,7 @@ class Succession:
     ) -> Self:
         """Ask the program, the running servers and the files of the stopped ones for their formats."""
         running = clients.only(record.running)
-        nodes = await with_formats(answering_nodes(await running.poll_patiently()), running)
+        nodes = await with_formats(responding_servers(await running.poll_patiently()), running)
         with_files = record.with_files
         replaced = {name: _last_program(name, record, nodes) for name in names if name in with_files}
         stopped = [name for name in names if name not in nodes and name in with_files]
@@ -139,7 +139,7 @@ async def check_program(
     changing = await _changing_program(plan.server, names, record, clients)
     if not changing:
         return
-    succession = await Succession.ask(plan.server, changing, record, runtime, clients)
+    succession = await VersionCheck.ask(plan.server, changing, record, runtime, clients)
     unreadable = succession.unreadable()
     if unreadable:
         raise unreadable_error(plan.server, unreadable, record)
@@ -160,7 +160,7 @@ async def _changing_program(program: ServerInfo, names: Collection[str], record:
     with_files = record.with_files
     # New nodes are compared with all others.
     asked = record.running.intersection(names) if with_files.issuperset(names) else record.running
-    running = answering_nodes(await clients.only(asked).poll_patiently())
+    running = responding_servers(await clients.only(asked).poll_patiently())
     differing = {name for name in with_files if not program.is_same(_last_program(name, record, running))}
     return [name for name in names if name in differing or (differing and name not in with_files)]
 

@@ -25,8 +25,8 @@ async def renew(ctx: ManagedContext, secrets: Secrets, stored: Secrets) -> None:
     Servers that cannot be told to load their certificate are stopped, unless they would lose their keys.
     """
     plan = ctx.plan
-    runtime = ctx.cluster.runtime
-    access = ctx.cluster.access
+    runtime = ctx.deployment.runtime
+    access = ctx.deployment.access
     wanted = {name: certificate_files(name, secrets) for name in sorted(ctx.running)}
     renewed = {name: files for name, files in wanted.items() if files != certificate_files(name, stored)}
     if not renewed:
@@ -35,7 +35,7 @@ async def renew(ctx: ManagedContext, secrets: Secrets, stored: Secrets) -> None:
     trusted = f"{access.credentials.ca}\n{credentials_of(stored).ca}"
     connect = access.with_login(replace(access.credentials, ca=trusted)).connect
     with ctx.reporter.phase("renew", "Renewing certificates", f"Renewed {plural(len(renewed), 'certificate')}"):
-        async with open_clients(connect, ctx.cluster.addresses) as clients:
+        async with open_clients(connect, ctx.deployment.addresses) as clients:
             for name, files in renewed.items():
                 await runtime.put(plan.name, name, files)
                 # A Sentinel has no `CONFIG SET`.
@@ -46,7 +46,7 @@ async def renew(ctx: ManagedContext, secrets: Secrets, stored: Secrets) -> None:
                 # The node is stopped here, and uses the new certificate when it is started again.
                 left = ctx.deadline.remaining
                 await runtime.control(plan.name, name, "stop", timeout=max(0, left))
-    await ctx.switch_to(await ctx.cluster.refreshed())
+    await ctx.switch_to(await ctx.deployment.refreshed())
 
 
 async def _reload_certificate(name: str, clients: Clients) -> bool:

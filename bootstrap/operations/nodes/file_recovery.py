@@ -13,12 +13,12 @@ from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.nodes.data_files import inspect_data
 from valkey_bootstrap.operations.observe.liveness import causes_of_death
 from valkey_bootstrap.planning.configuration import DATA_FOLDER, empty_data_files, saves_nothing
-from valkey_bootstrap.reconcile.deployment import Managed
+from valkey_bootstrap.reconcile.deployment import ManagedDeployment
 from valkey_bootstrap.reconcile.rules.choose_primary import DataFiles, ShardState, files_to_keep
 
 
 async def with_data_files(
-    cluster: Managed, shard: ShardState, members: Iterable[str], starting: Collection[str]
+    cluster: ManagedDeployment, shard: ShardState, members: Iterable[str], starting: Collection[str]
 ) -> ShardState:
     """Add the data files that the rules need. Others are not read, since each read from a container takes time."""
 
@@ -46,7 +46,7 @@ async def keep_endangered_files(
 ) -> None:
     """Copy the data files that may have writes which the chosen primary lacks, and warn of them."""
     for name in files_to_keep(shard, primary, starting):
-        location = await _copy_files(ctx.cluster, name, shard.files[name])
+        location = await _copy_files(ctx.deployment, name, shard.files[name])
         if shard.aof_enabled:
             ctx.reporter.warn(
                 f"the primary {primary} has an empty AOF, but {name} may have keys: its AOF is kept as {location}"
@@ -62,7 +62,7 @@ async def keep_endangered_files(
         ctx.reporter.warn(f"{primary} does not save when it stops, and starts with the keys of its snapshot of {saved}")
 
 
-async def _copy_files(cluster: Managed, node: str, files: DataFiles) -> str:
+async def _copy_files(cluster: ManagedDeployment, node: str, files: DataFiles) -> str:
     """Copy a snapshot or an AOF directory within the node's directory. Return where the copy is, in words."""
     prefix = f"kept-{int(files.written_at)}-"
     for path in files.paths:
@@ -85,7 +85,7 @@ async def start_readable(
         except NodeFailed as error:
             if not error.code.startswith("server-"):
                 raise
-            causes = await causes_of_death(ctx.cluster.runtime, ctx.cluster.name, error.nodes)
+            causes = await causes_of_death(ctx.deployment.runtime, ctx.deployment.name, error.nodes)
             unreadable = [name for name, cause in causes.items() if cause.name == UNREADABLE_DATA]
             if not unreadable:
                 raise
@@ -98,4 +98,4 @@ async def start_readable(
 async def give_empty_files(ctx: ManagedContext, names: Iterable[str]) -> None:
     """Let servers start without keys. A corrupt AOF stays beside the new one."""
     for name in names:
-        await ctx.cluster.runtime.put(ctx.cluster.name, name, empty_data_files(ctx.plan.spec.settings))
+        await ctx.deployment.runtime.put(ctx.deployment.name, name, empty_data_files(ctx.plan.spec.settings))

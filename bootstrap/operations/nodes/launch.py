@@ -7,7 +7,7 @@ from functools import partial
 
 import anyio
 
-from valkey_bootstrap.concurrency import run_per_node, together
+from valkey_bootstrap.concurrency import run_concurrently, run_per_node
 from valkey_bootstrap.errors import NotConverged, PortTaken
 from valkey_bootstrap.operations.context import Deadline, ManagedContext
 from valkey_bootstrap.operations.observe.liveness import check_alive, log_excerpt
@@ -49,7 +49,7 @@ async def launch(
         progress: gets the number of nodes that have answered, and the reason for a long wait.
     """
     plan = ctx.plan
-    runtime = ctx.cluster.runtime
+    runtime = ctx.deployment.runtime
     deadline = ctx.deadline
     waiting = [node.name for node in nodes]
     started: set[str] = set()
@@ -99,7 +99,7 @@ async def launch(
             await check_alive(plan, started & set(waiting), runtime, fresh=ctx.fresh)
 
     with anyio.move_on_after(deadline.remaining) as scope:
-        await together([*(partial(bring_up, node) for node in nodes), watch_for_deaths])
+        await run_concurrently([*(partial(bring_up, node) for node in nodes), watch_for_deaths])
     if scope.cancelled_caught:
         raise await _no_answer(runtime, plan.name, waiting, deadline)
     # Another server may have taken a port first, and have answered there. Then the planned server has died.

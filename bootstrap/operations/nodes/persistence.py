@@ -8,13 +8,13 @@ from typing import NamedTuple
 
 import anyio
 
-from valkey_bootstrap.concurrency import together
+from valkey_bootstrap.concurrency import run_concurrently
 from valkey_bootstrap.errors import Conflict, NodeFailed
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.nodes.wait_progress import noting_if_slow
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.clients import Clients
-from valkey_bootstrap.reconcile.deployment import Managed
+from valkey_bootstrap.reconcile.deployment import ManagedDeployment
 from valkey_bootstrap.reconcile.nodes import ServerError
 from valkey_bootstrap.reconcile.rules.views import parse_info
 
@@ -44,7 +44,7 @@ SNAPSHOT = Persistence("BGSAVE", "rdb_last_bgsave_status")
 APPEND_ONLY = Persistence("BGREWRITEAOF", "aof_last_bgrewrite_status")
 
 
-async def write_anew(files: Persistence, cluster: Managed, clients: Clients, reporter: Reporter) -> None:
+async def write_anew(files: Persistence, cluster: ManagedDeployment, clients: Clients, reporter: Reporter) -> None:
     """Let servers write the keys that they have now, and wait for that. Raises `NodeFailed` if one cannot."""
 
     async def write(name: str) -> None:
@@ -60,7 +60,7 @@ async def write_anew(files: Persistence, cluster: Managed, clients: Clients, rep
     await _on_each_server(write, clients, reporter)
 
 
-async def switch_on_appending(cluster: Managed, clients: Clients, reporter: Reporter) -> None:
+async def switch_on_appending(cluster: ManagedDeployment, clients: Clients, reporter: Reporter) -> None:
     """Let servers save every write, and wait until their files have all keys. Servers read no snapshot then."""
     await clients.run_checked({name: [("CONFIG", "SET", "appendonly", "yes")] for name in clients.names})
     await _on_each_server(partial(_await_written, APPEND_ONLY, cluster=cluster, clients=clients), clients, reporter)
@@ -76,7 +76,7 @@ async def _on_each_server(write: Callable[[str], Awaitable[None]], clients: Clie
     message = f"waiting up to {WRITE_SECONDS:g} s until the keys of {listing(left, 3)} are on disk"
     with anyio.move_on_after(WRITE_SECONDS):
         async with noting_if_slow(reporter, message):
-            await together(partial(write_one, name) for name in clients.names)
+            await run_concurrently(partial(write_one, name) for name in clients.names)
     if left:
         raise Conflict(
             f"the keys of {listing(left)} were not on disk within {WRITE_SECONDS:g} s",
@@ -85,7 +85,7 @@ async def _on_each_server(write: Callable[[str], Awaitable[None]], clients: Clie
         )
 
 
-async def _await_written(files: Persistence, name: str, cluster: Managed, clients: Clients) -> None:
+async def _await_written(files: Persistence, name: str, cluster: ManagedDeployment, clients: Clients) -> None:
     persistence = await _await_idle(name, clients)
     if persistence[files.status] != "ok":
         raise await cannot_save(cluster, name)
@@ -112,7 +112,7 @@ def shows_full_disk(text: str) -> bool:
     return any(words in text for words in _FULL_DISK)
 
 
-async def cannot_save(cluster: Managed, name: str, reply: str = "") -> NodeFailed:
+async def cannot_save(cluster: ManagedDeployment, name: str, reply: str = "") -> NodeFailed:
     """Return the error for a server that has failed to write to its disk. The reason is in its `reply` or its log."""
     log = await cluster.runtime.logs(cluster.name, name, tail=_LOG_LINES)
     free_space = "free some space; `docker system df` shows what uses it"

@@ -12,7 +12,7 @@ from valkey_bootstrap.errors import PortTaken, RuntimeUnavailable
 from valkey_bootstrap.planning.plan import Plan, PlannedNode
 from valkey_bootstrap.planning.ports import taken_error
 from valkey_bootstrap.planning.sentinel_file import peer_address
-from valkey_bootstrap.reconcile.deployment import Deployment, Managed
+from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment
 from valkey_bootstrap.runtimes.base import Runtime
 
 
@@ -24,7 +24,7 @@ async def find_taken_ports(plan: Plan, runtime: Runtime, stopped: Collection[str
 
 async def find_taken_host_ports(deployment: Deployment, *, bus: bool = False) -> dict[int, str]:
     """Return the stopped nodes' ports on the host that other processes hold. `bus` includes the cluster bus ports."""
-    if not isinstance(deployment, Managed):
+    if not isinstance(deployment, ManagedDeployment):
         return {}
     nodes = {}
     for node in deployment.record.nodes:

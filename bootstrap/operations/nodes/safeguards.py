@@ -16,7 +16,7 @@ from valkey_bootstrap.operations.nodes.persistence import APPEND_ONLY, write_ane
 from valkey_bootstrap.planning.configuration import relies_on_snapshots
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.clients import Clients
-from valkey_bootstrap.reconcile.deployment import Managed
+from valkey_bootstrap.reconcile.deployment import ManagedDeployment
 from valkey_bootstrap.reconcile.rules.views import parse_info
 from valkey_bootstrap.runtimes.base import Record
 
@@ -26,15 +26,15 @@ async def before_start(ctx: ManagedContext, names: Collection[str], *, disposabl
     # This refuses a wrong password, and renews expired certificates.
     await ctx.load_secrets([name for name in names if name not in ctx.running])
     if not disposable:
-        await _refuse_deleted_files(ctx.cluster.record, ctx.all_clients)
+        await _refuse_deleted_files(ctx.deployment.record, ctx.all_clients)
 
 
 async def before_stop(ctx: ManagedContext, names: Collection[str]) -> None:
     """Prepare running nodes for their stop. This also runs in clean-ups, so it refuses nothing."""
-    if relies_on_snapshots(ctx.cluster.spec.settings):
+    if relies_on_snapshots(ctx.deployment.spec.settings):
         servers = ctx.clients.only(names)
         # A server that cannot be asked saves as usual.
-        await run_per_node(servers.names, partial(_keep_unchanged_snapshot, ctx.cluster, servers))
+        await run_per_node(servers.names, partial(_keep_unchanged_snapshot, ctx.deployment, servers))
 
 
 async def _refuse_deleted_files(record: Record, clients: Clients) -> None:
@@ -58,7 +58,7 @@ async def _refuse_deleted_files(record: Record, clients: Clients) -> None:
 
 async def save_again(ctx: ManagedContext) -> None:
     """Let running servers whose data files were deleted write them again, before a server stops."""
-    cluster = ctx.cluster
+    cluster = ctx.deployment
     record = cluster.record
     await _refuse_deleted_files(record, ctx.clients)
     if ctx.dry_run:
@@ -77,7 +77,7 @@ async def save_again(ctx: ManagedContext) -> None:
         ) from error
 
 
-async def _keep_unchanged_snapshot(cluster: Managed, clients: Clients, name: str) -> None:
+async def _keep_unchanged_snapshot(cluster: ManagedDeployment, clients: Clients, name: str) -> None:
     """Keep a replica that has only loaded its snapshot from saving it again. Its old data would then look new."""
     [reply] = await clients.run(name, ("INFO", "replication", "persistence"))
     info = parse_info(str(reply))
@@ -87,7 +87,7 @@ async def _keep_unchanged_snapshot(cluster: Managed, clients: Clients, name: str
     head = (await inspect_data(cluster.runtime, cluster.record, [name]))[name].head
     if (
         head is not None
-        and head.history == info.get("master_replid")
+        and head.repl_id == info.get("master_replid")
         and str(head.offset) == info.get("master_repl_offset")
     ):
         await clients.run(name, ("CONFIG", "SET", "shutdown-on-sigterm", "nosave"))

@@ -8,13 +8,13 @@ from functools import partial
 
 import anyio
 
-from valkey_bootstrap.concurrency import beside, run_per_node
+from valkey_bootstrap.concurrency import background_task, run_per_node
 from valkey_bootstrap.errors import BootstrapError, NodeFailed
 from valkey_bootstrap.events import HEARTBEAT_SECONDS, Reporter
 from valkey_bootstrap.operations.nodes.persistence import cannot_save, is_saving
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.clients import Clients
-from valkey_bootstrap.reconcile.deployment import Managed
+from valkey_bootstrap.reconcile.deployment import ManagedDeployment
 from valkey_bootstrap.reconcile.nodes import ServerError, Unreachable
 from valkey_bootstrap.reconcile.rules.views import parse_info
 from valkey_bootstrap.reconcile.tuning import read_settings
@@ -30,7 +30,7 @@ _SAFE = "safe"
 """With this word, a primary with slots refuses to stop."""
 
 
-async def stop_servers(cluster: Managed, running: Sequence[str], reporter: Reporter) -> None:
+async def stop_servers(cluster: ManagedDeployment, running: Sequence[str], reporter: Reporter) -> None:
     """Stop running servers concurrently.
 
     Raises:
@@ -40,7 +40,7 @@ async def stop_servers(cluster: Managed, running: Sequence[str], reporter: Repor
 
     async def stop(name: str) -> None:
         try:
-            async with beside(partial(_watch_for_refusal, name, cluster, clients)):
+            async with background_task(partial(_watch_for_refusal, name, cluster, clients)):
                 await cluster.runtime.control(cluster.name, name, "stop")
         finally:
             left.remove(name)
@@ -50,13 +50,13 @@ async def stop_servers(cluster: Managed, running: Sequence[str], reporter: Repor
         message = f"waiting up to {STOP_SECONDS:g} s for {listing(left, 3)} to finish work, save and stop"
         reporter.mention("note.made", message=message, important=True)
 
-    async with cluster.clients() as clients, beside(note_wait):
+    async with cluster.clients() as clients, background_task(note_wait):
         _, errors = await run_per_node(running, stop)
     if errors:
         raise _not_stopped(cluster.name, errors)
 
 
-async def _watch_for_refusal(name: str, cluster: Managed, clients: Clients) -> None:
+async def _watch_for_refusal(name: str, cluster: ManagedDeployment, clients: Clients) -> None:
     """Raise `NodeFailed` as soon as a server refuses to stop. It only logs that, and goes on serving its clients."""
     while True:
         await anyio.sleep(_ASK_SECONDS)
@@ -84,7 +84,7 @@ async def _has_reason_to_wait(name: str, clients: Clients) -> bool:
     return "shutdown_in_milliseconds" in info or is_saving(info)
 
 
-async def _refusal(name: str, cluster: Managed, words: Sequence[str]) -> NodeFailed:
+async def _refusal(name: str, cluster: ManagedDeployment, words: Sequence[str]) -> NodeFailed:
     if _SAFE in words:
         unset = f"`valkey-bootstrap set {cluster.name} {_AT_SIGNAL}=default`"
         return NodeFailed(f"{name} has slots, and {_AT_SIGNAL} is {_SAFE}", hint=f"allow it: {unset}")

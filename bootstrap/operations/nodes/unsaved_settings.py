@@ -19,11 +19,11 @@ from valkey_bootstrap.planning.secret_values import is_concealed
 from valkey_bootstrap.planning.settings import deviations, read_rewritten, set_command, unquoted_value, usual_name
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.clients import Clients
-from valkey_bootstrap.reconcile.deployment import Managed
+from valkey_bootstrap.reconcile.deployment import ManagedDeployment
 from valkey_bootstrap.reconcile.nodes import ServerError, Unreachable
 from valkey_bootstrap.reconcile.rules.commands import COVERAGE, config_set
 from valkey_bootstrap.reconcile.rules.ping_interval import left_by_command
-from valkey_bootstrap.reconcile.rules.views import HIDDEN, answering_nodes
+from valkey_bootstrap.reconcile.rules.views import HIDDEN, responding_servers
 from valkey_bootstrap.reconcile.tuning import read_settings
 from valkey_bootstrap.redaction import is_secret_name
 
@@ -32,7 +32,7 @@ _ACTS_AT_ONCE = ("appendonly", "maxmemory", "repl-backlog-size")
 
 
 async def present_settings(
-    cluster: Managed, clients: Clients, also: Iterable[str] = (), *, needs_disk: bool = False
+    cluster: ManagedDeployment, clients: Clients, also: Iterable[str] = (), *, needs_disk: bool = False
 ) -> dict[str, dict[str, str]]:
     """Return each node's values of the configured settings, and of all others that differ from the server's defaults.
 
@@ -61,7 +61,7 @@ async def present_settings(
 
 
 async def outdated_nodes(
-    cluster: Managed, running: Clients, wanted: Mapping[str, str], keys: Collection[str]
+    cluster: ManagedDeployment, running: Clients, wanted: Mapping[str, str], keys: Collection[str]
 ) -> list[str]:
     """Return the nodes that would have another value for one of these keys after a start with the `wanted` settings."""
     if not keys:
@@ -76,7 +76,7 @@ async def outdated_nodes(
 
 
 async def set_by_hand(
-    cluster: Managed, state: ClusterState, clients: Clients, *, needs_disk: bool = False
+    cluster: ManagedDeployment, state: ClusterState, clients: Clients, *, needs_disk: bool = False
 ) -> dict[str, dict[str, str]]:
     """Return node name -> the values that it would lose. Those that a command of this tool has left do not count."""
     configured = {**cluster.default_settings, **cluster.spec.settings}
@@ -126,7 +126,7 @@ async def _has_value(name: str, clients: Clients, key: str, value: str) -> bool:
 
 async def _hides_its_state(name: str, clients: Clients) -> bool:
     """Return whether a killed creation or reset has left a server as `hide_state` makes it."""
-    views = answering_nodes(await clients.only([name]).poll())
+    views = responding_servers(await clients.only([name]).poll())
     return any(view.state == HIDDEN for view in views.values())
 
 
@@ -140,10 +140,10 @@ async def warn_of_losses(
     """
     # The servers rewrite their configuration files to show their settings, which no other command must meet.
     async with ctx.locked():
-        found = await set_by_hand(ctx.cluster, ctx.state, stopping, needs_disk=restarts)
+        found = await set_by_hand(ctx.deployment, ctx.state, stopping, needs_disk=restarts)
         if not ctx.dry_run:
             await _save_as_recorded(ctx, stopping, found)
-        await warn_of_lost_users(ctx.cluster, stopping, ctx.reporter, dry_run=ctx.dry_run)
+        await warn_of_lost_users(ctx.deployment, stopping, ctx.reporter, dry_run=ctx.dry_run)
     _warn_of_lost_settings(ctx, found, replaced)
 
 
@@ -155,17 +155,17 @@ def _warn_of_lost_settings(
         was, it = ("was", "it") if len(lost) == 1 else ("were", "them")
         ctx.reporter.warn(
             f"{listing(list(lost))} {was} set by hand on {listing(list(found), 3)}, and will be lost; "
-            f"to keep {it}: `{set_command(ctx.cluster.name, lost)}`"
+            f"to keep {it}: `{set_command(ctx.deployment.name, lost)}`"
         )
 
 
 async def _save_as_recorded(ctx: ManagedContext, clients: Clients, by_hand: Mapping[str, Mapping[str, str]]) -> None:
     """Make servers write the files that they will start with, whatever was set by hand."""
-    recorded = ctx.cluster.spec.settings
+    recorded = ctx.deployment.spec.settings
     not_appending = [name for name, values in by_hand.items() if values.get("appendonly") == "no"]
     if not_appending:
         # These servers would start with the keys that they had when it was switched off.
-        await switch_on_appending(ctx.cluster, clients.only(not_appending), ctx.reporter)
+        await switch_on_appending(ctx.deployment, clients.only(not_appending), ctx.reporter)
     if relies_on_snapshots(recorded):
         unsaved = [name for name, values in by_hand.items() if saves_nothing({**values, "appendonly": "no"})]
         await clients.run_checked({name: [config_set({"shutdown-on-sigterm": "save"})] for name in unsaved})

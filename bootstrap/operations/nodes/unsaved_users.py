@@ -15,9 +15,9 @@ from valkey_bootstrap.planning.configuration import ACL_FILE
 from valkey_bootstrap.planning.spec import DEFAULT_USER
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.clients import Clients
-from valkey_bootstrap.reconcile.deployment import Managed
+from valkey_bootstrap.reconcile.deployment import ManagedDeployment
 from valkey_bootstrap.reconcile.rules.placeholder_primary import hides_state
-from valkey_bootstrap.reconcile.rules.users import Rules, Users, differing_names
+from valkey_bootstrap.reconcile.rules.users import AclRules, Users, differing_names
 from valkey_bootstrap.reconcile.users import try_rules, users_of
 
 LOST_USERS_FILE = "lost-users.acl"
@@ -45,7 +45,7 @@ class NodeUsers:
         return [name for name in differing_names(self.present, self.saved) if name not in self.harmless]
 
     @property
-    def to_store(self) -> dict[str, Rules]:
+    def to_store(self) -> dict[str, AclRules]:
         """The present users, with their permissions as they were written if these are unchanged.
 
         Redis 7.0 lists ``-@dangerous`` as the commands that it knows. After an upgrade, that would allow new ones.
@@ -57,7 +57,7 @@ class NodeUsers:
         return users
 
 
-async def saved_users(cluster: Managed, node: str) -> dict[str, Rules]:
+async def saved_users(cluster: ManagedDeployment, node: str) -> dict[str, AclRules]:
     """Return the users that a node starts with, as they are written in its files."""
     content = await cluster.runtime.read(cluster.name, node, ACL_FILE)
     if content:
@@ -65,7 +65,7 @@ async def saved_users(cluster: Managed, node: str) -> dict[str, Rules]:
     return await configured_users(cluster)
 
 
-async def compare_users(cluster: Managed, node: str, clients: Clients) -> NodeUsers:
+async def compare_users(cluster: ManagedDeployment, node: str, clients: Clients) -> NodeUsers:
     """Ask a running node for its users. Raises `NodeFailed` if it does not tell them."""
     present = await users_of(node, clients)
     written = await saved_users(cluster, node)
@@ -79,13 +79,15 @@ async def compare_users(cluster: Managed, node: str, clients: Clients) -> NodeUs
     return NodeUsers(present, saved, written)
 
 
-async def compare_all(cluster: Managed, clients: Clients) -> dict[str, NodeUsers]:
+async def compare_all(cluster: ManagedDeployment, clients: Clients) -> dict[str, NodeUsers]:
     """Return `compare_users` for each node. Nodes that do not answer, or refuse that, are left out."""
     found, _ = await run_per_node(clients.names, lambda name: compare_users(cluster, name, clients))
     return {name: found[name] for name in clients.names if name in found}
 
 
-async def warn_of_lost_users(cluster: Managed, stopping: Clients, reporter: Reporter, *, dry_run: bool = False) -> None:
+async def warn_of_lost_users(
+    cluster: ManagedDeployment, stopping: Clients, reporter: Reporter, *, dry_run: bool = False
+) -> None:
     """Name the changes of users that servers lose when they stop. A dry run does not save them to a file."""
     losing = {name: users for name, users in (await compare_all(cluster, stopping)).items() if users.changed}
     if not losing:
@@ -102,7 +104,7 @@ def _loss_text(losing: Mapping[str, NodeUsers]) -> str:
 
 
 async def warn_of_replaced_users(
-    cluster: Managed, compared: Mapping[str, NodeUsers], new: Users, reporter: Reporter
+    cluster: ManagedDeployment, compared: Mapping[str, NodeUsers], new: Users, reporter: Reporter
 ) -> None:
     """Name the changes of users that the `new` users undo."""
     losing = {}
@@ -114,7 +116,7 @@ async def warn_of_replaced_users(
         await _warn(cluster, losing, "the ACL file replaces them", reporter)
 
 
-async def _warn(cluster: Managed, losing: Mapping[str, NodeUsers], advice: str, reporter: Reporter) -> None:
+async def _warn(cluster: ManagedDeployment, losing: Mapping[str, NodeUsers], advice: str, reporter: Reporter) -> None:
     """The changes are gone by the time the warning is read. So they are written to a file, which brings them back."""
     lost = b"# The users before some changes were lost\n" + file_with(_with_all_changes(cluster, losing))
     try:
@@ -126,7 +128,7 @@ async def _warn(cluster: Managed, losing: Mapping[str, NodeUsers], advice: str, 
     reporter.warn(f"{_loss_text(losing)}; {advice}; {restoring}")
 
 
-def _with_all_changes(cluster: Managed, by_node: Mapping[str, NodeUsers]) -> Users:
+def _with_all_changes(cluster: ManagedDeployment, by_node: Mapping[str, NodeUsers]) -> Users:
     """Return the users with the changes of all nodes. If nodes have changed the same user, the last one counts."""
     merged = next(iter(by_node.values())).to_store
     # Without this line, the file still fits after a change of the password.
@@ -140,7 +142,7 @@ def _with_all_changes(cluster: Managed, by_node: Mapping[str, NodeUsers]) -> Use
     return merged
 
 
-async def restoring_advice(cluster: Managed) -> str:
+async def restoring_advice(cluster: ManagedDeployment) -> str:
     """Say how to get the users back that servers have lost last. Return "" if none were lost."""
     stored = await cluster.runtime.stored_secrets(cluster.name)
     if not stored.files.get(LOST_USERS_FILE):

@@ -8,7 +8,7 @@ from typing import Any
 
 import anyio
 
-from valkey_bootstrap.concurrency import beside, to_the_end
+from valkey_bootstrap.concurrency import background_task, run_shielded
 from valkey_bootstrap.events import HEARTBEAT_SECONDS, Reporter
 
 
@@ -19,7 +19,7 @@ def noting_if_slow(reporter: Reporter, message: str) -> AbstractAsyncContextMana
         await anyio.sleep(HEARTBEAT_SECONDS)
         reporter.emit("note.made", message=message, important=True)
 
-    return beside(note)
+    return background_task(note)
 
 
 async def finish_anyway(call: Callable[[], Coroutine[Any, Any, object]], reporter: Reporter, until: str) -> None:
@@ -34,8 +34,8 @@ async def finish_anyway(call: Callable[[], Coroutine[Any, Any, object]], reporte
                 message = f"waiting until {until}; interrupt again to stop waiting"
                 reporter.mention("note.made", message=message, important=True)
 
-    async with beside(note_interruption):
+    async with background_task(note_interruption):
         try:
-            await to_the_end(call)
+            await run_shielded(call)
         finally:
             finished = True

@@ -20,8 +20,8 @@ _COUNT_REPLICAS_SECONDS = 1
 async def check_writes(ctx: OperationContext[D], views: Views) -> None:
     """Raise `NodeFailed` if primaries refuse writes. Nothing is written, so this also suits a cluster in use."""
     watcher = ""
-    if ctx.cluster.runtime is None:
-        watcher = ctx.cluster.access.credentials.username or ""
+    if ctx.deployment.runtime is None:
+        watcher = ctx.deployment.access.credentials.username or ""
     tries = 1
     while True:
         refused = await refused_writes(ctx.clients, views, watcher)
@@ -36,8 +36,8 @@ async def check_writes(ctx: OperationContext[D], views: Views) -> None:
 def _writes_refused(ctx: OperationContext[D], refused: Mapping[str, str]) -> NodeFailed:
     node, reason = next(iter(refused.items()))
     doctor = ["valkey-bootstrap", "doctor", ctx.reporter.cluster]
-    if ctx.cluster.runtime is None:
-        doctor += ctx.cluster.access.credentials.flags
+    if ctx.deployment.runtime is None:
+        doctor += ctx.deployment.access.credentials.flags
     return NodeFailed(
         f"all servers run, but {node} refuses writes: {reason}",
         code="proof-failed",

@@ -7,8 +7,8 @@ from contextlib import asynccontextmanager
 
 import anyio
 
-from valkey_bootstrap.concurrency import beside
-from valkey_bootstrap.doctor.rules.exit_causes import Cause, cause_in_log, last_words
+from valkey_bootstrap.concurrency import background_task
+from valkey_bootstrap.doctor.rules.exit_causes import ExitCause, cause_in_log, last_words
 from valkey_bootstrap.errors import NodeFailed, PortTaken
 from valkey_bootstrap.planning.addressing import lost_address_hint
 from valkey_bootstrap.planning.plan import Plan, PlannedNode
@@ -33,7 +33,7 @@ async def watching(plan: Plan, runtime: Runtime) -> AsyncIterator[None]:
             await check_alive(plan, {node.name for node in plan.nodes}, runtime)
 
     try:
-        async with beside(watch):
+        async with background_task(watch):
             yield
     except NodeFailed as error:
         if error.code == "unreachable":
@@ -123,7 +123,7 @@ def _death_hint(cause: str, plan: Plan, *, fresh: bool) -> str:
     return hints.get(cause, "")
 
 
-async def causes_of_death(runtime: Runtime, cluster: str, names: Iterable[str]) -> dict[str, Cause]:
+async def causes_of_death(runtime: Runtime, cluster: str, names: Iterable[str]) -> dict[str, ExitCause]:
     return {name: cause_in_log(await runtime.logs(cluster, name, tail=LOG_LINES)) for name in names}
 
 

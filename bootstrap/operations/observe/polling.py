@@ -14,9 +14,9 @@ from valkey_bootstrap.reconcile.clients import Clients, several_failed
 from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.loop import poll_seconds
 from valkey_bootstrap.reconcile.rules.users import ALL_PERMISSIONS
-from valkey_bootstrap.reconcile.rules.views import Silent, Views, answering_members
+from valkey_bootstrap.reconcile.rules.views import PollFailure, Views, responding_nodes
 
-Tell = Callable[[str], None]
+ProgressCallback = Callable[[str], None]
 """Reports what a wait still misses."""
 
 _PLAIN_POLL_SECONDS = 0.02
@@ -24,7 +24,7 @@ _PLAIN_POLL_SECONDS = 0.02
 
 
 def tell_nothing(_missing: str) -> None:
-    """The `Tell` of a wait that has no phase."""
+    """The `ProgressCallback` of a wait that has no phase."""
 
 
 class LastPoll(NamedTuple):
@@ -36,7 +36,7 @@ async def poll_until(
     clients: Clients,
     find_missing: Callable[[Views], str],
     seconds: float,
-    tell: Tell = tell_nothing,
+    tell: ProgressCallback = tell_nothing,
     *,
     first: Views | None = None,
     between: Callable[[Views], Awaitable[None]] | None = None,
@@ -64,18 +64,18 @@ async def poll_until(
 
 
 def _pause_after(views: Views) -> float:
-    if any(not view.cluster_mode for view in answering_members(views).values()):
+    if any(not view.cluster_mode for view in responding_nodes(views).values()):
         return _PLAIN_POLL_SECONDS
     return poll_seconds(len(views))
 
 
 def still_loading(views: Views) -> str:
     """A `find_missing` that waits until no server loads its data files."""
-    loading = [name for name, view in views.items() if isinstance(view, Silent) and view.loading]
+    loading = [name for name, view in views.items() if isinstance(view, PollFailure) and view.loading]
     return f"{listing(loading, 3)} still loads its data" if loading else ""
 
 
-def raise_if_refused(deployment: Deployment, silent: Mapping[str, Silent]) -> None:
+def raise_if_refused(deployment: Deployment, silent: Mapping[str, PollFailure]) -> None:
     """Raise an error if nodes refuse the password or a command of the poll, since no wait cures that."""
     refused = {name: view.reason for name, view in silent.items() if view.code == "login"}
     if refused:

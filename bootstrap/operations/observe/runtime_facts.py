@@ -6,12 +6,12 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from valkey_bootstrap.doctor.evidence import Evidence
-from valkey_bootstrap.doctor.replication_evidence import ReplicatedEvidence
+from valkey_bootstrap.doctor.replication_evidence import ReplicationEvidence
 from valkey_bootstrap.errors import RuntimeUnavailable
-from valkey_bootstrap.planning.placement import Place
-from valkey_bootstrap.reconcile.deployment import Deployment, Managed
-from valkey_bootstrap.runtimes.base import Vantage
-from valkey_bootstrap.runtimes.port_probes import LocalVantage
+from valkey_bootstrap.planning.placement import FailureDomain
+from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment
+from valkey_bootstrap.runtimes.base import ProbeOrigin
+from valkey_bootstrap.runtimes.port_probes import LocalOrigin
 
 
 def known_of(deployment: Deployment) -> Evidence:
@@ -25,12 +25,12 @@ def known_of(deployment: Deployment) -> Evidence:
         credentials=deployment.access.credentials,
         watcher=deployment.watcher,
         saves_nothing=deployment.saves_nothing,
-        recorded=deployment.spec.settings if isinstance(deployment, Managed) else {},
+        recorded=deployment.spec.settings if isinstance(deployment, ManagedDeployment) else {},
     )
 
 
-def _known_of_replicated(deployment: Deployment) -> ReplicatedEvidence:
-    return ReplicatedEvidence(
+def _known_of_replicated(deployment: Deployment) -> ReplicationEvidence:
+    return ReplicationEvidence(
         sentinels=tuple(deployment.sentinels),
         primary_name=deployment.discovery.primary_name,
         logins=deployment.logins,
@@ -38,31 +38,31 @@ def _known_of_replicated(deployment: Deployment) -> ReplicatedEvidence:
     )
 
 
-async def with_runtime_facts(deployment: Deployment, known: Evidence) -> tuple[Evidence, Sequence[Vantage]]:
+async def with_runtime_facts(deployment: Deployment, known: Evidence) -> tuple[Evidence, Sequence[ProbeOrigin]]:
     """Add what the runtime knows: the state of processes or containers. Also return the places to dial from."""
     evidence, vantages = await _ask_runtime(deployment, known)
     if known.cluster_mode:
         return evidence, vantages
     # Replicas and Sentinels report their own links. Only the addresses for clients are left to test.
-    return replace(known, servers=evidence.servers), [LocalVantage(among_servers=False)]
+    return replace(known, servers=evidence.servers), [LocalOrigin(among_servers=False)]
 
 
-async def _ask_runtime(deployment: Deployment, known: Evidence) -> tuple[Evidence, Sequence[Vantage]]:
+async def _ask_runtime(deployment: Deployment, known: Evidence) -> tuple[Evidence, Sequence[ProbeOrigin]]:
     if deployment.runtime is None:
         return await with_engine_facts(known)
     records = await deployment.runtime.inventory(deployment.name)
     servers = await deployment.runtime.inspect(deployment.name)
-    vantages: Sequence[Vantage] = [each for record in records for each in deployment.runtime.vantages(record)]
+    vantages: Sequence[ProbeOrigin] = [each for record in records for each in deployment.runtime.vantages(record)]
     untried: tuple[str, ...] = ()
     if any(each.slow for each in vantages):
         untried = (
             "connections between containers that seem to work; to try these, too, run this as root where Docker runs",
         )
-    places = {node.name: Place(node.host, node.zone) for node in deployment.nodes}
+    places = {node.name: FailureDomain(node.host, node.zone) for node in deployment.nodes}
     return replace(known, servers=servers, places=places, untried=untried), vantages
 
 
-async def with_engine_facts(known: Evidence) -> tuple[Evidence, Sequence[Vantage]]:
+async def with_engine_facts(known: Evidence) -> tuple[Evidence, Sequence[ProbeOrigin]]:
     """Add what this machine's container engine knows of external servers, in case they run in its containers."""
     try:
         from valkey_bootstrap.runtimes.engine.runtime import EngineRuntime
@@ -78,4 +78,4 @@ async def with_engine_facts(known: Evidence) -> tuple[Evidence, Sequence[Vantage
     untried: tuple[str, ...] = ()
     if not servers and not local:
         untried = (f"from inside the nodes' network: {why_not}",)
-    return replace(known, servers=servers, untried=untried), [LocalVantage(among_servers=not servers), *inside]
+    return replace(known, servers=servers, untried=untried), [LocalOrigin(among_servers=not servers), *inside]

@@ -16,33 +16,33 @@ from valkey_bootstrap.operations.state.cluster_state import ClusterState, read_s
 from valkey_bootstrap.operations.state.fault_kinds import describe_fault
 from valkey_bootstrap.operations.state.table import Condition
 from valkey_bootstrap.planning.addressing import NodeAddresses
-from valkey_bootstrap.planning.modes import Discovery
+from valkey_bootstrap.planning.modes import ModeInfo
 from valkey_bootstrap.planning.plan import FORMAT_VERSION, Node, Role
 from valkey_bootstrap.planning.slots import SlotRange, common
 from valkey_bootstrap.planning.text import listing
-from valkey_bootstrap.reconcile._compat_credentials import LoginFields, takes_login_fields
+from valkey_bootstrap.reconcile._compat_credentials import LegacyCredentialFields, takes_login_fields
 from valkey_bootstrap.reconcile.clients import Clients
-from valkey_bootstrap.reconcile.deployment import Deployment, Managed, interrupted
-from valkey_bootstrap.reconcile.health_checkers.base import Part
+from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment, interrupted
+from valkey_bootstrap.reconcile.health_checkers.base import RoleInfo
 from valkey_bootstrap.reconcile.nodes import Credentials
 from valkey_bootstrap.reconcile.probe import check_health
-from valkey_bootstrap.reconcile.rules.cluster_health import Gap
-from valkey_bootstrap.reconcile.rules.convergence import Agreement, Doubt, summarize
+from valkey_bootstrap.reconcile.rules.cluster_health import RedundancyGap
+from valkey_bootstrap.reconcile.rules.convergence import HealthIssue, HealthReport, summarize
 from valkey_bootstrap.reconcile.rules.ping_interval import left_by_command
 from valkey_bootstrap.reconcile.rules.placeholder_primary import never_met
 from valkey_bootstrap.reconcile.rules.views import (
     STOPPED,
     NodeView,
-    Silent,
+    PollFailure,
     View,
     Views,
-    answering_members,
-    answering_nodes,
+    responding_nodes,
+    responding_servers,
 )
 from valkey_bootstrap.reconcile.tuning import DEFAULTS, read_settings
 
 if TYPE_CHECKING:
-    from valkey_bootstrap.reconcile.loop import Loop
+    from valkey_bootstrap.reconcile.loop import ReconcileLoop
     from valkey_bootstrap.reconcile.rules.next_steps import Goal
 
 MOVE_SECONDS = 1.0
@@ -101,7 +101,7 @@ class NodeStatus:
 
 @takes_login_fields
 @dataclass(frozen=True, slots=True)
-class Status(LoginFields):
+class Status(LegacyCredentialFields):
     """The current state of a cluster.
 
     ``unfinished`` is a sentence for a cluster on which a command was interrupted, or is still at work. It names the
@@ -126,15 +126,15 @@ class Status(LoginFields):
     name: str
     runtime: str
     nodes: tuple[NodeStatus, ...]
-    agreement: Agreement
+    agreement: HealthReport
     credentials: Credentials = field(default_factory=Credentials)
     unfinished: str = ""
-    gaps: tuple[Gap, ...] = ()
+    gaps: tuple[RedundancyGap, ...] = ()
     unserved: str = ""
     successors: Mapping[str, str] = field(default_factory=dict, hash=False)
     faults: tuple[str, ...] = ()
     unprotected: str = ""
-    discovery: Discovery = field(default_factory=Discovery, repr=False)
+    discovery: ModeInfo = field(default_factory=ModeInfo, repr=False)
 
     @property
     def primary(self) -> NodeStatus | None:
@@ -210,7 +210,7 @@ async def with_stopped(deployment: Deployment, views: Views) -> Views:
     Otherwise the reason would be the error of the failed connection, which depends on the network: a container that is
     gone does not answer, and a local port refuses connections.
     """
-    silent = [name for name, view in views.items() if isinstance(view, Silent) and not view.stopped]
+    silent = [name for name, view in views.items() if isinstance(view, PollFailure) and not view.stopped]
     if deployment.runtime is None or not silent:
         return views
     running: set[str] = set(silent)
@@ -240,7 +240,7 @@ async def interrupted_formation(deployment: Deployment, clients: Clients, views:
         return found.command if found.recorded else ""
     if found.recorded or (deployment.runtime is not None and never_met(views)):
         return found.command
-    asked = found.settings.keys() & answering_nodes(views).keys()
+    asked = found.settings.keys() & responding_servers(views).keys()
     present, _ = await run_per_node(asked, lambda name: read_settings(name, clients, DEFAULTS))
     if any(left_by_command(values or {}, found.settings[name]) for name, values in present.items()):
         return found.command
@@ -250,12 +250,12 @@ async def interrupted_formation(deployment: Deployment, clients: Clients, views:
 async def require_answers(deployment: Deployment, clients: Clients) -> Views:
     """Return the views of these nodes. Raises `Conflict` if one of them does not answer."""
     views = await clients.poll_patiently()
-    if views.keys() != answering_members(views).keys():
+    if views.keys() != responding_nodes(views).keys():
         raise not_healthy(deployment, deployment.topology.agree(views), len(views))
     return views
 
 
-def not_healthy(deployment: Deployment, agreement: Agreement, total: int) -> Conflict:
+def not_healthy(deployment: Deployment, agreement: HealthReport, total: int) -> Conflict:
     """Return the error for a change of a cluster whose nodes do not agree. `total` is the number of its nodes."""
     doctor = deployment.command("doctor")
     hint = f"{doctor} says what is wrong, and how to repair it"
@@ -264,7 +264,7 @@ def not_healthy(deployment: Deployment, agreement: Agreement, total: int) -> Con
         hint = f"wait until all data is loaded: {deployment.command('wait')}"
     elif any(doubt.port_taken for doubt in silent):
         hint = f"free the port, then run {deployment.command('start')}; {doctor} says what else is wrong"
-    elif silent and isinstance(deployment, Managed):
+    elif silent and isinstance(deployment, ManagedDeployment):
         hanging = " ".join([deployment.name, *(f"--node {doubt.node}" for doubt in silent)])
         hint = (
             f"start what is stopped: `{deployment.finishing}`; restart what hangs: `valkey-bootstrap restart "
@@ -278,7 +278,7 @@ def not_healthy(deployment: Deployment, agreement: Agreement, total: int) -> Con
     )
 
 
-def not_in_time(doctor: str, text: str, loop: Loop, goal: Goal) -> NotConverged:
+def not_in_time(doctor: str, text: str, loop: ReconcileLoop, goal: Goal) -> NotConverged:
     """Return the error for a goal that was not reached in time.
 
     Args:
@@ -305,12 +305,12 @@ def make_status(
 ) -> Status:
     """Return the status that follows from the state, these views and the refused writes. This function is pure.
 
-    `Topology.judge` explains the last three arguments.
+    `HealthChecker.judge` explains the last three arguments.
     """
     topology = deployment.topology
     judged = topology.judge(views, refusals or {}, before)
     # Without the servers' own lines, a status consists of values that `dataclasses.asdict` turns into JSON.
-    agreement = Agreement(judged.layout, tuple(replace(doubt, peer=None) for doubt in judged.told))
+    agreement = HealthReport(judged.layout, tuple(replace(doubt, peer=None) for doubt in judged.told))
     return Status(
         name=deployment.name,
         runtime=deployment.runtime.kind if deployment.runtime else "none",
@@ -320,7 +320,7 @@ def make_status(
         unfinished=_unfinished(state),
         gaps=topology.gaps(views, agreement),
         unserved=topology.unserved(views, refusals or {}, before),
-        successors=dict(_successors(deployment, answering_nodes(views))),
+        successors=dict(_successors(deployment, responding_servers(views))),
         faults=tuple(map(describe_fault, state.stored.faults)),
         discovery=deployment.discovery,
     )
@@ -333,7 +333,7 @@ def describe_nodes(
     parts = deployment.topology.parts(views)
     health = health or {}
     return tuple(
-        _node_status(node, parts.get(node.name, Part()), views.get(node.name), health.get(node.name, "ok"))
+        _node_status(node, parts.get(node.name, RoleInfo()), views.get(node.name), health.get(node.name, "ok"))
         for node in deployment.nodes
     )
 
@@ -351,7 +351,7 @@ def _unfinished(state: ClusterState) -> str:
 
 def _successors(deployment: Deployment, nodes: Mapping[str, NodeView]) -> Iterator[tuple[str, str]]:
     """Yield each planned primary that does not answer, with the node that has its slots now."""
-    if not isinstance(deployment, Managed):
+    if not isinstance(deployment, ManagedDeployment):
         return
     for planned in deployment.record.nodes:
         if planned.name in nodes:
@@ -361,17 +361,19 @@ def _successors(deployment: Deployment, nodes: Mapping[str, NodeView]) -> Iterat
                 yield planned.name, name
 
 
-def _health_by_node(agreement: Agreement) -> dict[str, str]:
+def _health_by_node(agreement: HealthReport) -> dict[str, str]:
     """Node name -> what is wrong with it. A report that a node is failing counts for that node, not for its author."""
     reports: dict[str, list[str]] = {}
     for doubt in agreement.of("flag"):
         reports.setdefault(doubt.about, []).append(doubt.node)
-    flags = [Doubt(name, "flag", f"reported as failing by {listing(by, 3)}", name) for name, by in reports.items()]
+    flags = [
+        HealthIssue(name, "flag", f"reported as failing by {listing(by, 3)}", name) for name, by in reports.items()
+    ]
     others = [doubt for doubt in agreement.doubts if doubt.kind != "flag"]
-    return Agreement(None, (*others, *flags)).by_node()
+    return HealthReport(None, (*others, *flags)).by_node()
 
 
-def _node_status(node: Node, part: Part, view: View | None, health: str) -> NodeStatus:
+def _node_status(node: Node, part: RoleInfo, view: View | None, health: str) -> NodeStatus:
     server = ""
     if isinstance(view, NodeView) and view.is_member:
         server = view.server

@@ -24,11 +24,11 @@ from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.loop import look_seconds
 from valkey_bootstrap.reconcile.nodes import Credentials
-from valkey_bootstrap.reconcile.rules.convergence import agree, summarize
+from valkey_bootstrap.reconcile.rules.convergence import check_converged, summarize
 from valkey_bootstrap.reconcile.rules.placeholder_primary import never_met
-from valkey_bootstrap.reconcile.rules.views import Silent, Views
+from valkey_bootstrap.reconcile.rules.views import PollFailure, Views
 from valkey_bootstrap.reconcile.stalls import StallDetector
-from valkey_bootstrap.runtimes.base import Vantage
+from valkey_bootstrap.runtimes.base import ProbeOrigin
 
 EVIDENCE_SECONDS = 8.0
 
@@ -37,18 +37,18 @@ LOOKS = 3
 
 
 @dataclass(frozen=True, slots=True)
-class Inquiry:
+class TimeoutDiagnoser:
     """Looks for the causes why planned servers do not become a cluster."""
 
     plan: Plan
     clients: Clients
     credentials: Credentials
-    vantages: Sequence[Vantage]
+    vantages: Sequence[ProbeOrigin]
     managed: bool
 
     async def explain_timeout(self, seconds: float, reporter: Reporter) -> NotConverged:
         """Return the error for a deadline that has passed, with the evidence that `EVIDENCE_SECONDS` allow."""
-        evidence = Evidence(dict.fromkeys(self.clients.names, Silent("does not answer", "no-answer")))
+        evidence = Evidence(dict.fromkeys(self.clients.names, PollFailure("does not answer", "no-answer")))
         with anyio.move_on_after(EVIDENCE_SECONDS):
             evidence = replace(self._known(), views=await self.clients.poll())
             known, vantages = await self._with_containers()
@@ -78,7 +78,7 @@ class Inquiry:
         cluster = self.plan.name if self.managed else ""
         return Evidence(nodes=nodes, announced=self.plan.announced, cluster=cluster, credentials=self.credentials)
 
-    async def _with_containers(self) -> tuple[Evidence, Sequence[Vantage]]:
+    async def _with_containers(self) -> tuple[Evidence, Sequence[ProbeOrigin]]:
         """Return what is known, and the places to dial from. External servers may run in containers of this machine."""
         if self.managed:
             return self._known(), self.vantages
@@ -103,7 +103,7 @@ async def lasting_findings(
     Only those count that hold up the `awaited` nodes. None stands for all.
     """
     known = known_of(deployment)
-    vantages: Sequence[Vantage] = ()
+    vantages: Sequence[ProbeOrigin] = ()
     if known.cluster_mode:
         known, vantages = await with_runtime_facts(deployment, known)
     _, found = await _await_lasting(clients, known, vantages, stalls, awaited)
@@ -127,7 +127,7 @@ def _first_causes(causes: Mapping[str, str]) -> str:
 async def _await_lasting(
     clients: Clients,
     known: Evidence,
-    vantages: Sequence[Vantage],
+    vantages: Sequence[ProbeOrigin],
     stalls: StallDetector,
     awaited: Collection[str] | None = None,
 ) -> tuple[Evidence, Sequence[Finding]]:
@@ -175,7 +175,7 @@ def not_converged(plan: Plan, views: Views, *, seconds: float, causes: Mapping[s
     `seconds` is 0 if more time would not help. `causes` has the most certain finding of each node, and under the key
     "cluster" the one that concerns all nodes.
     """
-    agreement = agree(views, plan.announced)
+    agreement = check_converged(views, plan.announced)
     # This tool hides the state of new servers itself. If others forbid it, that is among the causes.
     agreement = replace(agreement, doubts=tuple(doubt for doubt in agreement.doubts if doubt.kind != "forbidden"))
     nodes = agreement.by_node()

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, NoReturn
 
 import anyio
 
-from valkey_bootstrap.concurrency import beside
+from valkey_bootstrap.concurrency import background_task
 from valkey_bootstrap.errors import NotConverged, RuntimeUnavailable
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.observe.status import Status, make_status, with_stopped
@@ -18,7 +18,7 @@ from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.loop import look_seconds, poll_seconds
 from valkey_bootstrap.reconcile.nodes import Unreachable
 from valkey_bootstrap.reconcile.probe import check_health
-from valkey_bootstrap.reconcile.rules.views import Views, answering_nodes
+from valkey_bootstrap.reconcile.rules.views import Views, responding_servers
 from valkey_bootstrap.reconcile.stalls import StallDetector
 
 if TYPE_CHECKING:
@@ -52,7 +52,7 @@ async def wait_healthy(
             await suspicion.look_for_causes(find, pause=look_seconds(nodes or _USUAL_NODES))
 
     with anyio.move_on_after(timeout):
-        async with beside(watch):
+        async with background_task(watch):
             with reporter.phase("wait", "Waiting for the cluster", "Every node agrees", total=nodes or 0) as phase:
                 while True:
                     last = await _poll(find, nodes, suspicion.stalls, serving=serving)
@@ -163,7 +163,7 @@ async def _poll(
         health = await check_health(clients, deployment.watcher, probe_if=looks_ready)
     views = health.views
     stalls.observe(views)
-    if not answering_nodes(views):
+    if not responding_servers(views):
         views = await with_stopped(deployment, views)
     # The status tolerates replicas that still copy data or that clients are not told of yet.
     status = make_status(deployment, state, views, health.refusals)

@@ -13,7 +13,7 @@ from typing import NoReturn
 
 import anyio
 
-from valkey_bootstrap.concurrency import beside, run_per_node
+from valkey_bootstrap.concurrency import background_task, run_per_node
 from valkey_bootstrap.errors import NodeFailed, RuntimeUnavailable
 from valkey_bootstrap.operations.observe.status import Status, make_status, with_stopped
 from valkey_bootstrap.operations.state.cluster_state import ClusterState, read_state
@@ -27,7 +27,7 @@ from valkey_bootstrap.reconcile.rules.commands import Command
 from valkey_bootstrap.reconcile.rules.history import History, Incident
 from valkey_bootstrap.reconcile.rules.migrations import Migration, read_migrations
 from valkey_bootstrap.reconcile.rules.open_slots import openings
-from valkey_bootstrap.reconcile.rules.views import NodeView, View, answering_members, answering_nodes, parse_info
+from valkey_bootstrap.reconcile.rules.views import NodeView, View, parse_info, responding_nodes, responding_servers
 
 PAUSE_SECONDS = 0.2
 LOOKUP_SECONDS = 2.0
@@ -46,7 +46,7 @@ _HOUSEKEEPING = frozenset({"auth", "client", "cluster", "config", "function", "i
 
 
 @dataclass(frozen=True, slots=True)
-class Load:
+class NodeLoad:
     """What one node has to do. `memory`, its `limit` (0 for none) and a replica's `lag` are in bytes."""
 
     commands_per_second: float
@@ -62,7 +62,7 @@ class Sample:
 
     status: Status
     versions: frozenset[str]
-    loads: Mapping[str, Load]
+    loads: Mapping[str, NodeLoad]
     moving: Mapping[tuple[str, str], int]
     incidents: Sequence[Incident]
 
@@ -75,7 +75,7 @@ async def watch(find: Callable[[], Awaitable[Deployment]], report: Callable[[Sam
         async with cluster.all_clients() as clients:
             views = {**await with_stopped(cluster, await clients.poll())}
             watcher = _Watcher(cluster, await read_state(cluster), clients, history, views)
-            async with beside(watcher.poll_silent), beside(partial(watcher.poll_answering, report)):
+            async with background_task(watcher.poll_silent), background_task(partial(watcher.poll_answering, report)):
                 cluster = await watcher.follow_record(find)
 
 
@@ -101,7 +101,7 @@ class _Watcher:
 
     async def poll_silent(self) -> NoReturn:
         while True:
-            silent = self.clients.only(self.views.keys() - answering_members(self.views).keys())
+            silent = self.clients.only(self.views.keys() - responding_nodes(self.views).keys())
             self.views |= await with_stopped(self.cluster, await silent.poll())
             await anyio.sleep(2 * PAUSE_SECONDS)
 
@@ -111,10 +111,10 @@ class _Watcher:
         before = dict(self.views)
         while True:
             began = time.time()
-            answering = self.clients.only(answering_members(self.views))
+            answering = self.clients.only(responding_nodes(self.views))
             self.views |= await answering.poll()
             views = dict(self.views)
-            nodes = answering_nodes(views)
+            nodes = responding_servers(views)
             infos, moving = await _read_work(answering.only(nodes), nodes)
             status = make_status(self.cluster, self.state, views, refusals, before)
             now = anyio.current_time()
@@ -199,12 +199,12 @@ def _count_commands(info: Mapping[str, str]) -> int:
     return sum(int(match["calls"]) for match in matches if match and match["command"] not in _HOUSEKEEPING)
 
 
-def _load(view: NodeView, info: Mapping[str, str], rate: float, nodes: Mapping[str, NodeView]) -> Load:
+def _load(view: NodeView, info: Mapping[str, str], rate: float, nodes: Mapping[str, NodeView]) -> NodeLoad:
     primary = next((other for other in nodes.values() if other.id == view.primary), None)
     lag = None
     if primary is not None:
         lag = max(0, primary.offset - view.offset)
-    return Load(
+    return NodeLoad(
         commands_per_second=rate,
         memory=int(info.get("used_memory", 0)),
         limit=int(info.get("maxmemory", 0)),

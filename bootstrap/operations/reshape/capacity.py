@@ -11,16 +11,16 @@ from valkey_bootstrap.errors import Conflict
 from valkey_bootstrap.operations.context import D, OperationContext
 from valkey_bootstrap.operations.reshape.decision import Decision
 from valkey_bootstrap.operations.state.fault_kinds import MEMORY_SETTINGS
-from valkey_bootstrap.planning.config_risks import Case, find_costs
+from valkey_bootstrap.planning.config_risks import ConfigChange, find_costs
 from valkey_bootstrap.planning.field_values import memory_bytes
 from valkey_bootstrap.planning.settings import as_servers_read, set_command
 from valkey_bootstrap.planning.slots import common, expand
 from valkey_bootstrap.planning.text import MEGABYTE, megabytes, plural
 from valkey_bootstrap.reconcile.clients import Clients
-from valkey_bootstrap.reconcile.deployment import Deployment, Managed
+from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment
 from valkey_bootstrap.reconcile.keyspace_stats import take_census
 from valkey_bootstrap.reconcile.rules.capacity import KeyCounts, Overflow, overflows
-from valkey_bootstrap.reconcile.rules.keyspace_stats import Census, leaders
+from valkey_bootstrap.reconcile.rules.keyspace_stats import KeyspaceStats, leaders
 from valkey_bootstrap.reconcile.tuning import read_settings
 
 _COUNT_SECONDS = 10.0
@@ -37,7 +37,7 @@ async def refuse_lockout(cluster: Deployment, decision: Decision, clients: Clien
         return
     present, _ = await run_per_node(clients.names, partial(read_settings, clients=clients, keys=["maxclients"]))
     most_replicas = max(len(shard.replicas) for shard in layout.shards)
-    cases = [Case(settings, len(layout.nodes), most_replicas) for settings in present.values() if settings]
+    cases = [ConfigChange(settings, len(layout.nodes), most_replicas) for settings in present.values() if settings]
     for _, cost in find_costs(cases, ["maxclients"]):
         hint = f"first raise it: `{_set_everywhere(cluster, 'maxclients', cost.meant['maxclients'])}`"
         raise Conflict(f"with {len(layout.nodes)} nodes, {cost.text}", code="no-room", hint=hint)
@@ -61,25 +61,25 @@ async def refuse_overflow(ctx: OperationContext[D], cluster: Deployment, decisio
         raise _refusal(found, settings[found[0].node], cluster)
 
 
-def _memory_settings(name: str, ctx: OperationContext[D], census: Census) -> dict[str, str]:
+def _memory_settings(name: str, ctx: OperationContext[D], census: KeyspaceStats) -> dict[str, str]:
     """Return the `MEMORY_SETTINGS` of a node when slots move. A new node, or one with a fault, gets the recorded."""
     stock = census.get(name)
     if stock is not None and ctx.state.explained_settings(name).isdisjoint(MEMORY_SETTINGS):
         return {"maxmemory": str(stock.limit), "maxmemory-policy": stock.policy}
-    if isinstance(ctx.cluster, Managed):
-        return as_servers_read(ctx.cluster.spec.settings)
+    if isinstance(ctx.deployment, ManagedDeployment):
+        return as_servers_read(ctx.deployment.spec.settings)
     return {}
 
 
 def _limit(settings: dict[str, str], cluster: Deployment) -> int:
     """Return the bytes that a server may use: its `maxmemory`, or the memory of its container. 0 stands for any."""
     limits = [int(settings.get("maxmemory", 0))]
-    if isinstance(cluster, Managed) and cluster.spec.memory:
+    if isinstance(cluster, ManagedDeployment) and cluster.spec.memory:
         limits.append(memory_bytes(cluster.spec.memory))
     return min(filter(None, limits), default=0)
 
 
-async def _count_keys(names: Collection[str], census: Census, clients: Clients) -> KeyCounts:
+async def _count_keys(names: Collection[str], census: KeyspaceStats, clients: Clients) -> KeyCounts:
     counts: dict[int, int] = {}
     for name in names:
         slots = sorted(expand(census[name].slots))
@@ -121,7 +121,7 @@ def raise_limit_command(cluster: Deployment, limit: str) -> str:
 
 def _set_everywhere(cluster: Deployment, key: str, value: str) -> str:
     """Return the command that changes a setting on all nodes."""
-    if isinstance(cluster, Managed):
+    if isinstance(cluster, ManagedDeployment):
         return set_command(cluster.name, {key: value})
     login = cluster.access.credentials.flags
     return shlex.join(["valkey-bootstrap", "call", "-c", cluster.name, *login, "CONFIG", "SET", key, value])

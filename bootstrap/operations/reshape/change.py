@@ -21,8 +21,8 @@ from valkey_bootstrap.operations.observe.polling import poll_until
 from valkey_bootstrap.operations.observe.status import Status, make_status
 from valkey_bootstrap.operations.reshape.capacity import raise_limit_command, refuse_lockout, refuse_overflow
 from valkey_bootstrap.operations.reshape.decision import (
+    ChangeInputs,
     Decision,
-    Situation,
     decide_change,
     given_up,
     passing_doubts,
@@ -39,11 +39,11 @@ from valkey_bootstrap.planning.plan import FORMAT_VERSION
 from valkey_bootstrap.planning.scaling import Change
 from valkey_bootstrap.reconcile.capabilities import with_formats
 from valkey_bootstrap.reconcile.clients import Clients
-from valkey_bootstrap.reconcile.deployment import Deployment, Managed
+from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment
 from valkey_bootstrap.reconcile.move_slots import AGAIN, MoveFailed, refuse_moves, settle
 from valkey_bootstrap.reconcile.rules.next_steps import Goal
 from valkey_bootstrap.reconcile.rules.topology import lost_nodes
-from valkey_bootstrap.reconcile.rules.views import Views, answering_nodes
+from valkey_bootstrap.reconcile.rules.views import Views, responding_servers
 from valkey_bootstrap.reconcile.tuning import fast_window, patient_window
 
 CALM_SECONDS = 10.0
@@ -104,10 +104,10 @@ async def reshape(
     if slots_at_once is not None and slots_at_once < 1:
         raise UsageError(f"{slots_at_once} slots cannot move at once", hint="use 1 or more")
     again = AGAIN
-    if counts_slots(request) and not isinstance(deployment, Managed):
+    if counts_slots(request) and not isinstance(deployment, ManagedDeployment):
         again = "run `reshard` again with the number of slots that are still missing"
     options = ChangeOptions(reporter, timeout, slots_at_once, dry_run, again, allow_eviction)
-    if not isinstance(deployment, Managed):
+    if not isinstance(deployment, ManagedDeployment):
         servers = await external_servers(deployment, request, options)
         async with begin_operation(deployment, intent_of(request), reporter, dry_run=dry_run) as external:
             return await _change(external, servers, options)
@@ -127,13 +127,13 @@ def intent_of(request: Request) -> Intent:
     return Intent(request.verb, request.command)
 
 
-async def _remove_strangers(deployment: Managed, request: Request, options: ChangeOptions) -> ShapeChange:
+async def _remove_strangers(deployment: ManagedDeployment, request: Request, options: ChangeOptions) -> ShapeChange:
     """Remove servers that joined from another cluster. The record lacks them, so they count as external ones."""
     from valkey_bootstrap.operations.lookup.discover import discover
 
     intent = Intent("remove-node HOST:PORT")
     async with begin_operation(deployment, intent, options.reporter, dry_run=options.dry_run) as ctx:
-        both = await discover([node.addresses.control for node in ctx.cluster.nodes], deployment.access)
+        both = await discover([node.addresses.control for node in ctx.deployment.nodes], deployment.access)
         return await _change(ctx, await external_servers(both, request, options), options)
 
 
@@ -183,7 +183,7 @@ async def _change(ctx: OperationContext[D], servers: ClusterServers, options: Ch
 
 async def _check_goal(
     ctx: OperationContext[D],
-    situation: Situation,
+    situation: ChangeInputs,
     decision: Decision,
     views: Views,
     clients: Clients,
@@ -192,7 +192,7 @@ async def _check_goal(
     """Refuse a shape that the servers or their settings do not allow, and warn of one in which they refuse writes."""
     if decision.empty:
         return
-    nodes = answering_nodes(views)
+    nodes = responding_servers(views)
     answering = clients.only(nodes)
     if ctx.key_proof is not None:
         ctx.key_proof.allow_eviction = options.allow_eviction
@@ -226,19 +226,19 @@ async def _settle(
     situation = servers.situation
     reporter = options.reporter
     views = await _await_calm(situation, clients, phase, views)
-    lost_names = set(given_up(situation, views)) - answering_nodes(views).keys()
+    lost_names = set(given_up(situation, views)) - responding_servers(views).keys()
     lost = [node for node in situation.nodes if node.name in lost_names]
     if situation.unfinished and lost:
         from valkey_bootstrap.operations.drivers.cluster.start import promote_last_copies
 
         # By now, the servers would have arranged this themselves if they could.
-        await promote_last_copies(clients.only(answering_nodes(views)), lost, reporter)
+        await promote_last_copies(clients.only(responding_servers(views)), lost, reporter)
         views = await _await_calm(situation, clients, phase, coverage=False)
     # `settle` may give slots of a lost node to another one. So a replica that has their keys must take over before.
     refuse_early_removal(situation, lost_nodes(lost, views), views)
-    living = clients.only(answering_nodes(views))
+    living = clients.only(responding_servers(views))
     finished_moves = False
-    half_moved = any(view.myself.open_slots for view in answering_nodes(views).values())
+    half_moved = any(view.myself.open_slots for view in responding_servers(views).values())
     async with AsyncExitStack() as stack:
         if half_moved:
             window = await servers.window(living)
@@ -253,7 +253,12 @@ async def _settle(
 
 
 async def _await_calm(
-    situation: Situation, clients: Clients, phase: PhaseReporter, views: Views | None = None, *, coverage: bool = True
+    situation: ChangeInputs,
+    clients: Clients,
+    phase: PhaseReporter,
+    views: Views | None = None,
+    *,
+    coverage: bool = True,
 ) -> Views:
     """Poll until the `passing_doubts` are gone, but at most for `CALM_SECONDS`. `views` stand for the first poll."""
 
@@ -269,12 +274,12 @@ async def _await_calm(
 async def _outrank(goal: Goal, clients: Clients, views: Views, reporter: Reporter) -> None:
     """Give the new owners of given up slots the highest config epochs, since the old owner may come back."""
     from valkey_bootstrap.operations.drivers.cluster.config_epochs import outrank
-    from valkey_bootstrap.reconcile.rules.slot_claims import Claim
+    from valkey_bootstrap.reconcile.rules.slot_claims import SlotClaim
 
     # While it was alone, the old owner may have raised its own epoch to the next one after the highest.
-    highest = max(peer.epoch for view in answering_nodes(views).values() for peer in view.peers.values())
-    claims = [Claim(lost.slots, highest + 1) for lost in lost_nodes(goal.leaving, views).values()]
-    await outrank(claims, clients.only(answering_nodes(views)), reporter, goal.layout)
+    highest = max(peer.epoch for view in responding_servers(views).values() for peer in view.peers.values())
+    claims = [SlotClaim(lost.slots, highest + 1) for lost in lost_nodes(goal.leaving, views).values()]
+    await outrank(claims, clients.only(responding_servers(views)), reporter, goal.layout)
 
 
 async def _carry_out(

@@ -10,7 +10,7 @@ from valkey_bootstrap.operations.observe.status import not_healthy
 from valkey_bootstrap.operations.reshape.requests import RemoveNodes, Request, RequestContext, Scale, decide
 from valkey_bootstrap.planning.layout import Layout, Shard, make_layout
 from valkey_bootstrap.planning.moves import SlotMove
-from valkey_bootstrap.planning.placement import Place
+from valkey_bootstrap.planning.placement import FailureDomain
 from valkey_bootstrap.planning.plan import PlannedNode, UnfinishedChange
 from valkey_bootstrap.planning.scaling import Change, PlacedLayout, changes, moves_between
 from valkey_bootstrap.planning.server_versions import Release, can_follow, release_text
@@ -19,10 +19,10 @@ from valkey_bootstrap.planning.slots import expand, gaps, is_partition, slots_te
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.deployment import Deployment, resolve_node
 from valkey_bootstrap.reconcile.move_slots import same_server_hint
-from valkey_bootstrap.reconcile.rules.convergence import Agreement, Doubt, DoubtKind, agree
+from valkey_bootstrap.reconcile.rules.convergence import HealthIssue, HealthIssueKind, HealthReport, check_converged
 from valkey_bootstrap.reconcile.rules.next_steps import Goal
 from valkey_bootstrap.reconcile.rules.topology import (
-    Lost,
+    LostNode,
     best_copy,
     current_layout,
     lost_nodes,
@@ -30,16 +30,16 @@ from valkey_bootstrap.reconcile.rules.topology import (
     not_joined,
     without,
 )
-from valkey_bootstrap.reconcile.rules.views import NodeView, Views, answering_nodes
+from valkey_bootstrap.reconcile.rules.views import NodeView, Views, responding_servers
 
-_REPAIRED_ON_THE_WAY: frozenset[DoubtKind] = frozenset(
+_REPAIRED_ON_THE_WAY: frozenset[HealthIssueKind] = frozenset(
     {"unknown", "stranger", "link", "flag", "state", "belief", "open", "replication", "hidden", "address"}
 )
 """The doubts that an interrupted change may leave behind. They disappear when the change is continued."""
 
 
 @dataclass(frozen=True, slots=True)
-class Situation:
+class ChangeInputs:
     """A request, and what is known of its cluster before any node is asked.
 
     Args:
@@ -107,10 +107,10 @@ class Decision:
         return Goal(members, self.layout, leaving, self.given_up)
 
 
-def decide_change(situation: Situation, views: Views) -> Decision:
+def decide_change(situation: ChangeInputs, views: Views) -> Decision:
     """Return what the request changes. Raise `Conflict` if the nodes disagree, or if data or replicas would be lost."""
     nodes = situation.all_nodes
-    answers = answering_nodes(views)
+    answers = responding_servers(views)
     leaving = {name: nodes[name] for name in (*_asked_to_leave(situation, views), *_dropped(situation, views))}
     outside = _not_yet_members(situation, leaving.keys(), views)
     dead = lost_nodes(list(leaving.values()), views)
@@ -137,7 +137,7 @@ def decide_change(situation: Situation, views: Views) -> Decision:
     )
 
 
-def refuse_older_replicas(situation: Situation, goal: Layout, nodes: Mapping[str, NodeView]) -> None:
+def refuse_older_replicas(situation: ChangeInputs, goal: Layout, nodes: Mapping[str, NodeView]) -> None:
     """Raise `Conflict` if a replica would get a primary whose full copy it cannot read. `nodes` have their formats."""
     for shard in goal.shards:
         leader = nodes.get(shard.primary)
@@ -154,9 +154,9 @@ def refuse_older_replicas(situation: Situation, goal: Layout, nodes: Mapping[str
             raise Conflict(message, code="older-server", hint=same_server_hint(situation.cluster) or by_hand)
 
 
-def _not_yet_members(situation: Situation, leaving: Collection[str], views: Views) -> dict[str, PlannedNode]:
+def _not_yet_members(situation: ChangeInputs, leaving: Collection[str], views: Views) -> dict[str, PlannedNode]:
     """Return the newcomers that have not joined and do not leave, by name."""
-    if not answering_nodes(views):
+    if not responding_servers(views):
         # It is unknown which nodes have not joined.
         return {}
     staying = situation.newcomers.difference(leaving)
@@ -165,14 +165,14 @@ def _not_yet_members(situation: Situation, leaving: Collection[str], views: View
 
 
 def _request_context(
-    situation: Situation, now: Layout, views: Views, *, outside: Collection[str], leaving: Sequence[str]
+    situation: ChangeInputs, now: Layout, views: Views, *, outside: Collection[str], leaving: Sequence[str]
 ) -> RequestContext:
     nodes = situation.all_nodes
     # Without an interruption, all requested nodes are added, even if some are members already: a command that was
     # killed may have introduced them and done no more.
     added = outside if situation.unfinished else situation.newcomers
-    zones = {name: view.zone for name, view in answering_nodes(views).items()}
-    places = {name: Place(node.host, node.zone or zones.get(name, "")) for name, node in nodes.items()}
+    zones = {name: view.zone for name, view in responding_servers(views).items()}
+    places = {name: FailureDomain(node.host, node.zone or zones.get(name, "")) for name, node in nodes.items()}
     return RequestContext(
         PlacedLayout(now, places),
         newcomers=[name for name in nodes if name in added],
@@ -198,7 +198,7 @@ def _recorded_layout(nodes: Sequence[PlannedNode]) -> Layout:
     )
 
 
-def _requested_layout(request: Request, context: RequestContext, dead: Mapping[str, Lost]) -> Layout:
+def _requested_layout(request: Request, context: RequestContext, dead: Mapping[str, LostNode]) -> Layout:
     try:
         return decide(request, context)
     except Conflict as error:
@@ -209,7 +209,7 @@ def _requested_layout(request: Request, context: RequestContext, dead: Mapping[s
         raise
 
 
-def _asked_to_leave(situation: Situation, views: Views) -> list[str]:
+def _asked_to_leave(situation: ChangeInputs, views: Views) -> list[str]:
     if situation.resumed:
         return list(situation.resumed.leaving)
     match situation.request:
@@ -222,24 +222,24 @@ def _asked_to_leave(situation: Situation, views: Views) -> list[str]:
             return []
 
 
-def _dropped(situation: Situation, views: Views) -> list[str]:
+def _dropped(situation: ChangeInputs, views: Views) -> list[str]:
     """Return the names of new nodes that have not joined, if `remove-node` replaces the change that added them."""
     if situation.unfinished and not situation.resumed and isinstance(situation.request, RemoveNodes):
         return [node.name for node in not_joined(situation.nodes, views)]
     return []
 
 
-def _name(situation: Situation, ref: str | int, views: Views) -> str:
-    ids = {name: view.id for name, view in answering_nodes(views).items()}
+def _name(situation: ChangeInputs, ref: str | int, views: Views) -> str:
+    ids = {name: view.id for name, view in responding_servers(views).items()}
     return resolve_node(situation.host_names.get(ref, ref), situation.cluster.nodes, ids).name
 
 
-def given_up(situation: Situation, views: Views) -> list[str]:
+def given_up(situation: ChangeInputs, views: Views) -> list[str]:
     """Return the names of the leaving nodes whose data the user gave up, in case they do not answer."""
     return _asked_to_leave(situation, views) if situation.loses_data else []
 
 
-def missed_nodes(situation: Situation, views: Views) -> list[str]:
+def missed_nodes(situation: ChangeInputs, views: Views) -> list[str]:
     """Return the names of the nodes that do not answer, but are needed to go on after an interrupted change.
 
     These are the members, the new nodes, and the leaving nodes that still own slots. Nodes that `--lose-data` gives up
@@ -247,15 +247,15 @@ def missed_nodes(situation: Situation, views: Views) -> list[str]:
     """
     if situation.unfinished is None:
         return []
-    silent = [node for node in situation.nodes if node.name not in answering_nodes(views)]
+    silent = [node for node in situation.nodes if node.name not in responding_servers(views)]
     spared = set(given_up(situation, views))
-    if answering_nodes(views) and not situation.loses_data:
+    if responding_servers(views) and not situation.loses_data:
         owners = {name for name, lost in lost_nodes(silent, views).items() if lost.slots}
         spared = set(situation.unfinished.leaving) - owners
     return [node.name for node in silent if node.name not in spared]
 
 
-def passing_doubts(situation: Situation, views: Views, *, coverage: bool) -> tuple[Doubt, ...]:
+def passing_doubts(situation: ChangeInputs, views: Views, *, coverage: bool) -> tuple[HealthIssue, ...]:
     """Return the doubts that pass by themselves, and are waited for before the change is decided.
 
     After an interruption, restarted servers have to learn the current roles and slots. In any other cluster, Valkey may
@@ -263,23 +263,23 @@ def passing_doubts(situation: Situation, views: Views, *, coverage: bool) -> tup
 
     `coverage` says whether slots without an owner may still get one, from a replica that takes over.
     """
-    agreement = agree(views, situation.cluster.announced)
+    agreement = check_converged(views, situation.cluster.announced)
     if situation.unfinished is None:
         if agreement.only("belief", "replication", "hidden"):
             return agreement.doubts
         return ()
     # `told` leaves out reports about nodes that do not answer: these nodes leave, and stay down.
-    doubts = Agreement(None, agreement.told).of("belief", "flag")
+    doubts = HealthReport(None, agreement.told).of("belief", "flag")
     if coverage:
         doubts += agreement.of("coverage")
     return doubts
 
 
-def _refuse_disagreement(situation: Situation, views: Views, leaving: Sequence[PlannedNode]) -> None:
+def _refuse_disagreement(situation: ChangeInputs, views: Views, leaving: Sequence[PlannedNode]) -> None:
     """Raise `Conflict` if the members do not agree. A cluster in an unclear state cannot be changed safely."""
     members = members_of(leaving, views)
     leaving_names = {node.name for node in leaving}
-    agreement = agree(members, situation.cluster.announced)
+    agreement = check_converged(members, situation.cluster.announced)
     repaired = _REPAIRED_ON_THE_WAY if situation.unfinished else frozenset({"open"})
     if leaving_names - members.keys():
         # A leaving node that does not answer causes these doubts itself.
@@ -292,10 +292,10 @@ def _refuse_disagreement(situation: Situation, views: Views, leaving: Sequence[P
         and not (doubt.kind in ("replication", "hidden") and leaving_names & {doubt.node, doubt.about})
     )
     if doubts:
-        raise not_healthy(situation.cluster, Agreement(agreement.layout, doubts), len(members))
+        raise not_healthy(situation.cluster, HealthReport(agreement.layout, doubts), len(members))
 
 
-def _refuse_gaps(situation: Situation, now: Layout) -> None:
+def _refuse_gaps(situation: ChangeInputs, now: Layout) -> None:
     """Raise `Conflict` if a slot has no owner, or two owners.
 
     `_refuse_disagreement` does not see this if a leaving node is dead. `now` includes the slots of such a node.
@@ -305,12 +305,12 @@ def _refuse_gaps(situation: Situation, now: Layout) -> None:
         return
     missing = expand(gaps(owned))
     text = f"no primary has {slots_text(missing)}" if missing else "some slots have two primaries"
-    raise not_healthy(situation.cluster, Agreement(None, (Doubt("", "coverage", text),)), len(now.nodes))
+    raise not_healthy(situation.cluster, HealthReport(None, (HealthIssue("", "coverage", text),)), len(now.nodes))
 
 
-def refuse_early_removal(situation: Situation, dead: Mapping[str, Lost], views: Views) -> None:
+def refuse_early_removal(situation: ChangeInputs, dead: Mapping[str, LostNode], views: Views) -> None:
     """Raise `Conflict` if a replica has the keys of a dead primary that leaves, but has not taken over yet."""
-    nodes = answering_nodes(views)
+    nodes = responding_servers(views)
     for name, lost in dead.items():
         replicas = [replica for replica, view in nodes.items() if view.myself.primary == lost.id]
         if not (lost.slots and replicas):
@@ -325,7 +325,7 @@ def refuse_early_removal(situation: Situation, dead: Mapping[str, Lost], views: 
         )
 
 
-def _refuse_losses(situation: Situation, owners: Sequence[str]) -> None:
+def _refuse_losses(situation: ChangeInputs, owners: Sequence[str]) -> None:
     """Raise `Conflict` if dead nodes that leave have the only copy of some keys, unless the user gave them up."""
     if not owners or situation.loses_data:
         return

@@ -17,4 +17,4 @@ async def failover(cluster: Deployment, ref: str | int, reporter: Reporter, *, t
     roles. If it is dead, the writes that the replica had not received are lost, and a warning says so.
     """
     async with begin_operation(cluster, Intent("failover"), reporter, timeout=timeout) as ctx:
-        return await driver_for(ctx.cluster).promote(ctx, ref)
+        return await driver_for(ctx.deployment).promote(ctx, ref)

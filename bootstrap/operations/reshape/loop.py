@@ -8,7 +8,7 @@ from contextlib import suppress
 
 import anyio
 
-from valkey_bootstrap.concurrency import beside
+from valkey_bootstrap.concurrency import background_task
 from valkey_bootstrap.errors import Conflict, NodeFailed, RuntimeUnavailable
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.drivers.cluster.new_nodes import copy_functions
@@ -19,20 +19,20 @@ from valkey_bootstrap.planning.configuration import relies_on_snapshots
 from valkey_bootstrap.planning.moves import SlotMove
 from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.reconcile.clients import Clients
-from valkey_bootstrap.reconcile.deployment import Deployment, Managed
-from valkey_bootstrap.reconcile.loop import Loop
+from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment
+from valkey_bootstrap.reconcile.loop import ReconcileLoop
 from valkey_bootstrap.reconcile.move_slots import move_slots
-from valkey_bootstrap.reconcile.progress import Phases, change_phases
+from valkey_bootstrap.reconcile.progress import PhaseSequence, change_phases
 from valkey_bootstrap.reconcile.rules.next_steps import Goal
 from valkey_bootstrap.reconcile.rules.views import Views
-from valkey_bootstrap.reconcile.tuning import Tempo
+from valkey_bootstrap.reconcile.tuning import PingTuner
 
 
 async def reach_goal(
     cluster: Deployment,
     clients: Clients,
     goal: Goal,
-    tempo: Tempo,
+    tempo: PingTuner,
     remove_servers: Callable[[Sequence[str]], Awaitable[None]],
     options: ChangeOptions,
 ) -> Views:
@@ -42,7 +42,7 @@ async def reach_goal(
     """
     reporter = options.reporter
     timeout = options.timeout
-    phases = Phases(reporter)
+    phases = PhaseSequence(reporter)
     scope = anyio.move_on_after(timeout)
 
     def progressed() -> None:
@@ -67,7 +67,7 @@ async def reach_goal(
             )
 
     tell = change_phases(goal, phases)
-    loop = Loop(
+    loop = ReconcileLoop(
         clients,
         reporter,
         tell,
@@ -78,7 +78,7 @@ async def reach_goal(
         progressed=progressed,
     )
     with scope, phases:
-        async with beside(watch):
+        async with background_task(watch):
             return await loop.run(goal)
     text = f'the change of "{cluster.name}" has made no progress for {timeout:g} s'
     error = not_in_time(cluster.command("doctor"), text, loop, goal)
@@ -86,7 +86,7 @@ async def reach_goal(
     raise error
 
 
-async def _move(cluster: Deployment, loop: Loop, moves: Sequence[SlotMove], options: ChangeOptions) -> None:
+async def _move(cluster: Deployment, loop: ReconcileLoop, moves: Sequence[SlotMove], options: ChangeOptions) -> None:
     clients = loop.clients
     views = loop.last
     await copy_functions(clients, views, {move.target for move in moves})
@@ -110,7 +110,7 @@ async def _move(cluster: Deployment, loop: Loop, moves: Sequence[SlotMove], opti
 
 async def _save_moved_keys(cluster: Deployment, targets: Clients, reporter: Reporter) -> None:
     """Write snapshots of the new owners, if servers start from these. The keys were only in those of the old ones."""
-    if not isinstance(cluster, Managed) or not relies_on_snapshots(cluster.spec.settings):
+    if not isinstance(cluster, ManagedDeployment) or not relies_on_snapshots(cluster.spec.settings):
         return
     try:
         await write_anew(SNAPSHOT, cluster, targets, reporter)

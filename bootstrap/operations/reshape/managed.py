@@ -13,13 +13,13 @@ from functools import partial
 
 import anyio
 
-from valkey_bootstrap.concurrency import to_the_end
+from valkey_bootstrap.concurrency import run_shielded
 from valkey_bootstrap.errors import NodeFailed, UsageError
 from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.nodes.binary_compat import check_program
 from valkey_bootstrap.operations.observe.liveness import watching
 from valkey_bootstrap.operations.plan_inputs import prepared, survey
-from valkey_bootstrap.operations.reshape.decision import Decision, Situation, given_up, missed_nodes
+from valkey_bootstrap.operations.reshape.decision import ChangeInputs, Decision, given_up, missed_nodes
 from valkey_bootstrap.operations.reshape.requests import AddNodes, RemoveNodes, Request, Scale
 from valkey_bootstrap.operations.reshape.servers import REMOVE_SECONDS, ChangeOptions
 from valkey_bootstrap.operations.security.protection import check_own_certificate
@@ -27,19 +27,19 @@ from valkey_bootstrap.planning.addressing import ports_used
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.layout import Layout
 from valkey_bootstrap.planning.members import check_members, new_node, with_epochs
-from valkey_bootstrap.planning.placement import Place, choose_zone
+from valkey_bootstrap.planning.placement import FailureDomain, choose_zone
 from valkey_bootstrap.planning.plan import Plan, PlannedNode, UnfinishedChange
 from valkey_bootstrap.planning.ports import next_ports
 from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.clients import Clients
-from valkey_bootstrap.reconcile.deployment import Deployment, Managed
+from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment
 from valkey_bootstrap.reconcile.rules.next_steps import Goal
 from valkey_bootstrap.reconcile.rules.views import Views
-from valkey_bootstrap.reconcile.tuning import Window, in_use, own_window
+from valkey_bootstrap.reconcile.tuning import ConfigOverride, in_use, own_window
 
 
-def refuse_given_servers(cluster: Managed, request: Request) -> None:
+def refuse_given_servers(cluster: ManagedDeployment, request: Request) -> None:
     if isinstance(request, AddNodes) and request.servers:
         raise UsageError(
             f'this tool starts the servers of "{cluster.name}" itself: no others can be added',
@@ -50,7 +50,7 @@ def refuse_given_servers(cluster: Managed, request: Request) -> None:
 
 async def managed_servers(ctx: ManagedContext, request: Request, options: ChangeOptions) -> ManagedServers:
     """Return the servers of a cluster for one change."""
-    cluster = ctx.cluster
+    cluster = ctx.deployment
     record = cluster.record
     spec = cluster.spec
     number = _servers_wanted(request, spec.nodes, record.underway)
@@ -73,7 +73,7 @@ class ManagedServers:
     def __init__(
         self, ctx: ManagedContext, request: Request, options: ChangeOptions, site: Site | None, number: int
     ) -> None:
-        cluster = ctx.cluster
+        cluster = ctx.deployment
         self._ctx = ctx
         self._cluster = cluster
         self._runtime = cluster.runtime
@@ -87,7 +87,7 @@ class ManagedServers:
         # An interrupted change records its new nodes before they join, so any recorded node may not have joined yet.
         may_be_outside = self._plan.nodes if record.underway else recruits
         newcomers = frozenset(node.name for node in may_be_outside)
-        situation = Situation(request, cluster, nodes, recruits, newcomers, spec.replicas_each, record.underway)
+        situation = ChangeInputs(request, cluster, nodes, recruits, newcomers, spec.replicas_each, record.underway)
         self.situation = replace(situation, new_server=self._plan.server)
         self._before = replace(self._plan, spec=spec, nodes=with_epochs(nodes), underway=record.underway)
 
@@ -142,7 +142,7 @@ class ManagedServers:
                 await self._start(plan, {node.name for node in nodes} - decision.leaving)
         except BaseException:
             # No member knows the new servers yet, so they can be removed without losing data.
-            await to_the_end(partial(self._take_back, new))
+            await run_shielded(partial(self._take_back, new))
             raise
         self._plan = plan
         return replace(self._cluster, nodes=plan.nodes), decision.goal(plan.nodes)
@@ -165,7 +165,7 @@ class ManagedServers:
     def watching(self, names: Collection[str]) -> AbstractAsyncContextManager[None]:
         return watching(self._plan_of(names), self._runtime)
 
-    async def window(self, clients: Clients) -> Window:
+    async def window(self, clients: Clients) -> ConfigOverride:
         return own_window(self._plan_of(clients.names), in_use)
 
     def _plan_of(self, names: Collection[str]) -> Plan:
@@ -196,7 +196,7 @@ def _servers_wanted(request: Request, nodes: int, underway: UnfinishedChange | N
             return 0
 
 
-def _plan_change(cluster: Managed, site: Site | None, number: int) -> tuple[Plan, Collection[int]]:
+def _plan_change(cluster: ManagedDeployment, site: Site | None, number: int) -> tuple[Plan, Collection[int]]:
     """Return the plan with this many new nodes, and their indexes. They get the lowest free indexes and ports."""
     if site is None:
         return recorded_plan(cluster), ()
@@ -215,16 +215,16 @@ def _plan_change(cluster: Managed, site: Site | None, number: int) -> tuple[Plan
     for index, port in zip(free_indexes, ports, strict=True):
         host = site.hosts[index % len(site.hosts)]
         zone = spec.zones[index % len(spec.zones)] if spec.zones else host.zone
-        new.append(new_node(spec.name, index, port, Place(host.name, zone)))
+        new.append(new_node(spec.name, index, port, FailureDomain(host.name, zone)))
     return _grown_plan(cluster, site, [*nodes, *new]), free_indexes
 
 
-def _grown_plan(cluster: Managed, site: Site, nodes: Sequence[PlannedNode]) -> Plan:
+def _grown_plan(cluster: ManagedDeployment, site: Site, nodes: Sequence[PlannedNode]) -> Plan:
     spec = replace(cluster.spec, nodes=len(nodes), replicas=cluster.spec.replicas_each, extra_replica_of=())
     return build_plan(spec, site, kept=replace(cluster.record.kept, nodes=tuple(nodes)))
 
 
-def recorded_plan(cluster: Managed) -> Plan:
+def recorded_plan(cluster: ManagedDeployment) -> Plan:
     """Return as much of the plan as the record has. That is enough for servers that run, but starts none."""
     record = cluster.record
     check_members(record.name, record.nodes)
@@ -253,7 +253,7 @@ def _with_layout(
     return replace(plan, spec=spec, nodes=members, underway=underway)
 
 
-def _replicas_after(situation: Situation, layout: Layout) -> int:
+def _replicas_after(situation: ChangeInputs, layout: Layout) -> int:
     """Return how many replicas each primary should have after the change."""
     request = situation.request
     if isinstance(request, Scale) and request.replicas is not None:
@@ -288,6 +288,8 @@ def _in_zones(
             node = by_name[name]
             shard = goal.shard_of(name)
             if shard is not None and shard.primary != name:
-                others = [Place(by_name[other].host, by_name[other].zone) for other in shard.nodes if other != name]
+                others = [
+                    FailureDomain(by_name[other].host, by_name[other].zone) for other in shard.nodes if other != name
+                ]
                 by_name[name] = replace(node, zone=choose_zone((node.zone, *zones), node.host, others))
     return tuple(by_name.values())

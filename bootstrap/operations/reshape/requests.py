@@ -19,11 +19,11 @@ from valkey_bootstrap.planning.text import listing, plural
 if TYPE_CHECKING:
     from valkey_bootstrap.operations.lookup.server_addresses import ServerAddress
 
-Ref = str | int
+NodeRef = str | int
 """A node as the user names it: by name, index, id prefix or address. See `resolve_node`."""
 
-Weights = Mapping[str, float] | Mapping[int, float] | Mapping[Ref, float]
-"""Primary -> weight. Type checkers do not take a mapping of names for one of `Ref`, so each key type is listed."""
+Weights = Mapping[str, float] | Mapping[int, float] | Mapping[NodeRef, float]
+"""Primary -> weight. Type checkers do not take a mapping of names for one of `NodeRef`, so each key type is listed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,7 +40,7 @@ class AddNodes:
     verb: ClassVar[str] = "add-node"
     number: int = 1
     primaries: bool = False
-    replica_of: tuple[Ref, ...] = ()
+    replica_of: tuple[NodeRef, ...] = ()
     servers: tuple[ServerAddress, ...] = ()
 
     @property
@@ -66,7 +66,7 @@ class RemoveNodes:
     """
 
     verb: ClassVar[str] = "remove-node"
-    nodes: tuple[Ref, ...]
+    nodes: tuple[NodeRef, ...]
     fewer_replicas: bool = False
     lose_data: bool = False
 
@@ -94,7 +94,7 @@ class Rebalance:
     """
 
     verb: ClassVar[str] = "rebalance"
-    weights: Mapping[Ref, Fraction] = field(default_factory=dict)
+    weights: Mapping[NodeRef, Fraction] = field(default_factory=dict)
     threshold: Fraction = THRESHOLD
 
     @property
@@ -116,10 +116,10 @@ class Reshard:
     """
 
     verb: ClassVar[str] = "reshard"
-    to: tuple[Ref, ...]
+    to: tuple[NodeRef, ...]
     slots: tuple[SlotRange, ...] = ()
     count: int = 0
-    sources: tuple[Ref, ...] = ()
+    sources: tuple[NodeRef, ...] = ()
 
     @property
     def command(self) -> str:
@@ -164,7 +164,7 @@ class RequestContext:
     leaving: Sequence[str]
     replicas: int
     interrupted: bool
-    resolve: Callable[[Ref], str]
+    resolve: Callable[[NodeRef], str]
 
     @property
     def layout(self) -> Layout:
@@ -208,7 +208,7 @@ def check(request: Request) -> None:
         raise UsageError("--slots can move to one primary only", hint="give --to once")
 
 
-def named_nodes(request: Request) -> tuple[Ref, ...]:
+def named_nodes(request: Request) -> tuple[NodeRef, ...]:
     """Return the nodes of the cluster that a request refers to."""
     match request:
         case AddNodes():

@@ -18,7 +18,7 @@ from valkey_bootstrap.errors import NodeFailed, UsageError
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.lookup.host_names import by_host_names
 from valkey_bootstrap.operations.observe.status import interrupted_formation
-from valkey_bootstrap.operations.reshape.decision import Decision, Situation
+from valkey_bootstrap.operations.reshape.decision import ChangeInputs, Decision
 from valkey_bootstrap.operations.reshape.requests import AddNodes, Rebalance, Request, Scale, counts_slots, named_nodes
 from valkey_bootstrap.planning.addressing import Address, external_addresses
 from valkey_bootstrap.planning.layout import Layout
@@ -27,8 +27,8 @@ from valkey_bootstrap.reconcile.clients import Clients, open_clients
 from valkey_bootstrap.reconcile.deployment import Deployment, as_member
 from valkey_bootstrap.reconcile.nodes import ServerError
 from valkey_bootstrap.reconcile.rules.next_steps import Goal
-from valkey_bootstrap.reconcile.rules.views import NodeView, Views, answering_nodes
-from valkey_bootstrap.reconcile.tuning import Window, foreign_window, in_use, read_journals
+from valkey_bootstrap.reconcile.rules.views import NodeView, Views, responding_servers
+from valkey_bootstrap.reconcile.tuning import ConfigOverride, foreign_window, in_use, read_journals
 
 if TYPE_CHECKING:
     from valkey_bootstrap.operations.lookup.server_addresses import ServerAddress
@@ -55,7 +55,7 @@ class ChangeOptions(NamedTuple):
 class ClusterServers(Protocol):
     """The servers of a cluster during one change. The methods are in the order in which a change calls them."""
 
-    situation: Situation
+    situation: ChangeInputs
 
     async def look(self, clients: Clients) -> Views:
         """Make sure that the servers which the change needs can take part, and return what all nodes report."""
@@ -69,7 +69,7 @@ class ClusterServers(Protocol):
     def watching(self, names: Collection[str]) -> AbstractAsyncContextManager[None]:
         """End a block with an error if one of these servers dies."""
 
-    async def window(self, clients: Clients) -> Window:
+    async def window(self, clients: Clients) -> ConfigOverride:
         """Return the settings that are changed on these nodes while the cluster changes its shape."""
 
     async def remove(self, names: Sequence[str]) -> None:
@@ -82,7 +82,7 @@ class ClusterServers(Protocol):
 class ExternalServers:
     """`ClusterServers` that this tool did not start. `new` are the requested ones that are not members yet."""
 
-    def __init__(self, situation: Situation, new: Sequence[PlannedNode], options: ChangeOptions) -> None:
+    def __init__(self, situation: ChangeInputs, new: Sequence[PlannedNode], options: ChangeOptions) -> None:
         self.situation = situation
         self._new = new
         self._options = options
@@ -91,7 +91,7 @@ class ExternalServers:
         views = await clients.poll_patiently()
         if not self._options.dry_run:
             # This refuses to go on while another command works on these servers.
-            await read_journals(clients.only(answering_nodes(views)))
+            await read_journals(clients.only(responding_servers(views)))
         if self._new:
             await self._refuse_unfit(views)
         return views
@@ -103,7 +103,7 @@ class ExternalServers:
 
         new = self._new
         new_names = {node.name for node in new}
-        members = [view for name, view in answering_nodes(views).items() if name not in new_names]
+        members = [view for name, view in responding_servers(views).items() if name not in new_names]
         functions = {name for view in members if view.myself.slots for name in view.functions}
         suspected = (*at_loopback(new, self.situation.nodes), *behind_other_ports(new, views))
         misplaced = await without_forwarded(suspected, new, views, self.situation.cluster.access.connect)
@@ -127,7 +127,7 @@ class ExternalServers:
         del names
         return nullcontext()
 
-    async def window(self, clients: Clients) -> Window:
+    async def window(self, clients: Clients) -> ConfigOverride:
         # The journal needs a command that restores the settings. A repeated `--count` would move more slots.
         request = self.situation.request
         if counts_slots(request):
@@ -175,7 +175,7 @@ async def external_servers(deployment: Deployment, request: Request, options: Ch
     cluster = replace(deployment, nodes=(*deployment.nodes, *new))
     planned = tuple(as_member(node, ips.get(node.name, "")) for node in cluster.nodes)
     host_names = await by_host_names(cluster, named_nodes(request))
-    situation = Situation(request, cluster, planned, newcomers=frozenset(requested.values()), host_names=host_names)
+    situation = ChangeInputs(request, cluster, planned, newcomers=frozenset(requested.values()), host_names=host_names)
     return ExternalServers(situation, planned[len(members) :], options)
 
 
@@ -206,7 +206,7 @@ async def _poll_with_targets(deployment: Deployment, targets: Mapping[str, Serve
     if targets:
         asked = {**deployment.addresses, **{name: target.address for name, target in targets.items()}}
     async with open_clients(deployment.access.connect, asked) as clients:
-        return answering_nodes(await clients.poll_patiently())
+        return responding_servers(await clients.poll_patiently())
 
 
 def _names_in_cluster(

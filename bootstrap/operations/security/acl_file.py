@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.planning.spec import DEFAULT_USER
-from valkey_bootstrap.reconcile.rules.users import OPEN, SWITCHED_OFF, Rules, Users
+from valkey_bootstrap.reconcile.rules.users import OPEN, SWITCHED_OFF, AclRules, Users
 
 _EXAMPLE = "user app on >PASSWORD ~* &* +@all"
 
@@ -53,17 +53,17 @@ def bad_line(number: int, reason: str, hint: str) -> UsageError:
     return UsageError(f"line {number} of the ACL file cannot be used: {reason}", code="bad-acl-file", hint=hint)
 
 
-def named_users(text: str) -> dict[str, Rules]:
+def named_users(text: str) -> dict[str, AclRules]:
     """Return the users that a file names, with their rules as they are written."""
-    return {line.user: Rules(tuple(line.words[2:])) for line in _lines(text) if line.user is not None}
+    return {line.user: AclRules(tuple(line.words[2:])) for line in _lines(text) if line.user is not None}
 
 
-def users_at_start(content: bytes) -> dict[str, Rules]:
+def users_at_start(content: bytes) -> dict[str, AclRules]:
     """Return the users of a server that starts with this file."""
     return {DEFAULT_USER: OPEN, **named_users(content.decode(errors="surrogateescape"))}
 
 
-def missing_users(text: str, own_user: str, own_rules: Rules) -> dict[str, Rules]:
+def missing_users(text: str, own_user: str, own_rules: AclRules) -> dict[str, AclRules]:
     """Return what this tool adds to a file: its own user, and the default user, which servers would leave open."""
     needed = {DEFAULT_USER: SWITCHED_OFF, own_user: own_rules}
     named = named_users(text)
@@ -76,7 +76,7 @@ def file_with(users: Users) -> bytes:
     return "".join(f"{line}\n" for line in lines).encode(errors="surrogateescape")
 
 
-def completed(text: str, own_user: str, own_rules: Rules) -> bytes:
+def completed(text: str, own_user: str, own_rules: AclRules) -> bytes:
     """Return a user's file as servers get it: with the `missing_users`, and without comments and tabs.
 
     Every line keeps its number, since servers name it when they refuse a rule.

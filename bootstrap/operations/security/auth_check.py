@@ -13,9 +13,9 @@ from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.planning.sentinel_exposure import open_sentinel_warnings
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.clients import open_clients
-from valkey_bootstrap.reconcile.deployment import Deployment, Managed
+from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment
 from valkey_bootstrap.reconcile.nodes import ServerError
-from valkey_bootstrap.reconcile.rules.views import Silent, View, Views
+from valkey_bootstrap.reconcile.rules.views import PollFailure, View, Views
 
 
 async def find_open_nodes(cluster: Deployment, views: Views) -> tuple[str, ...]:
@@ -35,7 +35,7 @@ def _is_tried(cluster: Deployment, view: View | None) -> bool:
     if view is None:
         return False
     # A server refuses a password for a default user who needs none. For external servers, that may be a wrong flag.
-    return not isinstance(view, Silent) or (view.code == "login" and cluster.runtime is not None)
+    return not isinstance(view, PollFailure) or (view.code == "login" and cluster.runtime is not None)
 
 
 def _is_let_in(reply: object) -> bool:
@@ -60,7 +60,7 @@ def closing_advice(cluster: Deployment) -> str:
 def _warnings(cluster: Deployment, nodes: Collection[str]) -> Iterator[str]:
     if nodes:
         yield f"{open_text(cluster, nodes)}; {closing_advice(cluster)}"
-    if isinstance(cluster, Managed) and cluster.sentinels:
+    if isinstance(cluster, ManagedDeployment) and cluster.sentinels:
         yield from open_sentinel_warnings(cluster.spec, cluster.record.announcement)
 
 

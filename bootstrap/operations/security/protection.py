@@ -14,7 +14,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from secrets import token_urlsafe
 
-from valkey_bootstrap.concurrency import in_thread, together
+from valkey_bootstrap.concurrency import in_thread, run_concurrently
 from valkey_bootstrap.errors import Conflict, Problem, SpecError, UsageError
 from valkey_bootstrap.operations.security.acl_file import completed, users_at_start
 from valkey_bootstrap.planning.configuration import (
@@ -30,13 +30,13 @@ from valkey_bootstrap.planning.configuration import (
 )
 from valkey_bootstrap.planning.plan import Plan, PlannedNode
 from valkey_bootstrap.planning.secret_values import SecretValues
-from valkey_bootstrap.planning.sentinel_file import Lead, sentinel_lines
+from valkey_bootstrap.planning.sentinel_file import PrimaryRecord, sentinel_lines
 from valkey_bootstrap.planning.spec import DEFAULT_USER, PASSWORD_VARIABLE, ClusterSpec
 from valkey_bootstrap.reconcile.clients import Clients
-from valkey_bootstrap.reconcile.deployment import Access, Managed
+from valkey_bootstrap.reconcile.deployment import Access, ManagedDeployment
 from valkey_bootstrap.reconcile.nodes import Credentials
-from valkey_bootstrap.reconcile.rules.users import OPEN, SWITCHED_OFF, Rules
-from valkey_bootstrap.reconcile.rules.views import Silent, answering_nodes
+from valkey_bootstrap.reconcile.rules.users import OPEN, SWITCHED_OFF, AclRules
+from valkey_bootstrap.reconcile.rules.views import PollFailure, responding_servers
 from valkey_bootstrap.runtimes.base import Record, Runtime, Secrets
 
 PASSWORD_FILE = "password"  # noqa: S105 -- a file's name
@@ -159,7 +159,7 @@ def server_files(
     return files
 
 
-def sentinel_files(node: PlannedNode, plan: Plan, lead: Lead, secrets: Secrets) -> Mapping[str, bytes]:
+def sentinel_files(node: PlannedNode, plan: Plan, lead: PrimaryRecord, secrets: Secrets) -> Mapping[str, bytes]:
     """Return the configuration file of a Sentinel, and the files that it refers to: name -> content."""
     revealed = SecretValues.of(secrets.files).reveal_node(node)
     lines = (*sentinel_lines(plan, node, lead), *_sentinel_login_lines(plan.spec, secrets.files))
@@ -175,7 +175,7 @@ def _sentinel_login_lines(spec: ClusterSpec, files: Mapping[str, bytes]) -> Iter
         yield ("sentinel", "auth-user", name, spec.user)
     yield ("sentinel", "auth-pass", name, password)
     if spec.sentinel_auth:
-        yield ("user", DEFAULT_USER, *Rules.of_administrator(_accepted_passwords(files)).words)
+        yield ("user", DEFAULT_USER, *AclRules.of_administrator(_accepted_passwords(files)).words)
         yield ("sentinel", "sentinel-pass", password)
 
 
@@ -199,11 +199,11 @@ def _accepted_passwords(files: Mapping[str, bytes]) -> list[str]:
     return list(dict.fromkeys(filter(None, passwords)))
 
 
-def _users_without_file(user: str, passwords: Sequence[str]) -> dict[str, Rules]:
-    return {DEFAULT_USER: SWITCHED_OFF, user: Rules.of_administrator(passwords)}
+def _users_without_file(user: str, passwords: Sequence[str]) -> dict[str, AclRules]:
+    return {DEFAULT_USER: SWITCHED_OFF, user: AclRules.of_administrator(passwords)}
 
 
-async def configured_users(cluster: Managed) -> dict[str, Rules]:
+async def configured_users(cluster: ManagedDeployment) -> dict[str, AclRules]:
     """Return the users that a server starts with if it has no ACL file of its own yet."""
     files = (await cluster.runtime.stored_secrets(cluster.name)).files
     if ACL_FILE in files:
@@ -215,7 +215,7 @@ async def configured_users(cluster: Managed) -> dict[str, Rules]:
     return _users_without_file(cluster.spec.user, passwords)
 
 
-async def with_saved_users(secrets: Secrets, cluster: Managed) -> Secrets:
+async def with_saved_users(secrets: Secrets, cluster: ManagedDeployment) -> Secrets:
     """Return the secrets with the ACL file that the nodes have now, so that a new node starts with the same users.
 
     The stored file may be outdated, after `ACL SAVE` or after a command of another user of the container engine.
@@ -330,8 +330,10 @@ async def use_new_password(spec: ClusterSpec, secrets: Secrets, stored: Secrets,
     if spec.user is None or secrets.files[PASSWORD_FILE] == stored.files.get(PASSWORD_FILE):
         return
     views = await running.poll_patiently()
-    refused = {name: view.reason for name, view in views.items() if isinstance(view, Silent) and view.code == "login"}
-    answering = list(answering_nodes(views))
+    refused = {
+        name: view.reason for name, view in views.items() if isinstance(view, PollFailure) and view.code == "login"
+    }
+    answering = list(responding_servers(views))
     if refused or (PASSWORD_FILE in stored.files and not answering):
         hint = "leave out the password: the cluster's own is stored"
         if refused:
@@ -344,12 +346,14 @@ async def use_new_password(spec: ClusterSpec, secrets: Secrets, stored: Secrets,
     await running.run_checked({name: [login] for name in answering}, optional=[login])
 
 
-def checked_secrets(plan: Plan, cluster: Managed, stored: Secrets) -> Secrets:
+def checked_secrets(plan: Plan, cluster: ManagedDeployment, stored: Secrets) -> Secrets:
     """Return the secret files of an existing cluster. Raises an error if one is missing, or the password is wrong."""
     return protect(plan.spec, own_login(plan.spec.user, cluster.access), None, stored, exists=True)
 
 
-async def load_secrets(plan: Plan, cluster: Managed, running: Clients, *, starting: Collection[str]) -> Secrets:
+async def load_secrets(
+    plan: Plan, cluster: ManagedDeployment, running: Clients, *, starting: Collection[str]
+) -> Secrets:
     """Return the secret files of an existing cluster, and store new certificates for the servers that are `starting`.
 
     Running servers keep their certificates, because they would not load new ones. If new ones were stored for them, the
@@ -363,7 +367,9 @@ async def load_secrets(plan: Plan, cluster: Managed, running: Clients, *, starti
     return secrets
 
 
-async def write_configuration(plan: Plan, cluster: Managed, running: Clients, *, also: Collection[str] = ()) -> None:
+async def write_configuration(
+    plan: Plan, cluster: ManagedDeployment, running: Clients, *, also: Collection[str] = ()
+) -> None:
     """Bring the configuration files of running servers up to date. Docker's own commands start containers with them."""
     secrets = await load_secrets(plan, cluster, running, starting=())
 
@@ -375,7 +381,7 @@ async def write_configuration(plan: Plan, cluster: Managed, running: Clients, *,
         await cluster.runtime.put(plan.name, node.name, {CONFIG_FILE: content})
 
     names = {*running.names, *also}
-    await together(partial(write, node) for node in plan.servers if node.name in names)
+    await run_concurrently(partial(write, node) for node in plan.servers if node.name in names)
 
 
 def newest_of_two_passwords(stored: Secrets) -> str | None:
@@ -415,7 +421,7 @@ def _checksum(content: bytes) -> bytes:
 
 
 def _new_acl_files(spec: ClusterSpec, given: str, login_files: Mapping[str, bytes]) -> dict[str, bytes]:
-    own_rules = Rules.of_administrator(_accepted_passwords(login_files))
+    own_rules = AclRules.of_administrator(_accepted_passwords(login_files))
     return {ACL_FILE: completed(given, spec.user or DEFAULT_USER, own_rules), **given_acl_mark(given)}
 
 
@@ -482,7 +488,7 @@ def _tls_files(spec: ClusterSpec, given: Certificates | None, secrets: Secrets, 
     return {CA_FILE: certificate, AUTHORITY_KEY_FILE: key}
 
 
-async def open_deployment(record: Record, runtime: Runtime, access: Access) -> Managed:
+async def open_deployment(record: Record, runtime: Runtime, access: Access) -> ManagedDeployment:
     """Return the deployment of a recorded cluster.
 
     Clients use the login and the trusted certificates in `access`. Where it has none, they use the stored ones. Whether
@@ -501,7 +507,7 @@ async def open_deployment(record: Record, runtime: Runtime, access: Access) -> M
     login = replace(login, tls=bool(record.spec.get("tls")))
     if login.tls:
         login = replace(login, ca=login.ca or _text(stored.files, CA_FILE), ca_file=stored.path(CA_FILE))
-    return Managed.of(record, runtime, access.with_login(login))
+    return ManagedDeployment.of(record, runtime, access.with_login(login))
 
 
 def password_as_stored(given: str | None, stored: Collection[str]) -> str | None:
@@ -515,7 +521,7 @@ def password_as_stored(given: str | None, stored: Collection[str]) -> str | None
     return given
 
 
-async def with_stored_login(cluster: Managed) -> Managed:
+async def with_stored_login(cluster: ManagedDeployment) -> ManagedDeployment:
     """Return a cluster with its own user and the password that is stored now, whatever login it had."""
     without_login = replace(cluster.access.credentials, user=None, password=None)
     return await open_deployment(cluster.record, cluster.runtime, cluster.access.with_login(without_login))

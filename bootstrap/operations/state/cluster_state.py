@@ -10,11 +10,11 @@ from dataclasses import dataclass, field, replace
 from valkey_bootstrap.concurrency import in_thread
 from valkey_bootstrap.operations.security.protection import newest_of_two_passwords
 from valkey_bootstrap.operations.state.fault_kinds import KINDS, MEMORY_SETTINGS, describe_fault
-from valkey_bootstrap.operations.state.table import Condition, Lasting
+from valkey_bootstrap.operations.state.table import Condition, PendingState
 from valkey_bootstrap.planning.plan import UnfinishedChange
 from valkey_bootstrap.planning.settings import set_command, with_changes
 from valkey_bootstrap.reconcile.clients import Clients
-from valkey_bootstrap.reconcile.deployment import Deployment, Managed
+from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment
 from valkey_bootstrap.reconcile.rules.users import digest
 from valkey_bootstrap.reconcile.tuning import run_ids
 from valkey_bootstrap.runtimes.base import Secrets
@@ -38,7 +38,7 @@ class ClusterState:
     """
 
     stored: StoredState = field(default_factory=StoredState)
-    lasting: tuple[Lasting, ...] = ()
+    lasting: tuple[PendingState, ...] = ()
     finishing: str = ""
     old_files: tuple[str, ...] = ()
     has_commands: bool = False
@@ -64,7 +64,7 @@ class ClusterState:
 
 async def read_state(cluster: Deployment) -> ClusterState:
     """Return the state of a cluster whose record was just read. Nodes are only asked if it mentions them."""
-    if not isinstance(cluster, Managed):
+    if not isinstance(cluster, ManagedDeployment):
         return ClusterState()
     secrets = await cluster.runtime.stored_secrets(cluster.name)
     stored = _with_old_files(cluster.record.state, secrets)
@@ -98,7 +98,7 @@ def _with_old_files(stored: StoredState, secrets: Secrets) -> StoredState:
     return stored
 
 
-async def _checked_against_nodes(stored: StoredState, cluster: Managed, clients: Clients) -> StoredState:
+async def _checked_against_nodes(stored: StoredState, cluster: ManagedDeployment, clients: Clients) -> StoredState:
     """Return the state without what is over. Of a node that is stopped or silent, the record is believed."""
     faults: list[InjectedFault] = []
     silenced: set[str] = set()
@@ -121,7 +121,7 @@ async def _checked_against_nodes(stored: StoredState, cluster: Managed, clients:
     return replace(stored, faults=tuple(faults), unfinished_sets=tuple(sets))
 
 
-async def _still_unfinished(unfinished: UnfinishedSet, cluster: Managed, answering: Clients) -> bool:
+async def _still_unfinished(unfinished: UnfinishedSet, cluster: ManagedDeployment, answering: Clients) -> bool:
     """Return whether the record lacks these settings, or a server still runs that was started without them."""
     if not is_recorded(unfinished, cluster):
         return True
@@ -130,14 +130,14 @@ async def _still_unfinished(unfinished: UnfinishedSet, cluster: Managed, answeri
     return any(runs.get(name, run) == run for name, run in earlier.items())
 
 
-def is_recorded(unfinished: UnfinishedSet, cluster: Managed) -> bool:
+def is_recorded(unfinished: UnfinishedSet, cluster: ManagedDeployment) -> bool:
     """Return whether the record has the new settings. It gets them after their trial on one node."""
     recorded = cluster.spec.settings
     return with_changes(recorded, unfinished.given, unfinished.unset) == recorded
 
 
 def describe_state(
-    cluster: Managed, stored: StoredState, newest_password: str | None = None, *, has_commands: bool = False
+    cluster: ManagedDeployment, stored: StoredState, newest_password: str | None = None, *, has_commands: bool = False
 ) -> ClusterState:
     """Return the state that follows from a checked record. This function is pure."""
     name = cluster.name
@@ -152,7 +152,7 @@ def describe_state(
     return ClusterState(stored, tuple(lasting), finishing, has_commands=has_commands)
 
 
-def _interrupted_work(cluster: Managed, stored: StoredState) -> Iterator[tuple[Lasting, str]]:
+def _interrupted_work(cluster: ManagedDeployment, stored: StoredState) -> Iterator[tuple[PendingState, str]]:
     """Yield each change that has begun and is not finished, with the command that finishes it."""
     name = cluster.name
     if cluster.record.underway is not None:
@@ -160,24 +160,24 @@ def _interrupted_work(cluster: Managed, stored: StoredState) -> Iterator[tuple[L
     for unfinished in stored.unfinished_sets:
         command = set_command(name, unfinished.given, unfinished.unset)
         text = f'new settings have not reached all nodes of "{name}"'
-        yield Lasting(Condition.SETTING, text, f"finish it: `{command}`"), command
+        yield PendingState(Condition.SETTING, text, f"finish it: `{command}`"), command
     if stored.first_password:
         # This takes the stored password.
         command = f"valkey-bootstrap set {name} --generate-password"
         text = f'the password has not reached all nodes of "{name}"'
-        yield Lasting(Condition.PROTECTING, text, f"finish it: `{command}`"), command
+        yield PendingState(Condition.PROTECTING, text, f"finish it: `{command}`"), command
 
 
-def _underway(name: str, underway: UnfinishedChange, finishing: str) -> Lasting:
+def _underway(name: str, underway: UnfinishedChange, finishing: str) -> PendingState:
     text = f'a change of "{name}" is unfinished: {underway.command}'
     advice = f"finish it: `{finishing}`"
     if underway.upgrades:
-        return Lasting(Condition.UPGRADING, text, advice, subject=underway.command)
+        return PendingState(Condition.UPGRADING, text, advice, subject=underway.command)
     advice += f"; or choose another size: `valkey-bootstrap scale {name} --nodes N`"
-    return Lasting(Condition.RESHAPING, text, advice, subject=underway.command)
+    return PendingState(Condition.RESHAPING, text, advice, subject=underway.command)
 
 
-def _loading(name: str, sources: Sequence[str], *, has_commands: bool) -> Lasting:
+def _loading(name: str, sources: Sequence[str], *, has_commands: bool) -> PendingState:
     text = f'the data of "{name}" is not loaded completely'
     if not sources:
         # e9f1d8c did not record them.
@@ -187,7 +187,7 @@ def _loading(name: str, sources: Sequence[str], *, has_commands: bool) -> Lastin
         advice = f"delete its keys, and load the data again: `{loading_command('reset', name, sources)}`"
     else:
         advice = f"finish it: `{loading_command('create', name, sources)}`"
-    return Lasting(Condition.LOADING, text, advice, subject=loading_subject(sources))
+    return PendingState(Condition.LOADING, text, advice, subject=loading_subject(sources))
 
 
 def loading_subject(sources: Sequence[str]) -> str | None:
@@ -199,8 +199,8 @@ def loading_command(verb: str, name: str, sources: Collection[str]) -> str:
     return shlex.join(["valkey-bootstrap", verb, name, *(f"--from={source}" for source in sources)])
 
 
-def _two_passwords(name: str, newest: str | None) -> Lasting:
-    return Lasting(
+def _two_passwords(name: str, newest: str | None) -> PendingState:
+    return PendingState(
         Condition.TWO_PASSWORDS,
         f'"{name}" accepts two passwords already',
         f"retire the old one first: `valkey-bootstrap set {name} --retire-old`",
@@ -209,10 +209,12 @@ def _two_passwords(name: str, newest: str | None) -> Lasting:
     )
 
 
-def _faults(cluster: Managed, faults: Sequence[InjectedFault]) -> Iterator[Lasting]:
+def _faults(cluster: ManagedDeployment, faults: Sequence[InjectedFault]) -> Iterator[PendingState]:
     for fault in faults:
         condition = KINDS[fault.kind].condition
         if condition is Condition.MEMORY_FULL and cluster.record.running.isdisjoint(fault.nodes):
             # These servers will start with their recorded settings.
             continue
-        yield Lasting(condition, describe_fault(fault), f"undo it first: {cluster.command('heal')}", code="fault-lasts")
+        yield PendingState(
+            condition, describe_fault(fault), f"undo it first: {cluster.command('heal')}", code="fault-lasts"
+        )

@@ -16,7 +16,7 @@ from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.keyspace_stats import take_census
 from valkey_bootstrap.reconcile.rules.keyspace_stats import (
-    Census,
+    KeyspaceStats,
     activity,
     emptied_shards,
     evictions,
@@ -31,7 +31,7 @@ _EVICT_POLL_SECONDS = 0.1
 
 
 @dataclass(slots=True)
-class KeyProof:
+class DataLossCheck:
     """What the nodes held when they were last asked, and what they have evicted since the change began.
 
     Args:
@@ -41,7 +41,7 @@ class KeyProof:
         allow_eviction: whether the user accepts that a shard loses all keys by eviction.
     """
 
-    census: Census
+    census: KeyspaceStats
     silent: set[str]
     evicted: Counter[str] = field(default_factory=Counter)
     ran: defaultdict[str, set[str]] = field(default_factory=lambda: defaultdict(set))
@@ -75,7 +75,9 @@ class KeyProof:
             for holder, owners in emptied_shards(before, after).items():
                 await self._explain_empty_shard(holder, owners, before, clients)
 
-    async def _explain_empty_shard(self, holder: str, owners: list[str], before: Census, clients: Clients) -> None:
+    async def _explain_empty_shard(
+        self, holder: str, owners: list[str], before: KeyspaceStats, clients: Clients
+    ) -> None:
         """Raise `NodeFailed` unless the user or clients wanted the keys of the `holder` to go."""
         after = self.census
         keys = before[holder].usage.keys
@@ -92,7 +94,7 @@ class KeyProof:
             reporter.warn(f"{listing(sorted(self.evicted), 3)} evicted {plural(total, 'key')} to stay below maxmemory")
 
 
-async def _census_after_evictions(clients: Clients) -> Census:
+async def _census_after_evictions(clients: Clients) -> KeyspaceStats:
     """Take a census. A server that is far above its limit evicts keys bit by bit, so wait for the end of that."""
     census = await take_census(clients)
     with anyio.move_on_after(EVICT_SECONDS):
@@ -104,7 +106,7 @@ async def _census_after_evictions(clients: Clients) -> Census:
     return census
 
 
-async def _writing_commands(name: str, clients: Clients, census: Census) -> Collection[str]:
+async def _writing_commands(name: str, clients: Clients, census: KeyspaceStats) -> Collection[str]:
     """Return the commands that write. If the node does not tell, any command may."""
     [reply] = await clients.run(name, ("ACL", "CAT", "write"))
     if isinstance(reply, list):

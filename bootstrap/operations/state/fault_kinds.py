@@ -8,14 +8,14 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 
-from valkey_bootstrap.concurrency import run_per_node, together
+from valkey_bootstrap.concurrency import run_concurrently, run_per_node
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.operations.state.table import Condition
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.clients import Clients
-from valkey_bootstrap.reconcile.deployment import Managed
+from valkey_bootstrap.reconcile.deployment import ManagedDeployment
 from valkey_bootstrap.reconcile.rules.commands import Command, config_set
-from valkey_bootstrap.reconcile.rules.views import NodeView, answering_nodes
+from valkey_bootstrap.reconcile.rules.views import NodeView, responding_servers
 from valkey_bootstrap.reconcile.tuning import read_settings
 from valkey_bootstrap.runtimes.stored_state import FaultName, InjectedFault
 
@@ -26,7 +26,7 @@ _ONE_BYTE = "1"
 
 
 @dataclass(frozen=True, slots=True)
-class Victims:
+class FaultTargets:
     """The nodes that get a fault.
 
     Args:
@@ -49,7 +49,7 @@ class Victims:
 class FaultKind(ABC):
     """One kind of fault in one cluster. `clients` connect to its nodes."""
 
-    cluster: Managed
+    cluster: ManagedDeployment
     clients: Clients
 
     effect = ""
@@ -65,13 +65,13 @@ class FaultKind(ABC):
     def check(self) -> None:  # noqa: B027 - most faults are always possible
         """Raise `UsageError` if this cluster cannot have the fault."""
 
-    async def settings_to_restore(self, victims: Victims) -> Mapping[str, Mapping[str, str]]:
+    async def settings_to_restore(self, victims: FaultTargets) -> Mapping[str, Mapping[str, str]]:
         """Return each node's values of the settings that `cause` replaces."""
         del victims
         return {}
 
     @abstractmethod
-    async def cause(self, victims: Victims) -> None:
+    async def cause(self, victims: FaultTargets) -> None:
         """Give the nodes the fault. If this raises `UsageError`, nothing was changed."""
 
     @abstractmethod
@@ -88,9 +88,9 @@ class Kill(FaultKind):
 
     effect = "stopped"
 
-    async def cause(self, victims: Victims) -> None:
+    async def cause(self, victims: FaultTargets) -> None:
         cluster = self.cluster
-        await together(partial(cluster.runtime.control, cluster.name, name, "kill") for name in victims.names)
+        await run_concurrently(partial(cluster.runtime.control, cluster.name, name, "kill") for name in victims.names)
 
     async def recovered(self, fault: InjectedFault, running: Collection[str]) -> Collection[str]:
         del fault
@@ -105,9 +105,9 @@ class Freeze(FaultKind):
 
     effect = "frozen"
 
-    async def cause(self, victims: Victims) -> None:
+    async def cause(self, victims: FaultTargets) -> None:
         cluster = self.cluster
-        await together(partial(cluster.runtime.control, cluster.name, name, "pause") for name in victims.names)
+        await run_concurrently(partial(cluster.runtime.control, cluster.name, name, "pause") for name in victims.names)
 
     async def recovered(self, fault: InjectedFault, running: Collection[str]) -> Collection[str]:
         del fault
@@ -130,7 +130,7 @@ class Cut(FaultKind):
     def check(self) -> None:
         _require_own_addresses(self.cluster, "cut")
 
-    async def cause(self, victims: Victims) -> None:
+    async def cause(self, victims: FaultTargets) -> None:
         await self.cluster.runtime.cut(self.cluster.record, victims.names)
 
     async def recovered(self, fault: InjectedFault, running: Collection[str]) -> Collection[str]:
@@ -154,7 +154,7 @@ class Partition(FaultKind):
     def check(self) -> None:
         _require_own_addresses(self.cluster, "partition")
 
-    async def cause(self, victims: Victims) -> None:
+    async def cause(self, victims: FaultTargets) -> None:
         await self.cluster.runtime.partition(self.cluster.record, victims.names)
 
     async def recovered(self, fault: InjectedFault, running: Collection[str]) -> Collection[str]:
@@ -174,10 +174,10 @@ class FillMemory(FaultKind):
     loses_nodes = False
     silences = False
 
-    async def settings_to_restore(self, victims: Victims) -> Mapping[str, Mapping[str, str]]:
+    async def settings_to_restore(self, victims: FaultTargets) -> Mapping[str, Mapping[str, str]]:
         return {name: await read_settings(name, self.clients, MEMORY_SETTINGS) or {} for name in victims.names}
 
-    async def cause(self, victims: Victims) -> None:
+    async def cause(self, victims: FaultTargets) -> None:
         fill = config_set({"maxmemory-policy": "noeviction", "maxmemory": _ONE_BYTE})
         await self.clients.run_checked({name: [fill] for name in victims.names})
 
@@ -201,7 +201,7 @@ class HoldSlot(FaultKind):
     loses_nodes = False
     silences = False
 
-    async def cause(self, victims: Victims) -> None:
+    async def cause(self, victims: FaultTargets) -> None:
         source = victims.names[0]
         others = [name for name, view in victims.all_views.items() if view.myself.slots and name != source]
         if not others:
@@ -215,7 +215,7 @@ class HoldSlot(FaultKind):
     async def recovered(self, fault: InjectedFault, running: Collection[str]) -> Collection[str]:
         del fault
         views = await self.clients.only(running).poll()
-        return [name for name, view in answering_nodes(views).items() if not view.myself.open_slots]
+        return [name for name, view in responding_servers(views).items() if not view.myself.open_slots]
 
     async def undo(self, fault: InjectedFault) -> None:
         """Forming the cluster finishes the move."""
@@ -248,7 +248,7 @@ def _has_part_of_fault(settings: Mapping[str, str], before: Mapping[str, str]) -
     return settings["maxmemory"] == _ONE_BYTE or policy_replaced
 
 
-def _require_own_addresses(cluster: Managed, command: str) -> None:
+def _require_own_addresses(cluster: ManagedDeployment, command: str) -> None:
     announcement = cluster.record.announcement
     if announcement is None:
         reason = "these nodes share the network of this machine"

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
 
 
-class Step(NamedTuple):
+class PreviewStep(NamedTuple):
     """What a command would do to a node, a setting, a user or a source, in words."""
 
     subject: str
@@ -23,7 +23,7 @@ class Preview:
     """
 
     name: str
-    steps: list[Step] = field(default_factory=list)
+    steps: list[PreviewStep] = field(default_factory=list)
 
     def as_dict(self) -> dict[str, Any]:
         """Return the JSON form."""

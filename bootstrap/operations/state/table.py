@@ -29,7 +29,7 @@ class Condition(Enum):
     SLOT_HELD = "a slot stays in the middle of a move on purpose"
 
 
-class Verdict(Enum):
+class Policy(Enum):
     """What a command does about a condition."""
 
     GO = "go on"
@@ -39,10 +39,10 @@ class Verdict(Enum):
     REFUSE = "refuse, and name the command that ends it"
 
 
-GO, WARN, FINISH, REPEAT, REFUSE = Verdict
+GO, WARN, FINISH, REPEAT, REFUSE = Policy
 
 # fmt: off
-TABLE: Mapping[str, tuple[Verdict, ...]] = {
+TABLE: Mapping[str, tuple[Policy, ...]] = {
     #                            reshap- upgrad- setting protec- loading two     nodes   parti-  memory  slot
     #                            ing     ing             ting            passw.  lost    tioned  full    held
     "create":                   (REFUSE, REFUSE, WARN,   WARN,   WARN,   GO,     FINISH, FINISH, FINISH, FINISH),
@@ -131,7 +131,7 @@ class Intent:
 
     Args:
         row: its row in `TABLE`.
-        subject: what it works on. If that is the `Lasting.subject` of something that lasts, it repeats that work.
+        subject: what it works on. If that is the `PendingState.subject` of something that lasts, it repeats that work.
     """
 
     row: str
@@ -139,7 +139,7 @@ class Intent:
 
 
 @dataclass(frozen=True, slots=True)
-class Lasting:
+class PendingState:
     """One thing that lasts in a cluster.
 
     Args:
@@ -172,7 +172,7 @@ class Admission:
     warnings: tuple[str, ...] = ()
 
 
-def verdict_of(row: str, condition: Condition) -> Verdict:
+def verdict_of(row: str, condition: Condition) -> Policy:
     """Return one cell of `TABLE`."""
     return dict(zip(Condition, TABLE[row], strict=True))[condition]
 
@@ -184,7 +184,7 @@ def refuse_in_mode(row: str, name: str, mode: Mode) -> None:
         raise UsageError(f'`{command}` is only for clusters, and "{name}" has --mode {mode}', code="only-for-clusters")
 
 
-def decide(intent: Intent, lasting: Iterable[Lasting]) -> Admission:
+def decide(intent: Intent, lasting: Iterable[PendingState]) -> Admission:
     """Decide whether a command may begin. Raises `Conflict` if it may not."""
     finish_first = set()
     repeated = set()

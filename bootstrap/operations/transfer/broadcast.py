@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-from valkey_bootstrap.data.script import Line
+from valkey_bootstrap.data.script import ScriptLine
 from valkey_bootstrap.operations.transfer.primaries import Primaries
 from valkey_bootstrap.operations.transfer.script_groups import lines_text
 from valkey_bootstrap.planning.reserved_settings import RESERVED_SETTINGS
@@ -19,7 +19,7 @@ _OF_A_NODE = (b"ACL", b"CONFIG", b"SCRIPT")
 
 
 @dataclass(slots=True)
-class NodeLines:
+class Broadcaster:
     """Repeats such lines on the nodes without slots, and notes which of them a restart undoes.
 
     Args:
@@ -30,10 +30,10 @@ class NodeLines:
     primaries: Primaries
     missed: dict[str, str] = field(default_factory=dict)
     _user_lines: list[int] = field(default_factory=list)
-    _setting_lines: list[Line] = field(default_factory=list)
+    _setting_lines: list[ScriptLine] = field(default_factory=list)
     _script_lines: list[int] = field(default_factory=list)
 
-    async def follow(self, line: Line) -> None:
+    async def follow(self, line: ScriptLine) -> None:
         """Take a line that the primaries have run. A node that misses one gets no later ones."""
         if line.words[0].upper() not in _OF_A_NODE:
             return
@@ -46,7 +46,7 @@ class NodeLines:
         reasons |= {name: reply.text for name, (reply,) in replies.items() if isinstance(reply, ServerError)}
         self.missed |= {name: f"line {line.number}: {reason}" for name, reason in reasons.items()}
 
-    def _note(self, line: Line) -> None:
+    def _note(self, line: ScriptLine) -> None:
         match [word.upper() for word in line.words[:2]]:
             case [b"ACL", b"SETUSER" | b"DELUSER"]:
                 self._user_lines.append(line.number)

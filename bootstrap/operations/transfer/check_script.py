@@ -7,11 +7,11 @@ from dataclasses import dataclass, field
 from difflib import get_close_matches
 
 from valkey_bootstrap.concurrency import in_thread
-from valkey_bootstrap.data.script import Line, next_lines
+from valkey_bootstrap.data.script import ScriptLine, next_lines
 from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.operations.transfer.command_table import CommandTable
 from valkey_bootstrap.operations.transfer.permissions import lacking, not_permitted
-from valkey_bootstrap.operations.transfer.source_summary import Commands
+from valkey_bootstrap.operations.transfer.source_summary import CommandFile
 from valkey_bootstrap.planning.slots import key_slot
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.clients import open_clients
@@ -30,7 +30,7 @@ class _Mistakes:
     first_lines: dict[str, int] = field(default_factory=dict)
     unknown: list[str] = field(default_factory=list)
 
-    def add(self, line: Line, text: str) -> None:
+    def add(self, line: ScriptLine, text: str) -> None:
         self.first_lines[text] = min(line.number, self.first_lines.get(text, line.number))
 
     def describe(self) -> str:
@@ -38,7 +38,7 @@ class _Mistakes:
         return listing([f"line {self.first_lines[text]}: {text}" for text in in_order], _SHOWN_MISTAKES, separator="; ")
 
 
-async def check_script(commands: Commands, table: CommandTable, *, more_commands: bool, has_slots: bool) -> None:
+async def check_script(commands: CommandFile, table: CommandTable, *, more_commands: bool, has_slots: bool) -> None:
     """Raise `NodeFailed` for lines that a server would refuse, whatever data it has.
 
     With `more_commands`, the servers get further commands meanwhile, so that unknown ones are no mistake. A server
@@ -58,12 +58,12 @@ async def check_script(commands: Commands, table: CommandTable, *, more_commands
         raise NodeFailed(message, code="refused", hint=await _advice(mistakes, table))
 
 
-def _needs_each_line(line: Line, table: CommandTable) -> bool:
+def _needs_each_line(line: ScriptLine, table: CommandTable) -> bool:
     info = table.known.get(line.words[0].upper()) if table.known else None
     return info is not None and info.depends_on_the_line
 
 
-def _check_forms(lines: Iterable[Line], table: CommandTable, mistakes: _Mistakes, *, more_commands: bool) -> None:
+def _check_forms(lines: Iterable[ScriptLine], table: CommandTable, mistakes: _Mistakes, *, more_commands: bool) -> None:
     if table.known is None:
         return
     for line in lines:
@@ -76,14 +76,14 @@ def _check_forms(lines: Iterable[Line], table: CommandTable, mistakes: _Mistakes
             mistakes.add(line, f"wrong number of arguments for {_name_of(line, table)}")
 
 
-async def _check_slots(lines: Sequence[Line], table: CommandTable, mistakes: _Mistakes) -> None:
+async def _check_slots(lines: Sequence[ScriptLine], table: CommandTable, mistakes: _Mistakes) -> None:
     keys = await table.find_keys(lines)
     for line in lines:
         if len(set(map(key_slot, keys[line.number]))) > 1:
             mistakes.add(line, f"{_name_of(line, table)} {_SEVERAL_SLOTS}")
 
 
-def _name_of(line: Line, table: CommandTable) -> str:
+def _name_of(line: ScriptLine, table: CommandTable) -> str:
     """Return the command of a line, with its subcommand if it has such."""
     info = (table.known or {}).get(line.words[0].upper())
     words = line.words[: 2 if info and info.subcommands else 1]
@@ -108,7 +108,7 @@ async def _about_unknown(name: str, table: CommandTable) -> str:
     return f"did you mean {similar[0]}?" if similar else "write one command on each line"
 
 
-async def check_permissions(cluster: Deployment, node: str, examples: Sequence[Line]) -> None:
+async def check_permissions(cluster: Deployment, node: str, examples: Sequence[ScriptLine]) -> None:
     """Raise `NodeFailed` with all of these commands that the user may not run.
 
     A server checks the permissions for the commands of a transaction at once. This one ends with its own connection,

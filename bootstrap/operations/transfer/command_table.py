@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
-from valkey_bootstrap.data.script import Line, sure_type
+from valkey_bootstrap.data.script import ScriptLine, sure_type
 from valkey_bootstrap.operations.transfer.primaries import Primaries
 from valkey_bootstrap.reconcile.nodes import Reply, ServerError
 
@@ -78,7 +78,7 @@ class CommandTable:
             return found.subcommands.get(words[1].upper())
         return found
 
-    async def find_keys(self, lines: Sequence[Line]) -> dict[int, Keys]:
+    async def find_keys(self, lines: Sequence[ScriptLine]) -> dict[int, Keys]:
         """Return the number of each line -> its keys."""
         keys: dict[int, Keys] = {}
         asked = []

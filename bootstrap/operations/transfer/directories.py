@@ -18,7 +18,7 @@ _PACKED = ".gz"
 _NAMED_FILES = 20
 
 
-class Folder(NamedTuple):
+class DirectoryListing(NamedTuple):
     """The files that are loaded, by name, and the other ones. `saved` says that `save` has written the folder."""
 
     path: Path
@@ -34,7 +34,7 @@ class Folder(NamedTuple):
         return f"not loaded from `{self.path}`: {names}; to load such a file, name it as a source"
 
 
-def read_folder(folder: Path) -> Folder:
+def read_folder(folder: Path) -> DirectoryListing:
     """Raise `UsageError` for a folder that cannot be loaded, and `OSError` for one that cannot be read."""
     entries = sorted(entry for entry in folder.iterdir() if not entry.name.startswith("."))
     _refuse_other_kinds(folder, entries)
@@ -45,7 +45,7 @@ def read_folder(folder: Path) -> Folder:
     if not files:
         hint = "name a file with another ending as a source" if entries else ""
         raise unusable(str(folder), f"has no files that end in {', '.join(SUFFIXES)}", hint)
-    return Folder(folder, files, [entry for entry in entries if entry not in files], saved)
+    return DirectoryListing(folder, files, [entry for entry in entries if entry not in files], saved)
 
 
 def _refuse_other_kinds(folder: Path, entries: Sequence[Path]) -> None:

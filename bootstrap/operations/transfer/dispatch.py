@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 import anyio
 
-from valkey_bootstrap.data.script import Line
+from valkey_bootstrap.data.script import ScriptLine
 from valkey_bootstrap.errors import BootstrapError
 from valkey_bootstrap.operations.transfer.command_table import Keys
 from valkey_bootstrap.operations.transfer.primaries import Primaries, Replies
@@ -23,7 +23,7 @@ _RETRY_SECONDS = 0.05
 
 
 @dataclass(slots=True)
-class Outcome:
+class DispatchResult:
     """What has become of some lines. All that are not named here have run.
 
     Args:
@@ -38,7 +38,7 @@ class Outcome:
 
 
 class _Refused(NamedTuple):
-    line: Line
+    line: ScriptLine
     reason: str
 
 
@@ -49,11 +49,11 @@ class Dispatcher:
     primaries: Primaries
     database: bytes = b"0"
 
-    async def run_everywhere(self, line: Line) -> Outcome:
+    async def run_everywhere(self, line: ScriptLine) -> DispatchResult:
         """Run a line without a key on all primaries."""
         replies, errors = await self._send_to_primaries(line)
         refusals = [reply.text for (reply,) in replies.values() if isinstance(reply, ServerError)]
-        outcome = Outcome(lost=next(iter(errors.values()), None))
+        outcome = DispatchResult(lost=next(iter(errors.values()), None))
         if refusals:
             outcome.failed[line.number] = refusals[0]
         if errors or 0 < len(refusals) < len(replies):
@@ -62,7 +62,7 @@ class Dispatcher:
             self.database = line.words[1]
         return outcome
 
-    async def _send_to_primaries(self, line: Line) -> tuple[Replies, Mapping[str, BootstrapError]]:
+    async def _send_to_primaries(self, line: ScriptLine) -> tuple[Replies, Mapping[str, BootstrapError]]:
         """Send a line to each primary. If one has become a replica, send it to the node that has taken over."""
         asked = self.primaries.clients.names
         replies, errors = await self.primaries.try_to_send(dict.fromkeys(asked, (line.words,)))
@@ -77,14 +77,14 @@ class Dispatcher:
         kept = {name: own for name, own in replies.items() if name not in demoted}
         return kept | {name: own[1:] for name, own in more.items()}, errors
 
-    async def run(self, lines: Sequence[Line], keys: Mapping[int, Keys]) -> Outcome:
+    async def run(self, lines: Sequence[ScriptLine], keys: Mapping[int, Keys]) -> DispatchResult:
         """Run lines with keys. Those of one key run in their order."""
         owner_of = self.primaries.owner_of
-        by_primary: defaultdict[str, list[Line]] = defaultdict(list)
+        by_primary: defaultdict[str, list[ScriptLine]] = defaultdict(list)
         for line in lines:
             by_primary[owner_of[key_slot(keys[line.number][0])]].append(line)
         commands = {name: [line.words for line in own] for name, own in by_primary.items()}
-        outcome = Outcome()
+        outcome = DispatchResult()
         refused = self._note(outcome, by_primary, *await self.primaries.try_to_send(commands))
 
         deadline = anyio.current_time() + self.primaries.timeout
@@ -96,8 +96,8 @@ class Dispatcher:
 
     def _note(
         self,
-        outcome: Outcome,
-        sent: Mapping[str, Sequence[Line]],
+        outcome: DispatchResult,
+        sent: Mapping[str, Sequence[ScriptLine]],
         replies: Mapping[str, Sequence[Reply]],
         errors: Mapping[str, BootstrapError],
     ) -> list[_Refused]:
@@ -115,10 +115,10 @@ class Dispatcher:
         return sorted(refused, key=lambda each: each.line.number)
 
     async def _send_again(
-        self, again: Sequence[_Refused], keys: Mapping[int, Keys], outcome: Outcome
+        self, again: Sequence[_Refused], keys: Mapping[int, Keys], outcome: DispatchResult
     ) -> list[_Refused]:
         importer_of = await self.primaries.look_again()
-        sent: defaultdict[str, list[Line]] = defaultdict(list)
+        sent: defaultdict[str, list[ScriptLine]] = defaultdict(list)
         commands: defaultdict[str, list[RawCommand]] = defaultdict(list)
         for line, reason in again:
             redirection = _NOT_RUN.match(reason)
@@ -137,7 +137,7 @@ class Dispatcher:
 
 
 def _repeatable(
-    refused: Sequence[_Refused], lines: Sequence[Line], keys: Mapping[int, Keys], outcome: Outcome
+    refused: Sequence[_Refused], lines: Sequence[ScriptLine], keys: Mapping[int, Keys], outcome: DispatchResult
 ) -> list[_Refused]:
     """Return the redirected lines that can still run in their turn: no later line with one of their keys has run."""
     redirected = [each for each in refused if _NOT_RUN.match(each.reason)]
@@ -149,7 +149,9 @@ def _repeatable(
     ]
 
 
-def _runs(lines: Sequence[Line], keys: Mapping[int, Keys], outcome: Outcome) -> Iterator[tuple[bytes, int]]:
+def _runs(
+    lines: Sequence[ScriptLine], keys: Mapping[int, Keys], outcome: DispatchResult
+) -> Iterator[tuple[bytes, int]]:
     for line in lines:
         if line.number not in outcome.failed:
             yield from ((key, line.number) for key in keys[line.number])

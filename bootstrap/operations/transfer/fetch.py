@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from contextlib import ExitStack
 from typing import IO
 
-from valkey_bootstrap.concurrency import in_thread, together
+from valkey_bootstrap.concurrency import in_thread, run_concurrently
 from valkey_bootstrap.data.file_types import temporary_file, write_piece
 from valkey_bootstrap.data.snapshot import Snapshot
 from valkey_bootstrap.errors import NodeFailed
@@ -20,16 +20,16 @@ from valkey_bootstrap.operations.transfer.permissions import (
 )
 from valkey_bootstrap.operations.transfer.save import refuse_moved, slot_owners, take_snapshots
 from valkey_bootstrap.operations.transfer.scan import Scan
-from valkey_bootstrap.operations.transfer.source_urls import ServerPlace
+from valkey_bootstrap.operations.transfer.source_urls import RemoteSource
 from valkey_bootstrap.reconcile.clients import Clients, open_clients
 from valkey_bootstrap.reconcile.deployment import Access
 from valkey_bootstrap.reconcile.nodes import SnapshotRefused, Unreachable
-from valkey_bootstrap.reconcile.rules.views import NodeView, Silent
+from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure
 
 _OTHER_WAYS = "; with +psync +replconf, it needs no +scan +dump +pttl"
 
 
-async def fetch(place: ServerPlace, access: Access, reporter: Reporter, timeout: float) -> list[Snapshot]:
+async def fetch(place: RemoteSource, access: Access, reporter: Reporter, timeout: float) -> list[Snapshot]:
     """Return a snapshot of the server, or of each primary of its cluster. Their files have no names."""
     access = access.with_login(place.login(access.credentials))
     name = str(place.address)
@@ -49,7 +49,7 @@ async def fetch(place: ServerPlace, access: Access, reporter: Reporter, timeout:
 
 async def _look(name: str, clients: Clients) -> NodeView:
     view = (await clients.poll_patiently())[name]
-    if not isinstance(view, Silent):
+    if not isinstance(view, PollFailure):
         return view
     if view.code == "forbidden":
         rules = await missing_permissions(name, clients, TO_LOOK_AT_A_CLUSTER)
@@ -57,7 +57,7 @@ async def _look(name: str, clients: Clients) -> NodeView:
     raise _silent_source(name, view)
 
 
-def _silent_source(name: str, view: Silent) -> Unreachable:
+def _silent_source(name: str, view: PollFailure) -> Unreachable:
     # The flags without `from` are those of the cluster that gets the data.
     message = f"{name} {view.reason}".replace("--tls-", "--from-tls-")
     if view.code == "login":
@@ -84,7 +84,7 @@ async def _take_data(
         phase.reporter.warn(
             f"{refusal.message}; so it is read key by key, which shows no single moment: stop its writers first"
         )
-        await together(Scan(name, clients, file, phase, timeout, database).run for name, file in files.items())
+        await run_concurrently(Scan(name, clients, file, phase, timeout, database).run for name, file in files.items())
 
 
 async def _check_scanning(clients: Clients, refusal: SnapshotRefused) -> None:

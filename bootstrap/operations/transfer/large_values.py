@@ -6,11 +6,11 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 from valkey_bootstrap.events import Reporter
-from valkey_bootstrap.operations.transfer.source_summary import Data
+from valkey_bootstrap.operations.transfer.source_summary import SourceData
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.rules.ping_interval import CALM, MOVING_TIMEOUT
-from valkey_bootstrap.reconcile.rules.views import answering_nodes
+from valkey_bootstrap.reconcile.rules.views import responding_servers
 from valkey_bootstrap.reconcile.tuning import NODE_TIMEOUT, PING_INTERVAL, fast_window, foreign_window
 
 LARGE_BYTES = 1 << 18
@@ -20,7 +20,7 @@ _PATIENT = {NODE_TIMEOUT: str(MOVING_TIMEOUT), PING_INTERVAL: str(CALM.ping)}
 """By the ping interval, later commands recognise the settings of one that was killed."""
 
 
-def has_large_values(data: Data) -> bool:
+def has_large_values(data: SourceData) -> bool:
     sizes = [contents.largest for contents in data.snapshots.values()]
     sizes += [commands.outline.largest_command for commands in data.scripts]
     return max(sizes, default=0) >= LARGE_BYTES
@@ -29,7 +29,7 @@ def has_large_values(data: Data) -> bool:
 @asynccontextmanager
 async def without_failovers(cluster: Deployment, clients: Clients, reporter: Reporter) -> AsyncIterator[None]:
     """Raise the node timeout for the block. A server answers no other node while it takes a value."""
-    answering = clients.only(answering_nodes(await clients.poll()))
+    answering = clients.only(responding_servers(await clients.poll()))
     # This command moves no slot, and only restores the settings. A repeated `load` would repeat commands.
     command = f"valkey-bootstrap rebalance --threshold 100 -c {cluster.name}"
     window = await foreign_window(answering, reporter, command, lambda _: _PATIENT)

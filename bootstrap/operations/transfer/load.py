@@ -19,9 +19,9 @@ from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.context import D, OperationContext, begin_operation
 from valkey_bootstrap.operations.state.cluster_state import loading_subject
-from valkey_bootstrap.operations.state.preview import Preview, Step
+from valkey_bootstrap.operations.state.preview import Preview, PreviewStep
 from valkey_bootstrap.operations.state.table import Intent
-from valkey_bootstrap.operations.transfer.broadcast import NodeLines
+from valkey_bootstrap.operations.transfer.broadcast import Broadcaster
 from valkey_bootstrap.operations.transfer.check_script import check_permissions, check_script
 from valkey_bootstrap.operations.transfer.command_table import CommandTable
 from valkey_bootstrap.operations.transfer.large_values import has_large_values, without_failovers
@@ -34,10 +34,10 @@ from valkey_bootstrap.operations.transfer.permissions import (
 )
 from valkey_bootstrap.operations.transfer.primaries import Primaries
 from valkey_bootstrap.operations.transfer.restore import load_functions, restore_keys
-from valkey_bootstrap.operations.transfer.resume_hint import ANY_REMEDY, Sequel
+from valkey_bootstrap.operations.transfer.resume_hint import ANY_REMEDY, ResumeHint
 from valkey_bootstrap.operations.transfer.run_script import ScriptRun, spans_text
 from valkey_bootstrap.operations.transfer.save import slot_owners
-from valkey_bootstrap.operations.transfer.source_summary import Commands, Data, Snapshots
+from valkey_bootstrap.operations.transfer.source_summary import CommandFile, SnapshotGroup, SourceData
 from valkey_bootstrap.operations.transfer.sources import Sources
 from valkey_bootstrap.operations.transfer.target_checks import LIMITS, Target, refuse_unfit
 from valkey_bootstrap.operations.transfer.verify_keys import Evictions, describe_evictions
@@ -49,7 +49,7 @@ from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.reconcile.capabilities import with_formats
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment
-from valkey_bootstrap.reconcile.rules.views import NodeView, Silent, Views, answering_nodes
+from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure, Views, responding_servers
 from valkey_bootstrap.reconcile.tuning import read_settings
 
 
@@ -116,13 +116,13 @@ async def load(
 ) -> Loaded:
     """Check all sources against every primary, and then load them."""
     async with begin_operation(deployment, await _intent(sources), reporter, dry_run=preview is not None) as ctx:
-        data = await _read_fitting(ctx.cluster, sources, reporter, options.timeout)
+        data = await _read_fitting(ctx.deployment, sources, reporter, options.timeout)
         if preview is not None:
             await check_commands(ctx, await ctx.clients.poll_patiently(), data, options)
             preview.steps += loading_steps(data)
             return Loaded()
         try:
-            result = await fill(ctx.cluster, data, reporter, options)
+            result = await fill(ctx.deployment, data, reporter, options)
         except NodeFailed as error:
             if error.code == "keys-missing":
                 ctx.skip_key_proof()  # it would report the same loss again
@@ -134,23 +134,23 @@ async def load(
     return result
 
 
-def loading_steps(data: Data) -> Iterator[Step]:
+def loading_steps(data: SourceData) -> Iterator[PreviewStep]:
     for part in data.parts:
-        if isinstance(part, Commands):
-            yield Step(part.name, f"run {plural(part.outline.total, 'command')}")
+        if isinstance(part, CommandFile):
+            yield PreviewStep(part.name, f"run {plural(part.outline.total, 'command')}")
             continue
         for snapshot, contents in part.files.items():
             text = f"load {plural(contents.keys.total(), 'key')}"
             if snapshot.functions:
                 text += f" and {plural(len(snapshot.functions), 'function library', 'function libraries')}"
-            yield Step(snapshot.name, text)
+            yield PreviewStep(snapshot.name, text)
 
 
 async def _intent(sources: Sources) -> Intent:
     return Intent("load", loading_subject(await sources.full_names()))
 
 
-async def _read_fitting(cluster: Deployment, sources: Sources, reporter: Reporter, timeout: float) -> Data:
+async def _read_fitting(cluster: Deployment, sources: Sources, reporter: Reporter, timeout: float) -> SourceData:
     """Return the data of some sources. Raises `UsageError` unless every primary can take it."""
     async with cluster.clients() as clients:
         await _refuse_blind_user(clients)
@@ -165,7 +165,7 @@ async def _read_fitting(cluster: Deployment, sources: Sources, reporter: Reporte
 async def _refuse_blind_user(clients: Clients) -> None:
     """If the user may not even look at the cluster, name the other permissions that it may need, too."""
     for name, view in (await clients.poll()).items():
-        if isinstance(view, Silent) and view.code == "forbidden":
+        if isinstance(view, PollFailure) and view.code == "forbidden":
             raise not_permitted(name, await missing_permissions(name, clients, (*TO_LOOK_AT_A_CLUSTER, *TO_RESTORE)))
 
 
@@ -178,7 +178,7 @@ async def _read_target(name: str, view: NodeView, clients: Clients) -> Target:
     return Target(server, settings, has_modules, view.cluster_mode)
 
 
-async def fill(cluster: Deployment, data: Data, reporter: Reporter, options: LoadOptions) -> Loaded:
+async def fill(cluster: Deployment, data: SourceData, reporter: Reporter, options: LoadOptions) -> Loaded:
     """Load the parts of some data in their order, and prove that they are there. Return when replicas have it all."""
     async with cluster.clients() as clients, AsyncExitStack() as stack:
         shards = await _find_shards(cluster, clients, options.emptied)
@@ -200,20 +200,20 @@ async def fill(cluster: Deployment, data: Data, reporter: Reporter, options: Loa
     return filling.result
 
 
-async def check_commands(ctx: OperationContext[D], views: Views, data: Data, options: LoadOptions) -> bool:
+async def check_commands(ctx: OperationContext[D], views: Views, data: SourceData, options: LoadOptions) -> bool:
     """Do only the first step of `fill`: raise an error for what the servers will refuse.
 
     Any server can tell that, since it is not asked about keys. Return False if none has answered in the `views`.
     """
-    nodes = answering_nodes(views)
+    nodes = responding_servers(views)
     if not nodes:
         return False
     primaries = Primaries(ctx.clients, {min(nodes): gaps(())}, options.timeout)
-    await _Filling(ctx.cluster, primaries, await _command_table(primaries, data), ctx.reporter, options).check(data)
+    await _Filling(ctx.deployment, primaries, await _command_table(primaries, data), ctx.reporter, options).check(data)
     return True
 
 
-async def _command_table(primaries: Primaries, data: Data) -> CommandTable:
+async def _command_table(primaries: Primaries, data: SourceData) -> CommandTable:
     return await CommandTable.read(primaries, {name for each in data.scripts for name in each.outline.commands})
 
 
@@ -247,7 +247,7 @@ class _Filling:
     def _first_time(self) -> bool:
         return self.options.emptied is None
 
-    async def check(self, data: Data) -> None:
+    async def check(self, data: SourceData) -> None:
         """Raise `NodeFailed` for what the servers will refuse, as far as they can tell beforehand."""
         node = self.primaries.clients.names[0]
         if data.snapshots:
@@ -269,16 +269,16 @@ class _Filling:
                 self.cluster, node, [line for each in data.scripts for line in each.outline.examples]
             )
 
-    async def load(self, data: Data) -> None:
+    async def load(self, data: SourceData) -> None:
         for place, part in enumerate(data.parts):
-            sequel = Sequel(data.parts[:place], part, data.parts[place + 1 :])
+            sequel = ResumeHint(data.parts[:place], part, data.parts[place + 1 :])
             try:
                 await self._load_part(part, sequel)
             except NodeFailed as error:
                 error.hint = self._advice(error, sequel)
                 raise
 
-    def _advice(self, error: NodeFailed, sequel: Sequel) -> str:
+    def _advice(self, error: NodeFailed, sequel: ResumeHint) -> str:
         cause = _remedy(error, allow_eviction=self.options.allow_eviction)
         if self.options.disposable:
             return f"{cause}, and begin again"
@@ -286,10 +286,10 @@ class _Filling:
             return f"{cause}; then delete its keys, and load the data anew: {self.cluster.command('reset')}"
         return sequel.advice(error, cause)
 
-    async def _load_part(self, part: Snapshots | Commands, sequel: Sequel) -> None:
+    async def _load_part(self, part: SnapshotGroup | CommandFile, sequel: ResumeHint) -> None:
         evictions = await Evictions.count(self.primaries) if self._first_time else None
         try:
-            if isinstance(part, Snapshots):
+            if isinstance(part, SnapshotGroup):
                 await self._load_snapshots(part, evictions, sequel)
             else:
                 await self._run_script(part, sequel)
@@ -300,7 +300,7 @@ class _Filling:
                 await evictions.warn_of_new_ones(self.reporter)
             raise
         except anyio.get_cancelled_exc_class():
-            if isinstance(part, Snapshots) and sequel.has_run_commands:
+            if isinstance(part, SnapshotGroup) and sequel.has_run_commands:
                 self._say_how_to_go_on("loading", sequel.load_again)
             raise
 
@@ -315,7 +315,7 @@ class _Filling:
         if not self.options.is_seed_data:
             self.reporter.mention("warning.raised", message=f"{interrupted} was interrupted; to go on, {advice}")
 
-    async def _load_snapshots(self, part: Snapshots, evictions: Evictions | None, sequel: Sequel) -> None:
+    async def _load_snapshots(self, part: SnapshotGroup, evictions: Evictions | None, sequel: ResumeHint) -> None:
         """Send the keys and the function libraries. With `evictions`, prove afterwards that the keys have arrived."""
         replace = self.options.replace
         total = sum(contents.keys.total() for contents in part.files.values())
@@ -335,9 +335,9 @@ class _Filling:
         self.result.existing += sent.existing
         self.result.expired += sent.expired
 
-    async def _run_script(self, part: Commands, sequel: Sequel) -> None:
+    async def _run_script(self, part: CommandFile, sequel: ResumeHint) -> None:
         options = self.options
-        node_lines = NodeLines(self.cluster, self.primaries)
+        node_lines = Broadcaster(self.cluster, self.primaries)
         many_at_once = options.disposable or options.keep_going or part.script.many_at_once
         run = ScriptRun(part.script, self.table, node_lines, many_at_once, options.keep_going)
         total = part.outline.total
@@ -355,7 +355,7 @@ class _Filling:
             for warning in node_lines.warnings(part.name):
                 self.reporter.warn(warning)
 
-    def _note_failures(self, part: Commands, run: ScriptRun) -> None:
+    def _note_failures(self, part: CommandFile, run: ScriptRun) -> None:
         for reason, spans in run.failures.items():
             self.reporter.mention("warning.raised", message=f"`{part.name}`, {spans_text(spans)} failed: {reason}")
         failed = [span for spans in run.failures.values() for span in spans]

@@ -10,7 +10,7 @@ from valkey_bootstrap.errors import BootstrapError
 from valkey_bootstrap.planning.slots import SLOTS, SlotRange
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.nodes import RawCommand, Reply
-from valkey_bootstrap.reconcile.rules.views import answering_nodes
+from valkey_bootstrap.reconcile.rules.views import responding_servers
 
 Replies = Mapping[str, Sequence[Reply]]
 
@@ -34,7 +34,7 @@ class Primaries:
 
     async def look_again(self) -> dict[int, str]:
         """Ask the nodes which slots they have now. Return slot -> the node that imports it key by key."""
-        nodes = answering_nodes(await self.all_clients.poll())
+        nodes = responding_servers(await self.all_clients.poll())
         # If two nodes claim a slot, that with the higher config epoch will keep it.
         by_epoch = sorted(nodes, key=lambda name: nodes[name].epoch)
         self._assign({name: nodes[name].slots for name in by_epoch})

@@ -8,14 +8,14 @@ from functools import partial
 
 import anyio
 
-from valkey_bootstrap.concurrency import in_thread, run_per_node, together
+from valkey_bootstrap.concurrency import in_thread, run_concurrently, run_per_node
 from valkey_bootstrap.data.snapshot import Snapshot
-from valkey_bootstrap.data.snapshot_summary import Contents
+from valkey_bootstrap.data.snapshot_summary import SnapshotSummary
 from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.events import PhaseReporter
 from valkey_bootstrap.operations.transfer.batches import Batch, BatchReader, Sent, StringBatch
 from valkey_bootstrap.operations.transfer.primaries import Primaries
-from valkey_bootstrap.operations.transfer.verify_keys import Proof, quote_name
+from valkey_bootstrap.operations.transfer.verify_keys import KeyVerifier, quote_name
 from valkey_bootstrap.reconcile.nodes import ServerError
 
 _MEGABYTE = 1e6
@@ -28,7 +28,7 @@ class _StringsRefused(Exception):
 
 
 async def restore_keys(
-    primaries: Primaries, snapshots: Mapping[Snapshot, Contents], phase: PhaseReporter, *, replace: bool
+    primaries: Primaries, snapshots: Mapping[Snapshot, SnapshotSummary], phase: PhaseReporter, *, replace: bool
 ) -> KeySender:
     """Send all keys, and return the sender with its counts. Raises `NodeFailed` if a primary refuses a key."""
     total = sum(contents.keys.total() for contents in snapshots.values())
@@ -57,7 +57,7 @@ class KeySender:
     def __init__(self, primaries: Primaries, total_keys: int, *, replace: bool, joining: bool) -> None:
         self.written = 0
         self.existing = 0
-        self.proof = Proof(primaries, total_keys)
+        self.proof = KeyVerifier(primaries, total_keys)
         self._primaries = primaries
         self._reader = BatchReader(primaries.owner_of, replace=replace, joining=joining)
 
@@ -83,7 +83,7 @@ class KeySender:
         while coming:
             batch = coming.pop()
             # The servers work on one batch while the next one is read.
-            await together([partial(self._send, batch), partial(in_thread, read_next_batch)])
+            await run_concurrently([partial(self._send, batch), partial(in_thread, read_next_batch)])
             sent_bytes = min(total_bytes, sent_bytes + batch.size)
             done = self.written + self.existing + self.expired
             phase.progress(done, _progress_text(sent_bytes, total_bytes, anyio.current_time() - began))

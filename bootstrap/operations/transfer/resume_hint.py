@@ -6,23 +6,23 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from valkey_bootstrap.errors import NodeFailed
-from valkey_bootstrap.operations.transfer.source_summary import Commands, Snapshots
+from valkey_bootstrap.operations.transfer.source_summary import CommandFile, SnapshotGroup
 from valkey_bootstrap.planning.text import plural
 
 ANY_REMEDY = "correct the cause"
 """How a hint begins if no better remedy is known."""
 
 
-class Sequel(NamedTuple):
+class ResumeHint(NamedTuple):
     """The part that is being loaded, between those before and after it."""
 
-    before: Sequence[Snapshots | Commands]
-    part: Snapshots | Commands
-    after: Sequence[Snapshots | Commands]
+    before: Sequence[SnapshotGroup | CommandFile]
+    part: SnapshotGroup | CommandFile
+    after: Sequence[SnapshotGroup | CommandFile]
 
     @property
     def has_run_commands(self) -> bool:
-        return any(isinstance(each, Commands) for each in (*self.before, self.part))
+        return any(isinstance(each, CommandFile) for each in (*self.before, self.part))
 
     @property
     def about_others(self) -> str:
@@ -48,13 +48,13 @@ class Sequel(NamedTuple):
         """Return the hint for an error of this part. `cause` says how to remove its cause."""
         if not self.has_run_commands:
             return f"{cause}; then run the same command again: it goes on"
-        if isinstance(self.part, Snapshots):
+        if isinstance(self.part, SnapshotGroup):
             return f"{cause}; then {self.load_again}"
         if error.code == "keys-missing":
             return f"{cause}; all lines of {_names([self.part])} have run{self.about_others}"
         return f"{error.hint.replace(ANY_REMEDY, cause)}{self.about_others}"
 
 
-def _names(parts: Iterable[Snapshots | Commands]) -> str:
-    files = (file for part in parts for file in (part.files if isinstance(part, Snapshots) else [part.script]))
+def _names(parts: Iterable[SnapshotGroup | CommandFile]) -> str:
+    files = (file for part in parts for file in (part.files if isinstance(part, SnapshotGroup) else [part.script]))
     return ", ".join(f"`{file.name}`" for file in files)

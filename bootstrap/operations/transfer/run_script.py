@@ -7,12 +7,12 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from valkey_bootstrap.concurrency import in_thread
-from valkey_bootstrap.data.script import Line, Script, next_lines, sure_type
+from valkey_bootstrap.data.script import Script, ScriptLine, next_lines, sure_type
 from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.events import PhaseReporter
-from valkey_bootstrap.operations.transfer.broadcast import NodeLines
+from valkey_bootstrap.operations.transfer.broadcast import Broadcaster
 from valkey_bootstrap.operations.transfer.command_table import CommandTable, Keys
-from valkey_bootstrap.operations.transfer.dispatch import Dispatcher, Outcome
+from valkey_bootstrap.operations.transfer.dispatch import Dispatcher, DispatchResult
 from valkey_bootstrap.operations.transfer.resume_hint import ANY_REMEDY
 from valkey_bootstrap.operations.transfer.script_groups import careful_groups, large_groups, lines_text
 from valkey_bootstrap.planning.slots import key_slot
@@ -34,12 +34,12 @@ class ScriptRun:
 
     script: Script
     table: CommandTable
-    node_lines: NodeLines
+    node_lines: Broadcaster
     many_at_once: bool
     keep_going: bool
     failures: defaultdict[str, list[range]] = field(default_factory=lambda: defaultdict(list))
     _confirmed: int = 0
-    _under_way: Sequence[Line] = ()
+    _under_way: Sequence[ScriptLine] = ()
     _dispatcher: Dispatcher = field(init=False)
 
     def __post_init__(self) -> None:
@@ -59,18 +59,18 @@ class ScriptRun:
 
     def advice_after_interruption(self) -> str:
         numbers = {line.number for line in self._under_way}
-        return self._advice(self._under_way, Outcome(uncertain=numbers))
+        return self._advice(self._under_way, DispatchResult(uncertain=numbers))
 
-    async def _prepare(self, lines: Sequence[Line]) -> tuple[Mapping[int, Keys], Iterator[list[Line]]]:
+    async def _prepare(self, lines: Sequence[ScriptLine]) -> tuple[Mapping[int, Keys], Iterator[list[ScriptLine]]]:
         try:
             keys = await self.table.find_keys(lines)
             if self.many_at_once:
                 return keys, large_groups(lines, keys)
             return keys, careful_groups(lines, keys, await self._ask_for_types(lines))
         except NodeFailed as error:
-            raise self._error(error.message, error.code, self._advice((), Outcome())) from error
+            raise self._error(error.message, error.code, self._advice((), DispatchResult())) from error
 
-    async def _ask_for_types(self, lines: Sequence[Line]) -> dict[bytes, Reply]:
+    async def _ask_for_types(self, lines: Sequence[ScriptLine]) -> dict[bytes, Reply]:
         """Return the present type of each key whose command has a `sure_type`."""
         primaries = self.table.primaries
         by_primary: defaultdict[str, list[bytes]] = defaultdict(list)
@@ -79,7 +79,7 @@ class ScriptRun:
         replies = await primaries.send({name: [("TYPE", key) for key in own] for name, own in by_primary.items()})
         return {key: kind for name, own in by_primary.items() for key, kind in zip(own, replies[name], strict=True)}
 
-    async def _run_group(self, group: Sequence[Line], keys: Mapping[int, Keys]) -> None:
+    async def _run_group(self, group: Sequence[ScriptLine], keys: Mapping[int, Keys]) -> None:
         self._under_way = group
         first = group[0]
         if keys[first.number]:
@@ -99,7 +99,7 @@ class ScriptRun:
         self._confirmed = group[-1].last
         self._under_way = ()
 
-    def _stop(self, group: Sequence[Line], outcome: Outcome) -> NodeFailed:
+    def _stop(self, group: Sequence[ScriptLine], outcome: DispatchResult) -> NodeFailed:
         first = min((*outcome.failed, *outcome.uncertain))
         self._confirmed = max((line.last for line in group if line.number < first), default=self._confirmed)
         rest = [line for line in group if line.number >= first]
@@ -111,7 +111,7 @@ class ScriptRun:
             reason += f" ({have_run} later commands were under way, and have run)"
         return self._error(reason, outcome.lost.code if outcome.lost else "refused", self._advice(rest, outcome))
 
-    def _advice(self, rest: Sequence[Line], outcome: Outcome) -> str:
+    def _advice(self, rest: Sequence[ScriptLine], outcome: DispatchResult) -> str:
         """Say how to go on, with only lines that have certainly not run. `rest` was sent after the confirmed ones."""
         not_run = _among(rest, outcome.failed.keys() - outcome.uncertain)
         if len(not_run) < len(rest):
@@ -133,11 +133,11 @@ class ScriptRun:
         return NodeFailed(message, code=code, hint=f"{ANY_REMEDY}; then {advice}")
 
 
-def _among(lines: Sequence[Line], numbers: Collection[int]) -> list[Line]:
+def _among(lines: Sequence[ScriptLine], numbers: Collection[int]) -> list[ScriptLine]:
     return [line for line in lines if line.number in numbers] if numbers else []
 
 
-def _span(line: Line) -> range:
+def _span(line: ScriptLine) -> range:
     """Return the lines of the file that a command takes. One of the protocol has several."""
     return range(line.number, line.last + 1)
 

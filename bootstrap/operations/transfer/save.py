@@ -15,7 +15,7 @@ from typing import IO, Any
 
 import anyio
 
-from valkey_bootstrap.concurrency import in_thread, run_per_node, to_the_end, together
+from valkey_bootstrap.concurrency import in_thread, run_concurrently, run_per_node, run_shielded
 from valkey_bootstrap.data.rdb_format import FULLY_KNOWN_FORMATS
 from valkey_bootstrap.data.snapshot import Snapshot, UnknownData
 from valkey_bootstrap.data.snapshot_summary import survey_snapshot
@@ -29,7 +29,7 @@ from valkey_bootstrap.planning.slots import is_partition
 from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment
-from valkey_bootstrap.reconcile.rules.views import NodeView, answering_nodes, parse_info
+from valkey_bootstrap.reconcile.rules.views import NodeView, parse_info, responding_servers
 from valkey_bootstrap.reconcile.tuning import fast_window, foreign_window, read_journals
 
 DESCRIPTION = "saved.json"
@@ -66,7 +66,7 @@ class Saved:
 async def slot_owners(cluster: Deployment, clients: Clients) -> dict[str, NodeView]:
     """Return the primaries with slots. Raises `Conflict` unless each slot has exactly one. Replicas may be down."""
     views = await clients.poll_patiently()
-    owners = {name: view for name, view in answering_nodes(views).items() if view.slots}
+    owners = {name: view for name, view in responding_servers(views).items() if view.slots}
     whole = is_partition(sorted(pair for view in owners.values() for pair in view.slots))
     moving = any(view.open_slots for view in owners.values())
     if moving or not whole:
@@ -127,10 +127,10 @@ async def take_snapshots(
             pause = ("CLIENT", "PAUSE", f"{PAUSE_SECONDS * 1000:.0f}", "WRITE")
             await clients.run_checked({name: [pause] for name in clients.names})
             tasks.append(end_pause)
-        await together(tasks)
+        await run_concurrently(tasks)
     finally:
         if pausing and paused is None:
-            await to_the_end(
+            await run_shielded(
                 partial(run_per_node, clients.names, lambda name: clients.run(name, ("CLIENT", "UNPAUSE")))
             )
     return paused
@@ -177,7 +177,7 @@ async def save(deployment: Deployment, folder: Path, reporter: Reporter, *, same
     """Write a snapshot of each primary, and a description. Only then do the snapshots get their names."""
     async with begin_operation(deployment, Intent("save"), reporter) as ctx:
         clients = ctx.clients
-        cluster = ctx.cluster
+        cluster = ctx.deployment
         owners = await slot_owners(cluster, clients)
         paths = {name: _path_of(name, folder) for name in owners}
         command = f"valkey-bootstrap save FOLDER -c {cluster.name}"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
-from valkey_bootstrap.data.script import ANY_TYPE, Line, sure_type
+from valkey_bootstrap.data.script import ANY_TYPE, ScriptLine, sure_type
 from valkey_bootstrap.operations.transfer.command_table import Keys
 from valkey_bootstrap.planning.slots import format_ranges, merge
 from valkey_bootstrap.reconcile.nodes import Reply
@@ -13,9 +13,9 @@ _MISSING = b"none"
 """What `TYPE` says of a key that does not exist."""
 
 
-def large_groups(lines: Sequence[Line], keys: Mapping[int, Keys]) -> Iterator[list[Line]]:
+def large_groups(lines: Sequence[ScriptLine], keys: Mapping[int, Keys]) -> Iterator[list[ScriptLine]]:
     """Yield the lines with keys together. A line without a key is alone, so that it waits for all before it."""
-    group: list[Line] = []
+    group: list[ScriptLine] = []
     for line in lines:
         if keys[line.number]:
             group.append(line)
@@ -28,7 +28,9 @@ def large_groups(lines: Sequence[Line], keys: Mapping[int, Keys]) -> Iterator[li
         yield group
 
 
-def careful_groups(lines: Sequence[Line], keys: Mapping[int, Keys], types: dict[bytes, Reply]) -> Iterator[list[Line]]:
+def careful_groups(
+    lines: Sequence[ScriptLine], keys: Mapping[int, Keys], types: dict[bytes, Reply]
+) -> Iterator[list[ScriptLine]]:
     """Yield lines in groups of which only the last one can fail. `types` follows what the commands do."""
     for large in large_groups(lines, keys):
         group = []
@@ -41,7 +43,7 @@ def careful_groups(lines: Sequence[Line], keys: Mapping[int, Keys], types: dict[
             yield group
 
 
-def _can_fail(line: Line, keys: Keys, types: dict[bytes, Reply]) -> bool:
+def _can_fail(line: ScriptLine, keys: Keys, types: dict[bytes, Reply]) -> bool:
     needed_type = sure_type(line.words)
     if needed_type is None:
         _forget_types(types, keys)

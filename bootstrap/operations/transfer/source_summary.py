@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from itertools import combinations, groupby
 
 from valkey_bootstrap.data.mapped_file import APPEND_ONLY_ADVICE
-from valkey_bootstrap.data.script import Outline, Script
+from valkey_bootstrap.data.script import Script, ScriptSummary
 from valkey_bootstrap.data.snapshot import Snapshot
-from valkey_bootstrap.data.snapshot_summary import Contents, survey_snapshot
+from valkey_bootstrap.data.snapshot_summary import SnapshotSummary, survey_snapshot
 from valkey_bootstrap.planning.slots import SLOTS, SlotRange, format_ranges, gaps, merge, slots_text
 from valkey_bootstrap.planning.text import listing, plural
 
@@ -24,18 +24,18 @@ _END_MARK_BYTES = 40
 
 
 @dataclass(frozen=True, slots=True)
-class Snapshots:
+class SnapshotGroup:
     """Snapshots that follow each other among the sources. They are loaded together, as the shards of one cluster."""
 
-    files: Mapping[Snapshot, Contents]
+    files: Mapping[Snapshot, SnapshotSummary]
 
 
 @dataclass(frozen=True, slots=True)
-class Commands:
+class CommandFile:
     """A file of commands."""
 
     script: Script
-    outline: Outline
+    outline: ScriptSummary
 
     @property
     def name(self) -> str:
@@ -43,25 +43,25 @@ class Commands:
 
 
 @dataclass(frozen=True, slots=True)
-class Data:
+class SourceData:
     """The parts of some sources in the order in which they are loaded."""
 
-    parts: Sequence[Snapshots | Commands]
+    parts: Sequence[SnapshotGroup | CommandFile]
     warnings: Sequence[str] = ()
 
     @property
-    def snapshots(self) -> dict[Snapshot, Contents]:
-        groups = [part.files for part in self.parts if isinstance(part, Snapshots)]
+    def snapshots(self) -> dict[Snapshot, SnapshotSummary]:
+        groups = [part.files for part in self.parts if isinstance(part, SnapshotGroup)]
         return {snapshot: contents for files in groups for snapshot, contents in files.items()}
 
     @property
-    def scripts(self) -> list[Commands]:
-        return [part for part in self.parts if isinstance(part, Commands)]
+    def scripts(self) -> list[CommandFile]:
+        return [part for part in self.parts if isinstance(part, CommandFile)]
 
 
-def survey(files: Sequence[Snapshot | Script], complete: Collection[Snapshot]) -> Data:
+def survey(files: Sequence[Snapshot | Script], complete: Collection[Snapshot]) -> SourceData:
     """Read the files. Raises `UsageError` for one that cannot be loaded. `complete` snapshots lack no shard."""
-    parts: list[Snapshots | Commands] = []
+    parts: list[SnapshotGroup | CommandFile] = []
     warnings: list[str] = []
     for _, neighbours in groupby(files, key=lambda file: isinstance(file, Snapshot)):
         group = list(neighbours)
@@ -71,12 +71,12 @@ def survey(files: Sequence[Snapshot | Script], complete: Collection[Snapshot]) -
             parts.append(surveyed)
             warnings += _snapshot_warnings(surveyed, complete)
         for script in (file for file in group if isinstance(file, Script)):
-            parts.append(Commands(script, script.survey()))
+            parts.append(CommandFile(script, script.survey()))
             warnings += script.warnings()
-    return Data(parts, warnings)
+    return SourceData(parts, warnings)
 
 
-def _survey_snapshots(snapshots: Sequence[Snapshot]) -> Snapshots:
+def _survey_snapshots(snapshots: Sequence[Snapshot]) -> SnapshotGroup:
     # Of a single file, it is enough to know that no shard is missing.
     enough_slots = SLOTS if len(snapshots) > 1 else SLOTS - _SMALLEST_SHARD
     files = {snapshot: survey_snapshot(snapshot, enough_slots=enough_slots) for snapshot in snapshots}
@@ -85,10 +85,10 @@ def _survey_snapshots(snapshots: Sequence[Snapshot]) -> Snapshots:
         if shared_slots:
             hint = "give one file of each shard, not those of its replicas; or load them one after the other"
             raise one.unusable(f"and `{other.name}` both have keys in {slots_text(shared_slots)}", hint)
-    return Snapshots(files)
+    return SnapshotGroup(files)
 
 
-def _snapshot_warnings(snapshots: Snapshots, complete: Collection[Snapshot]) -> Iterator[str]:
+def _snapshot_warnings(snapshots: SnapshotGroup, complete: Collection[Snapshot]) -> Iterator[str]:
     for snapshot, contents in snapshots.files.items():
         yield from _left_out(snapshot, contents)
     if all(snapshot in complete for snapshot in snapshots.files):
@@ -99,7 +99,7 @@ def _snapshot_warnings(snapshots: Snapshots, complete: Collection[Snapshot]) -> 
         yield f"no key of {names} is in the slots {format_ranges(missing)}: the file of a shard is probably missing"
 
 
-def _left_out(snapshot: Snapshot, contents: Contents) -> Iterator[str]:
+def _left_out(snapshot: Snapshot, contents: SnapshotSummary) -> Iterator[str]:
     name = f"`{snapshot.name}`"
     if snapshot.is_append_only_base or re.search(r"\.\d+\.base\.rdb", snapshot.name):
         yield f"{name} is the base of append-only files, and lacks the later writes; to get them, {APPEND_ONLY_ADVICE}"

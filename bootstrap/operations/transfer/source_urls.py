@@ -18,7 +18,7 @@ _URL_FORM = "redis://HOST:PORT/DATABASE, with `USER:PASSWORD@` before the host i
 
 
 @dataclass(frozen=True, slots=True)
-class ServerPlace:
+class RemoteSource:
     """A server that is a source.
 
     Args:
@@ -41,19 +41,19 @@ class ServerPlace:
         return login
 
 
-def server_at(place: str) -> ServerPlace | None:
+def server_at(place: str) -> RemoteSource | None:
     """Return the server that a word names, None if it is a path. Raises `UsageError` for a URL that cannot be used."""
     if os.path.lexists(place):
         return None
     if "://" in place:
         return _from_url(place)
     try:
-        return ServerPlace(place, Address.parse(place))
+        return RemoteSource(place, Address.parse(place))
     except ValueError:
         return None
 
 
-def _from_url(url: str) -> ServerPlace:
+def _from_url(url: str) -> RemoteSource:
     # `urlsplit` would cut a password at a `/`, `?` or `#` that is not escaped.
     scheme, _, rest = url.partition("://")
     if scheme.lower() not in _ENCRYPTED:
@@ -72,7 +72,7 @@ def _from_url(url: str) -> ServerPlace:
         # Without its `@`, a login would be taken for the host.
         raise unusable(f"{scheme}://...", "has no valid host, port or database", f"write {_URL_FORM}") from None
     user, password = _split_login(login)
-    return ServerPlace(
+    return RemoteSource(
         name=f"{scheme}://{address}/{database}".removesuffix("/"),
         address=address,
         database=number,

@@ -13,7 +13,7 @@ from valkey_bootstrap.data.snapshot import Snapshot
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.transfer.directories import read_folder
-from valkey_bootstrap.operations.transfer.source_summary import Data, survey
+from valkey_bootstrap.operations.transfer.source_summary import SourceData, survey
 from valkey_bootstrap.operations.transfer.source_urls import full_name, is_standard_input, server_at
 from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.reconcile.deployment import Access
@@ -29,13 +29,13 @@ class Sources:
     places: Sequence[str] = field(repr=False)
     access: Access
     was_loaded: bool = False
-    _data: Data | None = None
+    _data: SourceData | None = None
 
     async def full_names(self) -> tuple[str, ...]:
         """Return the places as a command in any folder has to name them."""
         return tuple([await in_thread(full_name, place) for place in self.places])
 
-    async def read(self, reporter: Reporter, timeout: float) -> Data:
+    async def read(self, reporter: Reporter, timeout: float) -> SourceData:
         """Return the data. It is read once: later calls return what the sources had then."""
         if self._data is None:
             opened = await self._open(reporter, timeout)

@@ -8,8 +8,8 @@ from typing import NamedTuple
 from valkey_bootstrap.data.mapped_file import MappedFile
 from valkey_bootstrap.data.rdb_format import EXPIRING_FIELDS, VECTOR_SET, first_format, type_name
 from valkey_bootstrap.data.snapshot import DUMP_OVERHEAD, Snapshot
-from valkey_bootstrap.data.snapshot_summary import Contents, KeyNames
-from valkey_bootstrap.operations.transfer.source_summary import Data
+from valkey_bootstrap.data.snapshot_summary import KeyNames, SnapshotSummary
+from valkey_bootstrap.operations.transfer.source_summary import SourceData
 from valkey_bootstrap.operations.transfer.verify_keys import quote_name
 from valkey_bootstrap.planning.server_versions import readers_of, reads_format
 from valkey_bootstrap.planning.settings import plain_value
@@ -40,7 +40,7 @@ class Target(NamedTuple):
         return int(plain_value(self.settings.get(setting, LIMITS[setting])))
 
 
-def refuse_unfit(data: Data, target: Target) -> None:
+def refuse_unfit(data: SourceData, target: Target) -> None:
     """Raise `UsageError` if such a primary could not take all keys and commands."""
     for snapshot, contents in data.snapshots.items():
         _refuse_foreign_keys(snapshot, contents, target)
@@ -71,7 +71,7 @@ def _refuse_large(file: MappedFile, where: str, size: int, target: Target) -> No
         raise file.unusable(f"has a value that is larger than the cluster accepts: {where}, {megabytes(size)}", hint)
 
 
-def _refuse_foreign_keys(snapshot: Snapshot, contents: Contents, target: Target) -> None:
+def _refuse_foreign_keys(snapshot: Snapshot, contents: SnapshotSummary, target: Target) -> None:
     """A snapshot of another server is judged by the types that it holds: most of them are the same everywhere."""
     formats = {kind: first_format(kind) for kind in contents.kinds}
     unreadable = [kind for kind, written in formats.items() if not reads_format(target.server, written)]

@@ -24,7 +24,7 @@ from valkey_bootstrap.operations.transfer.primaries import Primaries
 from valkey_bootstrap.planning.slots import key_slot
 from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.reconcile.nodes import RawCommand, Reply
-from valkey_bootstrap.reconcile.rules.views import NodeView, answering_nodes, parse_info
+from valkey_bootstrap.reconcile.rules.views import NodeView, parse_info, responding_servers
 
 SAMPLES = 100
 """How many keys are asked for their type and expiry time at the end."""
@@ -93,7 +93,7 @@ def _keys_missing(problems: Sequence[str], *, hint: str) -> NodeFailed:
     return NodeFailed(message, code="keys-missing", hint=hint)
 
 
-class Proof:
+class KeyVerifier:
     """Collects what the cluster must have while keys are sent, and checks it at the end.
 
     `expected_key_counts` has the number of keys in each group. The cluster must have them until they expire.
@@ -129,7 +129,7 @@ class Proof:
 
     async def check(self, evictions: Evictions) -> None:
         """Raise `NodeFailed` unless the numbers of keys and the samples are right, or evictions explain them."""
-        views = answering_nodes(await self._primaries.clients.poll_patiently())
+        views = responding_servers(await self._primaries.clients.poll_patiently())
         soon = (time.time() + _CLOCK_MARGIN_SECONDS) * 1000
         problems = self._check_key_counts(list(views.values()), soon)
         problems += await self._check_samples(soon)

@@ -1,1 +1,1 @@
-"""Has one `Topology` for each way in which servers work together. It asks nodes, and judges their answers."""
+"""Has one `HealthChecker` for each way in which servers work together. It asks nodes, and judges their answers."""

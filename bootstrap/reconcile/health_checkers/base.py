@@ -1,4 +1,4 @@
-"""Defines `Topology`, the interface to the way in which the nodes of a deployment work together."""
+"""Defines `HealthChecker`, the interface to the way in which the nodes of a deployment work together."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from typing import NamedTuple, Protocol
 from valkey_bootstrap.planning.plan import Role
 from valkey_bootstrap.planning.slots import SlotRange
 from valkey_bootstrap.reconcile.nodes import NodeClient
-from valkey_bootstrap.reconcile.rules.cluster_health import Gap
-from valkey_bootstrap.reconcile.rules.convergence import Agreement
+from valkey_bootstrap.reconcile.rules.cluster_health import RedundancyGap
+from valkey_bootstrap.reconcile.rules.convergence import HealthReport
 from valkey_bootstrap.reconcile.rules.views import View, Views
 
 
-class Part(NamedTuple):
+class RoleInfo(NamedTuple):
     """What a node does in its deployment, as it or the other nodes report it; see `NodeStatus`."""
 
     id: str = ""
@@ -22,7 +22,7 @@ class Part(NamedTuple):
     primary: str | None = None
 
 
-class Topology(Protocol):
+class HealthChecker(Protocol):
     """Asks the nodes of one deployment for their state, and judges it. Only the asking is not pure.
 
     The views may be those of some nodes only. `operations.drivers` has what differs between topologies when servers
@@ -30,27 +30,27 @@ class Topology(Protocol):
     """
 
     async def poll(self, name: str, client: NodeClient) -> View:
-        """Ask a node for its state. Return `Silent`, not an error, if that fails."""
+        """Ask a node for its state. Return `PollFailure`, not an error, if that fails."""
 
-    def agree(self, views: Views) -> Agreement:
+    def agree(self, views: Views) -> HealthReport:
         """Judge whether everything is as it should be. Commands that change something wait for that."""
 
-    def judge(self, views: Views, refusals: Mapping[str, str], before: Views | None) -> Agreement:
+    def judge(self, views: Views, refusals: Mapping[str, str], before: Views | None) -> HealthReport:
         """Judge the health for users. Unlike in `agree`, what ends by itself is no fault.
 
         `refusals` are those of `refused_writes`, and `before` is an earlier poll.
         """
 
-    def summarize(self, agreement: Agreement, total: int) -> str:
+    def summarize(self, agreement: HealthReport, total: int) -> str:
         """Describe what `total` nodes still lack, in one short line."""
 
-    def gaps(self, views: Views, agreement: Agreement) -> tuple[Gap, ...]:
+    def gaps(self, views: Views, agreement: HealthReport) -> tuple[RedundancyGap, ...]:
         """Return where redundancy is lost."""
 
     def unserved(self, views: Views, refusals: Mapping[str, str], before: Views | None = None) -> str:
         """Return why clients cannot write every key, "" if they can."""
 
-    def parts(self, views: Views) -> Mapping[str, Part]:
+    def parts(self, views: Views) -> Mapping[str, RoleInfo]:
         """Return the part of each node. Those of which nothing is known are left out."""
 
     def is_changing(self, views: Views) -> bool:

@@ -8,11 +8,11 @@ from dataclasses import dataclass, field
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.plan import Node
 from valkey_bootstrap.planning.text import listing
-from valkey_bootstrap.reconcile.health_checkers.base import Part
+from valkey_bootstrap.reconcile.health_checkers.base import RoleInfo
 from valkey_bootstrap.reconcile.nodes import NodeClient, ServerError, Unreachable, refused_poll, silence
-from valkey_bootstrap.reconcile.rules.cluster_health import Gap
+from valkey_bootstrap.reconcile.rules.cluster_health import RedundancyGap
 from valkey_bootstrap.reconcile.rules.commands import Command
-from valkey_bootstrap.reconcile.rules.convergence import Agreement
+from valkey_bootstrap.reconcile.rules.convergence import HealthReport
 from valkey_bootstrap.reconcile.rules.replication_health import (
     agree_replicated,
     judge_replicated,
@@ -25,7 +25,7 @@ from valkey_bootstrap.reconcile.rules.replication_views import (
     sentinels_of,
     servers_of,
 )
-from valkey_bootstrap.reconcile.rules.views import Silent, View, Views, mode_of, parse_info
+from valkey_bootstrap.reconcile.rules.views import PollFailure, View, Views, mode_of, parse_info
 
 _ASK_A_SERVER: tuple[Command, ...] = (
     ("INFO", "server", "persistence", "replication", "keyspace"),
@@ -34,8 +34,8 @@ _ASK_A_SERVER: tuple[Command, ...] = (
 
 
 @dataclass(frozen=True, slots=True)
-class ReplicatedTopology:
-    """See `Topology`. `primary_name` is the name by which the Sentinels among the nodes know the primary.
+class ReplicationHealthChecker:
+    """See `HealthChecker`. `primary_name` is the name by which the Sentinels among the nodes know the primary.
 
     `aliases` are further addresses by which external nodes know each other, each with the name of its node.
     """
@@ -50,7 +50,7 @@ class ReplicatedTopology:
 
     async def poll(self, name: str, client: NodeClient) -> View:
         view = await self._poll_once(name, client)
-        if isinstance(view, Silent) and view.code == "unreachable" and not view.stopped:
+        if isinstance(view, PollFailure) and view.code == "unreachable" and not view.stopped:
             # With every change of a server's role, its connections are closed. A new one shows whether it is gone.
             return await self._poll_once(name, client)
         return view
@@ -63,7 +63,7 @@ class ReplicatedTopology:
         except Unreachable as error:
             return silence(error)
         except ValueError as error:
-            return Silent(f"its replies cannot be read: {error}", "garbage")
+            return PollFailure(f"its replies cannot be read: {error}", "garbage")
 
     async def _poll_server(self, name: str, client: NodeClient) -> View:
         reply, libraries = await client.run(*_ASK_A_SERVER)
@@ -71,9 +71,9 @@ class ReplicatedTopology:
             return refused_poll(reply)
         info = parse_info(str(reply))
         if mode_of(info) != "standalone":
-            return Silent("is no plain server", "garbage")
+            return PollFailure("is no plain server", "garbage")
         if info.get("loading") == "1" and info.get("master_sync_in_progress") != "1":
-            return Silent.busy("LOADING its data")
+            return PollFailure.busy("LOADING its data")
         return make_server_view(name, info, libraries, self.identify)
 
     async def _poll_sentinel(self, name: str, client: NodeClient) -> View:
@@ -83,7 +83,7 @@ class ReplicatedTopology:
             return refused_poll(reply)
         info = parse_info(str(reply))
         if mode_of(info) != "sentinel":
-            return Silent("is no Sentinel", "garbage")
+            return PollFailure("is no Sentinel", "garbage")
         return make_sentinel_view(name, info, watched, self.identify)
 
     def identify(self, address: Address) -> str:
@@ -94,21 +94,21 @@ class ReplicatedTopology:
                 return node.name
         return self.aliases.get(address, str(address))
 
-    def agree(self, views: Views) -> Agreement:
+    def agree(self, views: Views) -> HealthReport:
         return agree_replicated(views)
 
-    def judge(self, views: Views, refusals: Mapping[str, str], before: Views | None) -> Agreement:
+    def judge(self, views: Views, refusals: Mapping[str, str], before: Views | None) -> HealthReport:
         del before
         return judge_replicated(views, refusals)
 
-    def summarize(self, agreement: Agreement, total: int) -> str:
+    def summarize(self, agreement: HealthReport, total: int) -> str:
         del total
         silent = [doubt.node for doubt in agreement.of("silent")]
         parts = [f"{listing(silent, 3)} not answering"] if silent else []
         parts += [f"{doubt.node} {doubt.text}".strip() for doubt in agreement.doubts if doubt.kind != "silent"][:1]
         return "; ".join(parts)
 
-    def gaps(self, views: Views, agreement: Agreement) -> tuple[Gap, ...]:
+    def gaps(self, views: Views, agreement: HealthReport) -> tuple[RedundancyGap, ...]:
         del agreement
         return tuple(replicated_gaps(views))
 
@@ -116,13 +116,13 @@ class ReplicatedTopology:
         del before
         return why_unserved(views, refusals, self._sentinels)
 
-    def parts(self, views: Views) -> Mapping[str, Part]:
+    def parts(self, views: Views) -> Mapping[str, RoleInfo]:
         servers = servers_of(views)
         # A primary that does not answer is known from those that still wait for it.
         awaited = {view.follows for view in servers.values()} | {view.named for view in sentinels_of(views).values()}
-        parts = {node.name: Part(role="primary") for node in self.nodes if node.name in awaited}
-        parts |= {name: Part(role=view.role, primary=view.follows) for name, view in servers.items()}
-        return parts | dict.fromkeys(self._sentinels, Part(role="sentinel"))
+        parts = {node.name: RoleInfo(role="primary") for node in self.nodes if node.name in awaited}
+        parts |= {name: RoleInfo(role=view.role, primary=view.follows) for name, view in servers.items()}
+        return parts | dict.fromkeys(self._sentinels, RoleInfo(role="sentinel"))
 
     def is_changing(self, views: Views) -> bool:
         """Sentinels learn of a new link or a restart up to a second later."""

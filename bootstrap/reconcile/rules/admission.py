@@ -11,28 +11,36 @@ from valkey_bootstrap.planning.plan import Plan, PlannedNode
 from valkey_bootstrap.planning.server_versions import OLDEST, can_share_a_bus
 from valkey_bootstrap.planning.slots import expand, format_ranges, is_partition, merge
 from valkey_bootstrap.planning.text import listing, plural
-from valkey_bootstrap.reconcile.rules.convergence import FORBIDDEN_STATE, Agreement, agree, same_numbers
+from valkey_bootstrap.reconcile.rules.convergence import FORBIDDEN_STATE, HealthReport, check_converged, same_numbers
 from valkey_bootstrap.reconcile.rules.placeholder_primary import PLACEHOLDER
 from valkey_bootstrap.reconcile.rules.shards import regrouped
-from valkey_bootstrap.reconcile.rules.views import HIDDEN, NodeView, Peer, Silent, SilentCode, Views, answering_nodes
+from valkey_bootstrap.reconcile.rules.views import (
+    HIDDEN,
+    NodeView,
+    Peer,
+    PollFailure,
+    PollFailureCode,
+    Views,
+    responding_servers,
+)
 
-FaultKind = Literal[
+RejectionKind = Literal[
     "unreachable", "login", "protected", "mode", "version", "copy", "twice", "loopback", "port", "keys", "functions",
     "slots", "peers", "shard", "clash",
 ]  # fmt: skip
-"""The first three are `SilentCode`s. The other ones of those count as one of these three."""
+"""The first three are `PollFailureCode`s. The other ones of those count as one of these three."""
 
 
 @dataclass(frozen=True, slots=True)
-class Fault:
+class Rejection:
     """One reason why a server cannot become a node of the cluster."""
 
     node: str
-    kind: FaultKind
+    kind: RejectionKind
     text: str
 
 
-def admit(plan: Plan, views: Views, *, managed: bool, by_shards: bool = False) -> tuple[Fault, ...]:
+def admit(plan: Plan, views: Views, *, managed: bool, by_shards: bool = False) -> tuple[Rejection, ...]:
     """Find every reason against forming the planned cluster on these servers. The result is empty if it may be formed.
 
     The servers are also admitted if they already form a cluster with the planned numbers or a damaged one, or if an
@@ -44,18 +52,18 @@ def admit(plan: Plan, views: Views, *, managed: bool, by_shards: bool = False) -
     """
     faults = [*_unusable(views), *_twice(views)]
     if by_shards:
-        faults += (Fault(name, "shard", text) for name, text in regrouped(plan, views))
+        faults += (Rejection(name, "shard", text) for name, text in regrouped(plan, views))
     if not managed:
-        hidden = [name for name, view in answering_nodes(views).items() if view.state == HIDDEN]
-        faults += (Fault(name, "login", FORBIDDEN_STATE) for name in hidden)
-    agreement = agree(views)
+        hidden = [name for name, view in responding_servers(views).items() if view.state == HIDDEN]
+        faults += (Rejection(name, "login", FORBIDDEN_STATE) for name in hidden)
+    agreement = check_converged(views)
     if not faults and _has_planned_numbers(agreement, plan):
         return ()
     faults += at_loopback(plan.nodes, plan.nodes)
-    faults += _clashing(answering_nodes(views), views)
+    faults += _clashing(responding_servers(views), views)
     if not managed and not agreement.of("identity"):
         faults += behind_other_ports(plan.nodes, views)
-    usable = answering_nodes(views)
+    usable = responding_servers(views)
     may_continue = (by_shards or not _is_whole(agreement)) and one_cluster(views, growing=by_shards)
     for node in plan.nodes:
         if node.name in usable:
@@ -65,14 +73,14 @@ def admit(plan: Plan, views: Views, *, managed: bool, by_shards: bool = False) -
     return tuple(faults)
 
 
-def _has_planned_numbers(agreement: Agreement, plan: Plan) -> bool:
+def _has_planned_numbers(agreement: HealthReport, plan: Plan) -> bool:
     """Return whether the servers already form a cluster with the planned numbers of primaries and replicas."""
     if not agreement.layout or agreement.of("unknown", "stranger", "coverage"):
         return False
     return same_numbers(agreement.layout, plan.layout)
 
 
-def _is_whole(agreement: Agreement) -> bool:
+def _is_whole(agreement: HealthReport) -> bool:
     """Return whether the servers form a healthy cluster in which every primary has slots."""
     if not agreement.layout or not agreement.only("hidden"):
         return False
@@ -81,8 +89,8 @@ def _is_whole(agreement: Agreement) -> bool:
 
 def one_cluster(views: Views, *, growing: bool = False) -> bool:
     """Return whether these servers were in one cluster. Unless that is `growing`, an empty one replaces a lost node."""
-    ids = {view.id for view in answering_nodes(views).values()}
-    used = {view.id: view for view in answering_nodes(views).values() if not view.blank or view.keys}
+    ids = {view.id for view in responding_servers(views).values()}
+    used = {view.id: view for view in responding_servers(views).values() if not view.blank or view.keys}
     known = {peer.id for view in used.values() for peer in view.peers.values() if not peer.handshake}
     joined = any(used.keys() <= view.peers.keys() for view in used.values())
     if growing:
@@ -90,7 +98,7 @@ def one_cluster(views: Views, *, growing: bool = False) -> bool:
     return joined and len(used) > 1 and len(ids - known) <= len(known - ids)
 
 
-def at_loopback(servers: Sequence[PlannedNode], nodes: Sequence[PlannedNode]) -> Iterator[Fault]:
+def at_loopback(servers: Sequence[PlannedNode], nodes: Sequence[PlannedNode]) -> Iterator[Rejection]:
     """Find servers whose address leads other machines to themselves, although the cluster has nodes there.
 
     Such a node would meet itself, tell clients that it is at 127.0.0.1, and send keys to itself.
@@ -99,16 +107,16 @@ def at_loopback(servers: Sequence[PlannedNode], nodes: Sequence[PlannedNode]) ->
         for server in servers:
             if server.addresses.meet.loopback:
                 host = server.addresses.meet.host
-                yield Fault(server.name, "loopback", f"is at {host}, which leads other machines to themselves")
+                yield Rejection(server.name, "loopback", f"is at {host}, which leads other machines to themselves")
 
 
-def behind_other_ports(servers: Sequence[PlannedNode], views: Views) -> Iterator[Fault]:
+def behind_other_ports(servers: Sequence[PlannedNode], views: Views) -> Iterator[Rejection]:
     """Find servers that announce another port than the given one, such as containers with published ports.
 
     Other nodes and clients look for them at that port. It may be forwarded to them, which `leads_elsewhere` decides. A
     single node has no others.
     """
-    nodes = answering_nodes(views)
+    nodes = responding_servers(views)
     if len(views) <= 1:
         return
     for server in servers:
@@ -116,7 +124,9 @@ def behind_other_ports(servers: Sequence[PlannedNode], views: Views) -> Iterator
             continue
         port = nodes[server.name].myself.address.port
         if port != server.addresses.meet.port:
-            yield Fault(server.name, "port", f"sends other nodes and clients to port {port}, which does not lead to it")
+            yield Rejection(
+                server.name, "port", f"sends other nodes and clients to port {port}, which does not lead to it"
+            )
 
 
 def announced_places(server: PlannedNode, view: NodeView) -> set[Address]:
@@ -129,7 +139,7 @@ def announced_places(server: PlannedNode, view: NodeView) -> set[Address]:
 def leads_elsewhere(server: PlannedNode, view: NodeView, answers: Views) -> bool:
     """Return whether a server's announced port does not lead to it. `answers` are from its `announced_places`."""
     places = announced_places(server, view)
-    ids = {answer.id for answer in answering_nodes({str(place): answers[str(place)] for place in places}).values()}
+    ids = {answer.id for answer in responding_servers({str(place): answers[str(place)] for place in places}).values()}
 
     # Case 1: a server answers. It has to be this one.
     if ids:
@@ -142,7 +152,7 @@ def leads_elsewhere(server: PlannedNode, view: NodeView, answers: Views) -> bool
 
 def unfit(
     newcomers: Sequence[PlannedNode], views: Views, *, functions: Collection[str], members: Collection[str]
-) -> tuple[Fault, ...]:
+) -> tuple[Rejection, ...]:
     """Find every reason against adding these servers to a running cluster. The result is empty if they may join.
 
     A server may already have the `functions` of the cluster, and know the ids of its `members`: an earlier command may
@@ -150,7 +160,7 @@ def unfit(
     """
     names = {node.name for node in newcomers}
     new_views = {name: view for name, view in views.items() if name in names}
-    new_nodes = answering_nodes(new_views)
+    new_nodes = responding_servers(new_views)
     new_ids = {view.id for view in new_nodes.values()}
     faults = [*_unusable(new_views), *_twice(views), *_clashing(new_nodes, views)]
     for name, view in new_nodes.items():
@@ -160,68 +170,74 @@ def unfit(
         if view.keys:
             faults.append(_holds_keys(name, view))
         if view.myself.slots:
-            faults.append(Fault(name, "slots", f"owns slots {format_ranges(view.myself.slots)}"))
+            faults.append(Rejection(name, "slots", f"owns slots {format_ranges(view.myself.slots)}"))
         foreign = [library for library in view.functions if library not in functions]
         if foreign:
-            faults.append(Fault(name, "functions", f"has function libraries: {listing(foreign)}"))
+            faults.append(Rejection(name, "functions", f"has function libraries: {listing(foreign)}"))
         known = [peer for peer in view.peers.values() if peer.id not in {view.id, *members} and not peer.handshake]
         if any(peer.id not in new_ids for peer in known):
             faults.append(_in_other_cluster(name, known))
     return tuple(faults)
 
 
-_SILENT_KINDS: Mapping[SilentCode, FaultKind] = {"login": "login", "forbidden": "login", "protected": "protected"}
+_SILENT_KINDS: Mapping[PollFailureCode, RejectionKind] = {
+    "login": "login",
+    "forbidden": "login",
+    "protected": "protected",
+}
 
 
-def _unusable(views: Views) -> Iterator[Fault]:
+def _unusable(views: Views) -> Iterator[Rejection]:
     for name, view in views.items():
-        if isinstance(view, Silent):
-            yield Fault(name, _SILENT_KINDS.get(view.code, "unreachable"), view.reason)
+        if isinstance(view, PollFailure):
+            yield Rejection(name, _SILENT_KINDS.get(view.code, "unreachable"), view.reason)
             continue
         if not view.cluster_mode:
-            yield Fault(name, "mode", "is not in cluster mode")
+            yield Rejection(name, "mode", "is not in cluster mode")
         if view.version < OLDEST:
-            yield Fault(name, "version", f"runs {view.server}, but needs {OLDEST[0]}.{OLDEST[1]} or newer")
+            yield Rejection(name, "version", f"runs {view.server}, but needs {OLDEST[0]}.{OLDEST[1]} or newer")
 
 
-def _clashing(names: Collection[str], views: Views) -> Iterator[Fault]:
+def _clashing(names: Collection[str], views: Views) -> Iterator[Rejection]:
     """Find those of the named servers that must not meet one of the other servers."""
-    nodes = answering_nodes(views)
+    nodes = responding_servers(views)
     kinds = {view.server: view for view in nodes.values()}
     for name in names:
         foes = [server for server, other in kinds.items() if not can_share_a_bus(nodes[name], other)]
         if foes:
-            yield Fault(name, "clash", f"runs {nodes[name].server}, which cannot be in one cluster with {foes[0]}")
+            yield Rejection(name, "clash", f"runs {nodes[name].server}, which cannot be in one cluster with {foes[0]}")
 
 
-def _twice(views: Views) -> Iterator[Fault]:
-    nodes = answering_nodes(views)
+def _twice(views: Views) -> Iterator[Rejection]:
+    nodes = responding_servers(views)
     first_with_id: dict[str, str] = {}
     for name, view in nodes.items():
         other = first_with_id.setdefault(view.id, name)
         if other == name:
             continue
-        if view.run == nodes[other].run:
-            yield Fault(name, "twice", f"is the same server as {other} (node id {view.id[:8]})")
+        if view.run_id == nodes[other].run_id:
+            yield Rejection(name, "twice", f"is the same server as {other} (node id {view.id[:8]})")
         else:
-            yield Fault(name, "copy", f"has the same node id as {other}, since its `nodes.conf` is a copy")
+            yield Rejection(name, "copy", f"has the same node id as {other}, since its `nodes.conf` is a copy")
 
 
-def _not_empty(node: PlannedNode, views: Views, *, managed: bool) -> Iterator[Fault]:
-    view = answering_nodes(views)[node.name]
+def _not_empty(node: PlannedNode, views: Views, *, managed: bool) -> Iterator[Rejection]:
+    view = responding_servers(views)[node.name]
     if view.keys and (not managed or view.blank or PLACEHOLDER in view.peers):
         yield _holds_keys(node.name, view)
     if managed:
         return
     if view.functions:
-        yield Fault(node.name, "functions", f"has function libraries: {listing(view.functions)}")
+        yield Rejection(node.name, "functions", f"has function libraries: {listing(view.functions)}")
     foreign = expand(view.myself.slots) - expand(node.slots)
     if foreign:
-        yield Fault(node.name, "slots", f"already owns slots {format_ranges(merge(foreign))}")
+        yield Rejection(node.name, "slots", f"already owns slots {format_ranges(merge(foreign))}")
 
 
-def _foreign_peers(node: PlannedNode, target: Sequence[PlannedNode], views: Views, *, managed: bool) -> Iterator[Fault]:
-    nodes = answering_nodes(views)
+def _foreign_peers(
+    node: PlannedNode, target: Sequence[PlannedNode], views: Views, *, managed: bool
+) -> Iterator[Rejection]:
+    nodes = responding_servers(views)
     expected_ids = {view.id for view in nodes.values()} | {PLACEHOLDER}
     ports = {each.addresses.meet.port for each in target}
     # A peer at one of these ports is most likely a planned node that did not answer. That is a fault of its own.
@@ -238,11 +254,11 @@ def _foreign_peers(node: PlannedNode, target: Sequence[PlannedNode], views: View
         yield _in_other_cluster(node.name, strangers)
 
 
-def _holds_keys(name: str, view: NodeView) -> Fault:
+def _holds_keys(name: str, view: NodeView) -> Rejection:
     where = ", ".join(f"{plural(count, 'key')} in {database}" for database, count in sorted(view.keys.items()))
-    return Fault(name, "keys", f"holds {where}")
+    return Rejection(name, "keys", f"holds {where}")
 
 
-def _in_other_cluster(name: str, peers: Sequence[Peer]) -> Fault:
+def _in_other_cluster(name: str, peers: Sequence[Peer]) -> Rejection:
     shown = [f"{peer.id[:8]} at {peer.address}" for peer in peers]
-    return Fault(name, "peers", f"already belongs to a cluster with {listing(shown, 3)}")
+    return Rejection(name, "peers", f"already belongs to a cluster with {listing(shown, 3)}")

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from valkey_bootstrap.planning.layout import Layout
 from valkey_bootstrap.planning.slots import SlotRange, common, count, expand
-from valkey_bootstrap.reconcile.rules.keyspace_stats import Census, Stock, leaders
+from valkey_bootstrap.reconcile.rules.keyspace_stats import KeyspaceStats, NodeStats, leaders
 
 _CLEARLY = 1.05
 """The factor by which an estimate has to exceed a limit. It takes all keys of a primary to be of the same size."""
@@ -25,7 +25,9 @@ class Overflow(NamedTuple):
     limit: int
 
 
-def overflows(goal: Layout, limits: Mapping[str, int], census: Census, key_counts: KeyCounts) -> Iterator[Overflow]:
+def overflows(
+    goal: Layout, limits: Mapping[str, int], census: KeyspaceStats, key_counts: KeyCounts
+) -> Iterator[Overflow]:
     """Yield the primaries of a new layout whose keys clearly will not fit.
 
     Args:
@@ -57,13 +59,13 @@ def overflows(goal: Layout, limits: Mapping[str, int], census: Census, key_count
             yield Overflow(shard.primary, round(keys), needed, limits[shard.primary])
 
 
-def may_evict(target: Stock, sources: Iterable[Stock]) -> bool:
+def may_evict(target: NodeStats, sources: Iterable[NodeStats]) -> bool:
     """Return whether a primary might evict keys if it got all keys of these sources, and held them in its backlog."""
     most_needed = target.usage.used_bytes + 2 * sum(source.usage.key_bytes for source in sources)
     return target.policy != "noeviction" and 0 < target.limit < most_needed
 
 
-def _share_of_keys(stock: Stock, slots: tuple[SlotRange, ...], key_counts: KeyCounts) -> float:
+def _share_of_keys(stock: NodeStats, slots: tuple[SlotRange, ...], key_counts: KeyCounts) -> float:
     """Return the share of a primary's keys that is in some of its slots."""
     counted = sum(key_counts.get(slot, 0) for slot in expand(stock.slots))
     if not counted:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from valkey_bootstrap.data.rdb_header import UNKNOWN_MOMENT, SnapshotHead
+from valkey_bootstrap.data.rdb_header import UNKNOWN_MOMENT, RdbHeader
 from valkey_bootstrap.planning.configuration import saves_every_write, saves_nothing
 from valkey_bootstrap.reconcile.rules.topology import best_copy
 from valkey_bootstrap.reconcile.rules.views import NodeView
@@ -32,7 +32,7 @@ class DataFiles:
     corruption: str = ""
     has_data: bool = False
     rdb_version: int = 0
-    head: SnapshotHead | None = None
+    head: RdbHeader | None = None
     written_at: float = 0.0
 
     @property
@@ -118,21 +118,21 @@ def _with_newest_files(shard: ShardState) -> str:
     return newest
 
 
-def _is_later(head: SnapshotHead, other: SnapshotHead | None) -> bool:
+def _is_later(head: RdbHeader, other: RdbHeader | None) -> bool:
     # Case 1: the other server has never saved, or its file was deleted. Had it been emptied, it would have saved that.
     if other is None:
         return head.has_data
     # Case 2: both have the same history, so the offsets prove the order.
-    if head.history and head.history == other.history:
+    if head.repl_id and head.repl_id == other.repl_id:
         return head.offset > other.offset
     # Case 3: a primary has started or changed in between. This is no proof, so the other snapshot is kept.
     is_known = other != UNKNOWN_MOMENT
     return is_known and head.has_data and head.offset > other.offset and head.saved_at > other.saved_at
 
 
-def _contains(head: SnapshotHead | None, repl_id: str, offset: int) -> bool:
+def _contains(head: RdbHeader | None, repl_id: str, offset: int) -> bool:
     """Return whether a snapshot provably has all writes up to a replication offset."""
-    return head is not None and head.history == repl_id != "" and head.offset >= offset
+    return head is not None and head.repl_id == repl_id != "" and head.offset >= offset
 
 
 def files_to_keep(shard: ShardState, primary: str, starting: Collection[str]) -> list[str]:
@@ -154,7 +154,7 @@ def files_to_keep(shard: ShardState, primary: str, starting: Collection[str]) ->
     # Case 3: it loads its snapshot.
     own_files = shard.files_of(primary)
     if not shard.aof_enabled:
-        return [name for name, head in heads.items() if not _contains(own_files.head, head.history, head.offset)]
+        return [name for name, head in heads.items() if not _contains(own_files.head, head.repl_id, head.offset)]
 
     # Case 4: it loads its AOF. That has no offset, but a power cut can leave it empty.
     if own_files.has_data:

@@ -12,10 +12,16 @@ from dataclasses import dataclass
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.layout import Layout
 from valkey_bootstrap.planning.slots import expand
-from valkey_bootstrap.reconcile.rules.convergence import Agreement, Doubt, DoubtKind, agree, coverage
-from valkey_bootstrap.reconcile.rules.views import NodeView, Views, answering_nodes
+from valkey_bootstrap.reconcile.rules.convergence import (
+    HealthIssue,
+    HealthIssueKind,
+    HealthReport,
+    check_converged,
+    coverage,
+)
+from valkey_bootstrap.reconcile.rules.views import NodeView, Views, responding_servers
 
-SLOTS_MOVE: tuple[DoubtKind, ...] = ("belief", "coverage", "open")
+SLOTS_MOVE: tuple[HealthIssueKind, ...] = ("belief", "coverage", "open")
 """What nodes show while slots move from one primary to another. It is only wrong if it lasts."""
 
 
@@ -24,7 +30,7 @@ def judge(
     announced: Mapping[str, Address] | None = None,
     refusals: Mapping[str, str] | None = None,
     before: Views | None = None,
-) -> Agreement:
+) -> HealthReport:
     """Judge whether all nodes describe the same cluster, and whether it serves its clients.
 
     Two things that end by themselves are no faults. Nodes list a replica in CLUSTER SLOTS only when they know its
@@ -33,7 +39,7 @@ def judge(
     `refusals` are those of `refused_writes`. If there was a poll `before`, doubts about slots only count if that poll
     shows them, too: otherwise the slots are moving.
     """
-    agreement = agree(views, announced)
+    agreement = check_converged(views, announced)
     new_replicas = copying(views)
     doubts = [
         doubt
@@ -41,15 +47,15 @@ def judge(
         if doubt.kind != "hidden" and not (doubt.kind == "replication" and doubt.node in new_replicas)
     ]
     if before:
-        nodes = answering_nodes(views)
-        earlier = answering_nodes(before)
+        nodes = responding_servers(views)
+        earlier = responding_servers(before)
         doubts = [doubt for doubt in doubts if doubt.kind != "coverage" and _lasts(doubt, nodes, earlier)]
         doubts += coverage(nodes, earlier)
-    doubts += (Doubt(name, "refusal", f"refuses writes: {reason}") for name, reason in (refusals or {}).items())
-    return Agreement(agreement.layout, tuple(doubts))
+    doubts += (HealthIssue(name, "refusal", f"refuses writes: {reason}") for name, reason in (refusals or {}).items())
+    return HealthReport(agreement.layout, tuple(doubts))
 
 
-def _lasts(doubt: Doubt, nodes: Mapping[str, NodeView], before: Mapping[str, NodeView]) -> bool:
+def _lasts(doubt: HealthIssue, nodes: Mapping[str, NodeView], before: Mapping[str, NodeView]) -> bool:
     """Return whether an earlier poll shows the same, if the doubt is about slots that may be moving."""
     if doubt.kind not in SLOTS_MOVE:
         return True
@@ -60,7 +66,7 @@ def _lasts(doubt: Doubt, nodes: Mapping[str, NodeView], before: Mapping[str, Nod
     return not _denied(doubt, nodes).isdisjoint(_denied(doubt, before))
 
 
-def _denied(doubt: Doubt, nodes: Mapping[str, NodeView]) -> frozenset[int | str]:
+def _denied(doubt: HealthIssue, nodes: Mapping[str, NodeView]) -> frozenset[int | str]:
     """Return the slots on which the two nodes of a doubt disagree, and "role" if they disagree on the role."""
     own = nodes[doubt.about].myself
     peer = nodes[doubt.node].peers.get(own.id)
@@ -74,7 +80,7 @@ def _denied(doubt: Doubt, nodes: Mapping[str, NodeView]) -> frozenset[int | str]
 
 def copying(views: Views) -> dict[str, str]:
     """Return the replicas that are connected to their primary and still copy its data: replica -> primary."""
-    nodes = answering_nodes(views)
+    nodes = responding_servers(views)
     names = {view.id: name for name, view in nodes.items()}
     # A primary reports its replicas by their addresses, which NAT may change. Their ports are not unique. So the ports
     # of the replicas that are in sync are left out.
@@ -91,7 +97,7 @@ def copying(views: Views) -> dict[str, str]:
 
 
 @dataclass(frozen=True, slots=True)
-class Gap:
+class RedundancyGap:
     """A shard that has lost redundancy, or a node without a task."""
 
     node: str
@@ -103,16 +109,16 @@ class Gap:
         return f"{self.node} {self.text}"
 
 
-def lost_redundancy(views: Views, agreement: Agreement) -> tuple[Gap, ...]:
+def lost_redundancy(views: Views, agreement: HealthReport) -> tuple[RedundancyGap, ...]:
     """Find primaries without a replica where others have one, primaries without slots, and replicas that copy data."""
-    gaps = [Gap(name, f"still copies the data of {primary}") for name, primary in copying(views).items()]
+    gaps = [RedundancyGap(name, f"still copies the data of {primary}") for name, primary in copying(views).items()]
     # Nodes that do not answer may be the missing replicas.
     if agreement.layout is None or agreement.of("silent", "mode", "unknown", "belief"):
         return tuple(gaps)
     return (*gaps, *missing_replicas(agreement.layout))
 
 
-def missing_replicas(layout: Layout) -> Iterator[Gap]:
+def missing_replicas(layout: Layout) -> Iterator[RedundancyGap]:
     """Find primaries without a replica where others have one, and primaries without slots, which can replace it."""
     replicas = {shard.primary: list(shard.replicas) for shard in layout.shards if shard.slots}
     if not replicas:
@@ -121,11 +127,11 @@ def missing_replicas(layout: Layout) -> Iterator[Gap]:
     for idle in [shard.primary for shard in layout.shards if not shard.slots]:
         primary = min(replicas, key=lambda name: len(replicas[name]))
         lacking = "" if replicas[primary] else f", and {primary} has no replica"
-        yield Gap(idle, f"is a primary without slots{lacking}", primary, idle)
+        yield RedundancyGap(idle, f"is a primary without slots{lacking}", primary, idle)
         replicas[primary].append(idle)
     for primary in [name for name, mine in replicas.items() if redundant and not mine]:
         richest = max(replicas.values(), key=len)
         spare = richest.pop() if len(richest) > 1 else ""
-        yield Gap(primary, "has no replica, unlike other primaries", primary, spare)
+        yield RedundancyGap(primary, "has no replica, unlike other primaries", primary, spare)
         if spare:
             replicas[primary].append(spare)

@@ -69,7 +69,7 @@ class TakeSlot(Step):
         super().__init__(node, slot, "NODE", own_id, again=True)
 
 
-class ShowOwner(Step):
+class SetSlotOwner(Step):
     """Tells a node who owns a slot that it imports. It goes on importing the slot."""
 
     words = "CLUSTER SETSLOT"
@@ -152,8 +152,8 @@ class FirstWrite(Step):
 
     `CLUSTER SLOTS` leaves out replicas whose offset is 0 (`isReplicaAvailable`), and no key can be written before the
     cluster is ok. So this command flushes the functions of a server that has none. The offset moves only where the
-    append-only file is on, and the server may refuse the command (`min-replicas-to-write`). Then a `Nudge` follows, and
-    replicas are listed up to a second later.
+    append-only file is on, and the server may refuse the command (`min-replicas-to-write`). Then a `AdvanceOffset`
+    follows, and replicas are listed up to a second later.
     """
 
     words = "FUNCTION FLUSH"
@@ -183,7 +183,7 @@ class DropSlot(Step):
     optional = True
 
 
-class Nudge(Step):
+class AdvanceOffset(Step):
     """Moves the replication offset of a primary away from 0, for the reason given at `FirstWrite`. No key is touched.
 
     `WAIT` for more replicas than there are makes the primary ask them for an acknowledgement

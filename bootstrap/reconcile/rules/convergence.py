@@ -18,9 +18,17 @@ from valkey_bootstrap.planning.layout import Layout, Shard
 from valkey_bootstrap.planning.slots import SLOTS, expand, format_ranges, is_partition, slots_text
 from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.rules.topology import current_layout
-from valkey_bootstrap.reconcile.rules.views import HIDDEN, NO_NAME, NodeView, Peer, Silent, Views, answering_nodes
+from valkey_bootstrap.reconcile.rules.views import (
+    HIDDEN,
+    NO_NAME,
+    NodeView,
+    Peer,
+    PollFailure,
+    Views,
+    responding_servers,
+)
 
-DoubtKind = Literal[
+HealthIssueKind = Literal[
     "silent", "mode", "identity", "unknown", "stranger", "flag", "link", "state",
     "belief", "coverage", "open", "replication", "hidden", "address", "refusal", "forbidden", "files", "sentinel",
 ]  # fmt: skip
@@ -32,20 +40,20 @@ SUMMARY_PARTS = 3
 
 
 @dataclass(frozen=True, slots=True)
-class Doubt:
+class HealthIssue:
     """One reason why the nodes do not describe the same healthy cluster."""
 
     node: str  # whose view shows the reason, "" for the cluster as a whole
-    kind: DoubtKind
+    kind: HealthIssueKind
     text: str  # without the node's name
     about: str = ""  # the other node that the reason is about, "" if there is none
     peer: Peer | None = field(default=None, compare=False, repr=False)  # the line that shows a flag or a handshake
-    stopped: bool = field(default=False, compare=False, repr=False)  # see `Silent`, also for the next fields
+    stopped: bool = field(default=False, compare=False, repr=False)  # see `PollFailure`, also for the next fields
     loading: bool = field(default=False, compare=False, repr=False)
     port_taken: bool = field(default=False, compare=False, repr=False)
 
     @classmethod
-    def silent(cls, node: str, view: Silent) -> Doubt:
+    def silent(cls, node: str, view: PollFailure) -> HealthIssue:
         return cls(node, "silent", view.reason, stopped=view.stopped, loading=view.loading, port_taken=view.port_taken)
 
     def __str__(self) -> str:
@@ -53,18 +61,18 @@ class Doubt:
 
 
 @dataclass(frozen=True, slots=True)
-class Agreement:
+class HealthReport:
     """What the nodes agree on, and where they do not."""
 
     layout: Layout | None  # from what every node reports about itself; None if it is incomplete (see `_layout`)
-    doubts: tuple[Doubt, ...]
+    doubts: tuple[HealthIssue, ...]
 
     @property
     def healthy(self) -> bool:
         return not self.doubts
 
     @property
-    def told(self) -> tuple[Doubt, ...]:
+    def told(self) -> tuple[HealthIssue, ...]:
         """The doubts to show. "X reports Y as failing" is left out if Y itself did not answer."""
         return tuple(doubt for doubt in self.doubts if doubt.kind != "flag" or doubt.about)
 
@@ -75,19 +83,19 @@ class Agreement:
             texts.setdefault(doubt.node or "cluster", []).append(doubt.text)
         return {node: "; ".join(lines) for node, lines in texts.items()}
 
-    def of(self, *kinds: DoubtKind) -> tuple[Doubt, ...]:
+    def of(self, *kinds: HealthIssueKind) -> tuple[HealthIssue, ...]:
         return tuple(doubt for doubt in self.doubts if doubt.kind in kinds)
 
-    def only(self, *kinds: DoubtKind) -> bool:
+    def only(self, *kinds: HealthIssueKind) -> bool:
         return all(doubt.kind in kinds for doubt in self.doubts)
 
 
-def agree(views: Views, announced: Mapping[str, Address] | None = None) -> Agreement:
+def check_converged(views: Views, announced: Mapping[str, Address] | None = None) -> HealthReport:
     """Judge whether all nodes describe the same healthy cluster.
 
     `announced` has the address to which nodes should send clients for each node, where that is known.
     """
-    nodes = answering_nodes(views)
+    nodes = responding_servers(views)
     doubts = [*_absent(views), *_identity(nodes)]
     names = {view.id: name for name, view in nodes.items()}
     # CLUSTER SLOTS lists the primaries that own slots, and their replicas.
@@ -102,7 +110,7 @@ def agree(views: Views, announced: Mapping[str, Address] | None = None) -> Agree
         doubts += _own_health(name, view)
         doubts += _hidden(name, view, names, replicas)
         doubts += _misled(name, view, names, announced or {})
-    return Agreement(_layout(nodes, names), (*doubts, *coverage(nodes)))
+    return HealthReport(_layout(nodes, names), (*doubts, *coverage(nodes)))
 
 
 def announced_address(name: str, nodes: Mapping[str, NodeView]) -> Address | None:
@@ -183,13 +191,13 @@ def taken_over(layout: Layout, target: Layout) -> dict[str, str]:
     return {planned: leader for planned, leader in found.items() if leader != planned}
 
 
-def summarize(agreement: Agreement, total: int) -> str:
+def summarize(agreement: HealthReport, total: int) -> str:
     """Describe what is still missing, in one short line for users."""
     parts = [*_membership_summary(agreement, total), *_readiness_summary(agreement, total)]
     return "; ".join(parts[:SUMMARY_PARTS])
 
 
-def _membership_summary(agreement: Agreement, total: int) -> Iterator[str]:
+def _membership_summary(agreement: HealthReport, total: int) -> Iterator[str]:
     """Describe the nodes that do not answer, or that are wrong about other nodes."""
     silent = [doubt.node for doubt in agreement.of("silent", "mode")]
     if silent:
@@ -208,7 +216,7 @@ def _membership_summary(agreement: Agreement, total: int) -> Iterator[str]:
         yield f"role of {listing(sorted(misjudged), 3)} not yet known to all nodes"
 
 
-def _readiness_summary(agreement: Agreement, total: int) -> Iterator[str]:
+def _readiness_summary(agreement: HealthReport, total: int) -> Iterator[str]:
     """Describe what keeps clients from using the cluster."""
     not_ok = agreement.of("state")
     if not_ok:
@@ -231,31 +239,31 @@ def _readiness_summary(agreement: Agreement, total: int) -> Iterator[str]:
         yield str(others[0])
 
 
-def _absent(views: Views) -> Iterator[Doubt]:
+def _absent(views: Views) -> Iterator[HealthIssue]:
     for name, view in views.items():
-        if isinstance(view, Silent):
-            yield Doubt.silent(name, view)
+        if isinstance(view, PollFailure):
+            yield HealthIssue.silent(name, view)
         elif not view.cluster_mode:
-            yield Doubt(name, "mode", "is not in cluster mode")
+            yield HealthIssue(name, "mode", "is not in cluster mode")
 
 
-def _identity(nodes: Mapping[str, NodeView]) -> Iterator[Doubt]:
+def _identity(nodes: Mapping[str, NodeView]) -> Iterator[HealthIssue]:
     first_with_id: dict[str, str] = {}
     for name, view in nodes.items():
         other = first_with_id.setdefault(view.id, name)
         if other != name:
-            yield Doubt(name, "identity", f"has the same node id as {other}", other)
+            yield HealthIssue(name, "identity", f"has the same node id as {other}", other)
 
 
-def _membership(name: str, view: NodeView, names: Mapping[str, str], *, complete: bool) -> Iterator[Doubt]:
+def _membership(name: str, view: NodeView, names: Mapping[str, str], *, complete: bool) -> Iterator[HealthIssue]:
     settled = {peer.id for peer in view.peers.values() if not peer.handshake}
     missing = [other for node_id, other in names.items() if node_id not in settled]
     if missing:
-        yield Doubt(name, "unknown", f"does not know {listing(missing)}", missing[0])
+        yield HealthIssue(name, "unknown", f"does not know {listing(missing)}", missing[0])
     # Two nodes that meet each other at the same time have two entries for one handshake.
     handshakes = {peer.address: peer for peer in view.peers.values() if peer.handshake}
     for peer in handshakes.values():
-        yield Doubt(name, "link", f"is in handshake with {peer.address}", peer=peer)
+        yield HealthIssue(name, "link", f"is in handshake with {peer.address}", peer=peer)
     for peer in view.peers.values():
         known_as = names.get(peer.id)
         if peer.handshake:
@@ -264,19 +272,21 @@ def _membership(name: str, view: NodeView, names: Mapping[str, str], *, complete
             flags = ",".join(sorted(peer.flags))
             what = f"{peer.id[:8]} {peer.address} {flags}"
             if complete:
-                yield Doubt(name, "stranger", f"knows a node that is not part of this cluster: {what}")
+                yield HealthIssue(name, "stranger", f"knows a node that is not part of this cluster: {what}")
             elif peer.faults:
                 # The unknown id most likely belongs to a node that did not answer.
-                yield Doubt(name, "flag", f"reports {peer.address} as failing ({','.join(peer.faults)})", peer=peer)
+                yield HealthIssue(
+                    name, "flag", f"reports {peer.address} as failing ({','.join(peer.faults)})", peer=peer
+                )
         elif peer.faults:
-            yield Doubt(name, "flag", f"reports {known_as} as failing ({','.join(peer.faults)})", known_as, peer)
+            yield HealthIssue(name, "flag", f"reports {known_as} as failing ({','.join(peer.faults)})", known_as, peer)
         elif not peer.connected:
-            yield Doubt(name, "link", f"has no link to {known_as}", known_as)
+            yield HealthIssue(name, "link", f"has no link to {known_as}", known_as)
 
 
 def _beliefs(
     name: str, view: NodeView, names: Mapping[str, str], nodes: Mapping[str, NodeView], right: set[int]
-) -> Iterator[Doubt]:
+) -> Iterator[HealthIssue]:
     for peer in view.peers.values():
         if id(peer) in right:
             continue
@@ -288,49 +298,51 @@ def _beliefs(
             right.add(id(peer))
         else:
             text = f"shows {other} as {_role_text(peer, names)}, but it is {_role_text(own, names)}"
-            yield Doubt(name, "belief", text, other)
+            yield HealthIssue(name, "belief", text, other)
 
 
-def _own_health(name: str, view: NodeView) -> Iterator[Doubt]:
+def _own_health(name: str, view: NodeView) -> Iterator[HealthIssue]:
     if view.state == HIDDEN:
-        yield Doubt(name, "forbidden", FORBIDDEN_STATE)
+        yield HealthIssue(name, "forbidden", FORBIDDEN_STATE)
     elif view.state != "ok":
-        yield Doubt(name, "state", f"cluster_state is {view.state}")
+        yield HealthIssue(name, "state", f"cluster_state is {view.state}")
     if view.myself.open_slots:
-        yield Doubt(name, "open", f"has open slots {listing(view.myself.open_slots, 3)}")
+        yield HealthIssue(name, "open", f"has open slots {listing(view.myself.open_slots, 3)}")
     if view.myself.role == "replica" and view.link != "up":
-        yield Doubt(name, "replication", f"replication link is {view.link or 'down'}")
+        yield HealthIssue(name, "replication", f"replication link is {view.link or 'down'}")
 
 
-def _hidden(name: str, view: NodeView, names: Mapping[str, str], replicas: Collection[str]) -> Iterator[Doubt]:
+def _hidden(name: str, view: NodeView, names: Mapping[str, str], replicas: Collection[str]) -> Iterator[HealthIssue]:
     for node_id in (each for each in replicas if each not in view.listed):
         peer = view.peers.get(node_id)
         if peer is not None and peer.role == "replica":
             other = names[node_id]
-            yield Doubt(name, "hidden", f"does not list replica {other} in CLUSTER SLOTS", other)
+            yield HealthIssue(name, "hidden", f"does not list replica {other} in CLUSTER SLOTS", other)
 
 
-def _misled(name: str, view: NodeView, names: Mapping[str, str], announced: Mapping[str, Address]) -> Iterator[Doubt]:
+def _misled(
+    name: str, view: NodeView, names: Mapping[str, str], announced: Mapping[str, Address]
+) -> Iterator[HealthIssue]:
     for node_id, listed in view.listed.items():
         other = names.get(node_id, "")
         wanted = announced.get(other)
         if other and listed.host == NO_NAME:
-            yield Doubt(name, "address", f"knows no host name of {other}, and sends clients to {listed}", other)
+            yield HealthIssue(name, "address", f"knows no host name of {other}, and sends clients to {listed}", other)
         # No host means that clients stay at the address that they are connected to. A node reports this about itself
         # until another node has told it its address.
         elif wanted is not None and listed != wanted and (listed.host or listed.port != wanted.port):
-            yield Doubt(name, "address", f"sends clients for {other} to {listed} instead of {wanted}", other)
+            yield HealthIssue(name, "address", f"sends clients for {other} to {listed} instead of {wanted}", other)
 
 
-def coverage(nodes: Mapping[str, NodeView], before: Mapping[str, NodeView] | None = None) -> Iterator[Doubt]:
+def coverage(nodes: Mapping[str, NodeView], before: Mapping[str, NodeView] | None = None) -> Iterator[HealthIssue]:
     """Find slots that no node has, or more than one. See `unowned` for the arguments."""
     if is_partition(sorted(pair for view in nodes.values() for pair in view.myself.slots)):
         return
     for (one, other), slots in claimed_twice(nodes, before).items():
-        yield Doubt("", "coverage", f"{one} and {other} both claim {slots_text(slots)}")
+        yield HealthIssue("", "coverage", f"{one} and {other} both claim {slots_text(slots)}")
     missing = unowned(nodes, before)
     if missing:
-        yield Doubt("", "coverage", f"no primary has {slots_text(missing)}")
+        yield HealthIssue("", "coverage", f"no primary has {slots_text(missing)}")
 
 
 def unowned(nodes: Mapping[str, NodeView], before: Mapping[str, NodeView] | None = None) -> frozenset[int]:

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from valkey_bootstrap.reconcile.rules.views import Views, answering_nodes
+from valkey_bootstrap.reconcile.rules.views import Views, responding_servers
 
 
-class Convergence(NamedTuple):
+class ConvergenceProgress(NamedTuple):
     """Sums over all nodes. Each one grows while a cluster forms, and has an upper bound."""
 
     answering: int = 0
@@ -18,15 +18,15 @@ class Convergence(NamedTuple):
     replication_links: int = 0
     state_ok: int = 0
 
-    def best_of(self, other: Convergence) -> Convergence:
+    def best_of(self, other: ConvergenceProgress) -> ConvergenceProgress:
         """Return the higher value of each sum. A link that breaks and comes back raises none of these."""
-        return Convergence(*map(max, self, other))
+        return ConvergenceProgress(*map(max, self, other))
 
 
-def measure_convergence(views: Views) -> Convergence:
-    nodes = answering_nodes(views).values()
+def measure_convergence(views: Views) -> ConvergenceProgress:
+    nodes = responding_servers(views).values()
     peers = [peer for view in nodes for peer in view.peers.values() if not peer.handshake]
-    return Convergence(
+    return ConvergenceProgress(
         answering=len(nodes),
         known_peers=len(peers),
         bus_links=sum(peer.connected for peer in peers),

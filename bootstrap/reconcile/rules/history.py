@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 
 from valkey_bootstrap.planning.slots import expand
 from valkey_bootstrap.planning.text import plural
-from valkey_bootstrap.reconcile.rules.views import NodeView, Views, answering_members
+from valkey_bootstrap.reconcile.rules.views import NodeView, Views, responding_nodes
 
 KEPT = 100
 """How many incidents a history keeps."""
@@ -49,7 +49,7 @@ class History:
 
     def add(self, at: float, views: Views, *, serving: bool) -> None:
         """Note what has changed since the last poll, which began at `at`."""
-        nodes = answering_members(views)
+        nodes = responding_nodes(views)
         if self._members is not None:
             self._note_members(at, views, self._members)
             self._note_serving(at, serving=serving)
@@ -65,7 +65,7 @@ class History:
         return self.incidents[-1]
 
     def _note_members(self, at: float, views: Views, members: frozenset[str]) -> None:
-        nodes = answering_members(views)
+        nodes = responding_nodes(views)
         for name in sorted(members - views.keys()):
             self._tell(at, f"{name} left the cluster")
             self._silent.pop(name, None)
@@ -78,7 +78,7 @@ class History:
                 self._tell(at, f"{name} answers again after {at - silence.at:.1f} s")
             elif name not in self._last:
                 self._tell(at, f"{name} has started")
-            elif nodes[name].run != self._last[name].run:
+            elif nodes[name].run_id != self._last[name].run_id:
                 self._tell(at, f"{name} has restarted")
 
     def _note_serving(self, at: float, *, serving: bool) -> None:

@@ -6,7 +6,7 @@ import re
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
-from valkey_bootstrap.planning.resource_usage import Usage
+from valkey_bootstrap.planning.resource_usage import ResourceUsage
 from valkey_bootstrap.planning.slots import ALL_SLOTS, SlotRange, common, count
 from valkey_bootstrap.reconcile.rules.commands import Command
 from valkey_bootstrap.reconcile.rules.views import mode_of, parse_info, parse_nodes
@@ -26,7 +26,7 @@ _DELETE_NO_KEY = ("setrange", "function|", "restore", "migrate")
 
 
 @dataclass(frozen=True, slots=True)
-class Stock:
+class NodeStats:
     """What one server holds, and what has happened to its keys since its start.
 
     Args:
@@ -41,7 +41,7 @@ class Stock:
 
     run: str
     slots: tuple[SlotRange, ...]
-    usage: Usage
+    usage: ResourceUsage
     lasting_keys: int
     limit: int
     policy: str
@@ -56,11 +56,11 @@ class Stock:
         return 0 < self.limit * _FULL_CACHE < self.usage.used_bytes
 
 
-Census = Mapping[str, Stock]
+KeyspaceStats = Mapping[str, NodeStats]
 """Node name -> its stock."""
 
 
-def read_stock(info_text: str, nodes_text: str | None) -> Stock | None:
+def read_stock(info_text: str, nodes_text: str | None) -> NodeStats | None:
     """Parse the replies to `CENSUS_COMMANDS`. Return None while the server loads its keys, or hides its slots.
 
     `nodes_text` is None if the server has refused `CLUSTER NODES`, as one without cluster mode does.
@@ -82,7 +82,7 @@ def read_stock(info_text: str, nodes_text: str | None) -> Stock | None:
     def total(name: str) -> int:
         return sum(int(counts.get(name, 0)) for counts in databases.values())
 
-    usage = Usage(
+    usage = ResourceUsage(
         leads=info.get("role") == "master",
         keys=total("keys"),
         expiring_keys=total("expires"),
@@ -100,7 +100,7 @@ def read_stock(info_text: str, nodes_text: str | None) -> Stock | None:
         for name, text in info.items()
         if name.startswith("cmdstat_")
     }
-    return Stock(
+    return NodeStats(
         run=info.get("run_id", ""),
         slots=slots if synced else (),
         usage=usage,
@@ -134,12 +134,12 @@ def _slots_of_shard(nodes_text: str) -> tuple[SlotRange, ...]:
     return ()
 
 
-def leaders(census: Census) -> dict[str, Stock]:
+def leaders(census: KeyspaceStats) -> dict[str, NodeStats]:
     """Return the primaries that have slots."""
     return {name: stock for name, stock in census.items() if stock.usage.leads and stock.slots}
 
 
-def evictions(before: Census, after: Census) -> dict[str, int]:
+def evictions(before: KeyspaceStats, after: KeyspaceStats) -> dict[str, int]:
     """Return primary -> how many keys it has evicted between two moments. Those that evicted none are left out."""
     found = {}
     for name, stock in _leading_at_some_time(before, after).items():
@@ -150,20 +150,20 @@ def evictions(before: Census, after: Census) -> dict[str, int]:
     return found
 
 
-def _leading_at_some_time(before: Census, after: Census) -> dict[str, Stock]:
+def _leading_at_some_time(before: KeyspaceStats, after: KeyspaceStats) -> dict[str, NodeStats]:
     """Return the later stock of the nodes that lead at either moment. Replicas only repeat what these do."""
     names = leaders(before).keys() | leaders(after).keys()
     return {name: stock for name, stock in after.items() if name in names}
 
 
-def _same_run(before: Census, name: str, stock: Stock) -> Stock | None:
+def _same_run(before: KeyspaceStats, name: str, stock: NodeStats) -> NodeStats | None:
     earlier = before.get(name)
     if earlier is not None and earlier.run == stock.run:
         return earlier
     return None
 
 
-def emptied_shards(before: Census, after: Census) -> dict[str, list[str]]:
+def emptied_shards(before: KeyspaceStats, after: KeyspaceStats) -> dict[str, list[str]]:
     """Return each node that had lasting keys -> the primaries that have its slots now, if all of these are empty.
 
     A replica stands in for a primary that did not answer. Slots whose primary does not answer now may still have keys.
@@ -181,7 +181,7 @@ def emptied_shards(before: Census, after: Census) -> dict[str, list[str]]:
     return found
 
 
-def activity(before: Census, after: Census) -> dict[str, set[str]]:
+def activity(before: KeyspaceStats, after: KeyspaceStats) -> dict[str, set[str]]:
     """Return primary -> the commands that it has run between two moments, and `EXPIRY` if keys have expired."""
     found = {}
     for name, stock in _leading_at_some_time(before, after).items():

@@ -7,17 +7,17 @@ from collections.abc import Collection, Mapping
 from valkey_bootstrap.errors import Conflict
 from valkey_bootstrap.planning.layout import Layout, Shard, make_layout
 from valkey_bootstrap.planning.slots import common
-from valkey_bootstrap.reconcile.rules.topology import Lost, best_copy
-from valkey_bootstrap.reconcile.rules.views import NodeView, Views, answering_nodes
+from valkey_bootstrap.reconcile.rules.topology import LostNode, best_copy
+from valkey_bootstrap.reconcile.rules.views import NodeView, Views, responding_servers
 
 
-def best_replica(node: str, views: Views, dead: Mapping[str, Lost] | None = None) -> str | None:
+def best_replica(node: str, views: Views, dead: Mapping[str, LostNode] | None = None) -> str | None:
     """Return the replica to promote.
 
     This is the node itself if it is a replica. For a primary, it is the connected replica that has received most of the
     primary's writes, or None if no replica is connected. Replicas of a dead primary need not be connected.
     """
-    nodes = answering_nodes(views)
+    nodes = responding_servers(views)
     lost = (dead or {}).get(node)
     if lost is None and nodes[node].role == "replica":
         return node

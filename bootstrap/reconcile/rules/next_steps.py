@@ -25,21 +25,21 @@ from valkey_bootstrap.planning.scaling import moves_between, successor
 from valkey_bootstrap.planning.slots import common, expand, merge
 from valkey_bootstrap.reconcile.rules.commands import (
     AddSlots,
+    AdvanceOffset,
     BumpEpoch,
     Failover,
     FirstWrite,
     Forget,
     Meet,
-    Nudge,
     Replicate,
     Reset,
     SetEpoch,
-    ShowOwner,
+    SetSlotOwner,
     Step,
     TakeOver,
     TakeSlot,
 )
-from valkey_bootstrap.reconcile.rules.convergence import Agreement
+from valkey_bootstrap.reconcile.rules.convergence import HealthReport
 from valkey_bootstrap.reconcile.rules.open_slots import openings
 from valkey_bootstrap.reconcile.rules.placeholder_primary import (
     follows_placeholder,
@@ -47,7 +47,7 @@ from valkey_bootstrap.reconcile.rules.placeholder_primary import (
     without_placeholder,
 )
 from valkey_bootstrap.reconcile.rules.topology import (
-    Lost,
+    LostNode,
     best_copy,
     current_layout,
     dropped_slots,
@@ -58,7 +58,7 @@ from valkey_bootstrap.reconcile.rules.topology import (
     unclaimed_slots,
     unowned_slots,
 )
-from valkey_bootstrap.reconcile.rules.views import NodeView, Views, answering_nodes
+from valkey_bootstrap.reconcile.rules.views import NodeView, Views, responding_servers
 
 MESH_UP_TO = 48
 """Up to this many nodes, every node meets every other one, so that none has to learn of another node from gossip.
@@ -86,7 +86,7 @@ class Goal:
 
 
 @dataclass(frozen=True, slots=True)
-class Next:
+class NextSteps:
     """What can be done now. All fields are empty when the goal is reached."""
 
     steps: tuple[Step, ...] = ()  # those of one node run in order, those of different nodes side by side
@@ -99,16 +99,16 @@ class Next:
         return not (self.steps or self.moves or self.forgets or self.waiting_for)
 
 
-def next_steps(goal: Goal, views: Views) -> Next:  # noqa: PLR0911 - one for each case
+def next_steps(goal: Goal, views: Views) -> NextSteps:  # noqa: PLR0911 - one for each case
     """Return what to do next, from what members and leaving nodes reported. The first case that applies decides."""
-    answers = answering_nodes(views)
+    answers = responding_servers(views)
     nodes = without_placeholder(answers)
     members = {node.name: nodes[node.name] for node in goal.members if node.name in nodes}
 
     # Case 1: a member does not answer. It may already have the epoch or the slots that another node would get.
     silent = [node.name for node in goal.members if node.name not in members]
     if silent:
-        return Next(waiting_for=f"{silent[0]} does not answer")
+        return NextSteps(waiting_for=f"{silent[0]} does not answer")
 
     # A leaving node that still owns slots must know the new nodes, so that it can send them its keys.
     sources = [node for node in goal.leaving if node.name in nodes and nodes[node.name].myself.slots]
@@ -122,7 +122,7 @@ def next_steps(goal: Goal, views: Views) -> Next:  # noqa: PLR0911 - one for eac
         started = [name for name, view in answers.items() if follows_placeholder(view)]
         # Only to new servers of this tool: other ones may have functions that this user is not allowed to list.
         writes = (FirstWrite(step.node) for step in slots if step.node in started)
-        return Next(tuple(in_transactions((*epochs, *writes, *slots), started)))
+        return NextSteps(tuple(in_transactions((*epochs, *writes, *slots), started)))
 
     # Case 3: two nodes do not know each other. Introduce them. The later cases need connected nodes, but `additions` do
     # not: they take no slots and no data from any node.
@@ -139,12 +139,12 @@ def next_steps(goal: Goal, views: Views) -> Next:  # noqa: PLR0911 - one for eac
     meetings = tuple(_meetings(connected, nodes))
     if meetings or not _all_connected([nodes[node.name] for node in connected]):
         waiting_for = "" if meetings or additions else "nodes are being introduced"
-        return Next((*meetings, *additions), waiting_for=waiting_for)
+        return NextSteps((*meetings, *additions), waiting_for=waiting_for)
 
     # Case 4: a replica should be a primary. Its primary hands over to it, or is dead. No slot has to move for that.
     promotions = _promotions(layout, nodes, absent_ids)
     if additions or promotions.steps:
-        return Next((*additions, *promotions.steps))
+        return NextSteps((*additions, *promotions.steps))
 
     # Case 5: a leaving node died while it owned slots. No other node can get them before all nodes have forgotten it.
     dead = {name: lost for name, lost in lost_nodes(goal.leaving, views).items() if lost.slots}
@@ -157,21 +157,21 @@ def next_steps(goal: Goal, views: Views) -> Next:  # noqa: PLR0911 - one for eac
     if goal.layout is not None:
         moves = moves_between(current_layout(nodes), layout)
         if moves:
-            return Next(moves=_first_moves(moves))
+            return NextSteps(moves=_first_moves(moves))
 
     # Case 7: a replica follows another primary than in the goal.
     changes = _replications(layout, nodes)
     if changes:
-        return Next(changes)
+        return NextSteps(changes)
 
     # Case 8: a node does not know its new role yet.
     if current_layout(members) != layout:
-        return Next(waiting_for="not every node has its new role yet")
+        return NextSteps(waiting_for="not every node has its new role yet")
 
     # Case 9: a node shows a replica as a primary, and will never learn better.
     leaders = dict.fromkeys(trapped.leader for trapped in trapped_replicas(members))
     if leaders:
-        return Next(tuple(map(BumpEpoch, leaders)))
+        return NextSteps(tuple(map(BumpEpoch, leaders)))
 
     # Case 10: the members forget the leaving nodes, if any. These own no slots, and have no replicas among the members.
     forgets = (
@@ -180,7 +180,7 @@ def next_steps(goal: Goal, views: Views) -> Next:  # noqa: PLR0911 - one for eac
         for node_id in leaving_ids.values()
         if node_id in view.peers
     )
-    return Next(forgets=tuple(forgets))
+    return NextSteps(forgets=tuple(forgets))
 
 
 def successors(empty: Sequence[PlannedNode], views: Views) -> dict[str, TakeOver]:
@@ -189,7 +189,7 @@ def successors(empty: Sequence[PlannedNode], views: Views) -> dict[str, TakeOver
     Otherwise such a node would start empty at its old address. Its replicas would become empty, too, and the last copy
     of the keys would be lost.
     """
-    nodes = answering_nodes(views)
+    nodes = responding_servers(views)
     found = {}
     for name, lost in _unreplaced(empty, views).items():
         replicas = [replica for replica, view in nodes.items() if view.myself.primary == lost.id]
@@ -203,7 +203,7 @@ def silent_copies(empty: Sequence[PlannedNode], others: Sequence[PlannedNode], v
 
     `views` are from after all `successors` have taken over.
     """
-    nodes = answering_nodes(views)
+    nodes = responding_servers(views)
     silent = [node for node in others if node.name not in nodes]
     if not nodes:
         # If no node answers, each of them may be a replica of the lost one.
@@ -213,10 +213,10 @@ def silent_copies(empty: Sequence[PlannedNode], others: Sequence[PlannedNode], v
     return tuple(node.name for node in silent if node.name in known and known[node.name].primary in lost_ids)
 
 
-def _unreplaced(empty: Sequence[PlannedNode], views: Views) -> dict[str, Lost]:
+def _unreplaced(empty: Sequence[PlannedNode], views: Views) -> dict[str, LostNode]:
     """Return the lost primaries from which no replica has taken over yet."""
     # After one replica has taken over, the others may still follow the lost primary for a moment.
-    unowned = unclaimed_slots(answering_nodes(views))
+    unowned = unclaimed_slots(responding_servers(views))
     return {name: lost for name, lost in lost_nodes(empty, views).items() if common(lost.slots, unowned)}
 
 
@@ -225,7 +225,7 @@ def soon(goal: Goal, views: Views) -> tuple[Replicate, ...]:
 
     A replica can follow its primary as soon as it knows that primary, while the other nodes are still meeting.
     """
-    nodes = answering_nodes(views)
+    nodes = responding_servers(views)
     lines = {view.id: replace(view.myself, flags=view.myself.flags - {"myself"}) for view in nodes.values()}
     met = {name: replace(view, peers={**lines, **view.peers}) for name, view in nodes.items()}
     return tuple(step for step in next_steps(goal, {**views, **met}).steps if isinstance(step, Replicate))
@@ -295,7 +295,7 @@ def _dropped_slots(goal: Goal, nodes: Mapping[str, NodeView]) -> Iterator[AddSlo
         yield from (TakeSlot(name, slot, view.id) for slot in sorted(busy))
 
 
-def _owners_of_imported_slots(nodes: Mapping[str, NodeView]) -> Iterator[ShowOwner]:
+def _owners_of_imported_slots(nodes: Mapping[str, NodeView]) -> Iterator[SetSlotOwner]:
     """Yield the steps for nodes that have missed a new owner of a slot that they import.
 
     Before Valkey 8, a node ignores gossip about such a slot. After a failover of the source it would show the slot as
@@ -310,7 +310,7 @@ def _owners_of_imported_slots(nodes: Mapping[str, NodeView]) -> Iterator[ShowOwn
             continue
         shown = nodes[opening.node].peers.get(owners[0].id)
         if shown is not None and shown.role == "primary" and not common(shown.slots, slot):
-            yield ShowOwner(opening.node, opening.slot, shown.id)
+            yield SetSlotOwner(opening.node, opening.slot, shown.id)
 
 
 def _epochs(connected: Sequence[PlannedNode], nodes: Mapping[str, NodeView]) -> Iterator[SetEpoch]:
@@ -402,14 +402,14 @@ def _cleanups(goal: Goal, nodes: Mapping[str, NodeView], known: Mapping[str, str
                 yield Forget(name, peer.id)
 
 
-def _nudges(members: Mapping[str, NodeView]) -> Iterator[Nudge]:
+def _nudges(members: Mapping[str, NodeView]) -> Iterator[AdvanceOffset]:
     followed = {view.myself.primary for view in members.values() if view.link == "up"}
     for name, view in members.items():
         if view.offset == 0 and view.id in followed and view.myself.role == "primary":
-            yield Nudge(name)
+            yield AdvanceOffset(name)
 
 
-def _promotions(layout: Layout, nodes: Mapping[str, NodeView], absent: Mapping[str, str]) -> Next:
+def _promotions(layout: Layout, nodes: Mapping[str, NodeView], absent: Mapping[str, str]) -> NextSteps:
     """Return the steps that promote replicas that are primaries in the layout, or what is waited for.
 
     The `successor` of a shard gets a failover. Any other replica is reset, and becomes a primary without slots.
@@ -427,23 +427,23 @@ def _promotions(layout: Layout, nodes: Mapping[str, NodeView], absent: Mapping[s
         if primary in absent.values() and primary not in names:
             return _promotion_by_force(leader, primary, nodes)
         if primary in owners - names.keys():
-            return Next(waiting_for=f"the primary of {leader} does not answer")
+            return NextSteps(waiting_for=f"the primary of {leader} does not answer")
         followed = names.get(primary, "")
         if followed and nodes[followed].myself.role == "replica":
             # The two were polled at different moments of a failover. `leader` may be a primary with slots and keys now.
-            return Next(waiting_for=f"{leader} follows {followed}, which is a replica itself")
+            return NextSteps(waiting_for=f"{leader} follows {followed}, which is a replica itself")
         shard = shards.get(followed)
         if shard is None or not shard.slots or successor(shard, layout) != leader:
             resets.append(Reset(leader))
             continue
         # One failover at a time: elections at the same time compete for votes.
         if view.link == "up":
-            return Next((Failover(leader),))
-        return Next(waiting_for=f"{leader} is not in sync with {followed} yet")
-    return Next(tuple(resets))
+            return NextSteps((Failover(leader),))
+        return NextSteps(waiting_for=f"{leader} is not in sync with {followed} yet")
+    return NextSteps(tuple(resets))
 
 
-def _promotion_by_force(replica: str, dead: str, nodes: Mapping[str, NodeView]) -> Next:
+def _promotion_by_force(replica: str, dead: str, nodes: Mapping[str, NodeView]) -> NextSteps:
     """Return the step that promotes a replica of the primary with the id `dead`, or what is waited for.
 
     The other primaries elect the replica. Only if no majority of them lives, it takes over without an election.
@@ -454,37 +454,43 @@ def _promotion_by_force(replica: str, dead: str, nodes: Mapping[str, NodeView]) 
     # A node that joined later shows the dead primary without slots. So the new owner has to be seen.
     shown = [peer.slots for each in nodes.values() for peer in each.peers.values() if peer.id in ids]
     if not dead_slots or any(common(dead_slots, slots) for slots in shown):
-        return Next(waiting_for=f"another node took over from the primary of {replica}, which has not noticed yet")
+        return NextSteps(waiting_for=f"another node took over from the primary of {replica}, which has not noticed yet")
     if not all(each.peers[dead].faults for each in nodes.values() if dead in each.peers):
         # The primary may live, and only this tool cannot reach it. It would go on taking writes.
-        return Next(waiting_for=f"not every node has noticed that the primary of {replica} is gone")
+        return NextSteps(waiting_for=f"not every node has noticed that the primary of {replica} is gone")
     voters = {peer.id for peer in view.peers.values() if peer.slots}
     living = voters & ids
     if 2 * len(living) > len(voters):
-        return Next((Failover(replica, forced=True),))
-    return Next((TakeOver(replica),))
+        return NextSteps((Failover(replica, forced=True),))
+    return NextSteps((TakeOver(replica),))
 
 
 def _give_up(
-    dead: Mapping[str, Lost], goal: Goal, layout: Layout, members: Mapping[str, NodeView], nodes: Mapping[str, NodeView]
-) -> Next:
+    dead: Mapping[str, LostNode],
+    goal: Goal,
+    layout: Layout,
+    members: Mapping[str, NodeView],
+    nodes: Mapping[str, NodeView],
+) -> NextSteps:
     """Make every node forget dead owners of slots, after the user gave up their data."""
     for name, lost in dead.items():
         if name not in goal.given_up:
-            return Next(waiting_for=f"{name} does not answer, and no other node has its keys")
+            return NextSteps(waiting_for=f"{name} does not answer, and no other node has its keys")
         if not all(view.peers[lost.id].faults for view in nodes.values() if lost.id in view.peers):
-            return Next(waiting_for=f"not every node has noticed that {name} is gone")
+            return NextSteps(waiting_for=f"not every node has noticed that {name} is gone")
     ids = {lost.id for lost in dead.values()}
     # A replica refuses to forget its primary. So members follow another primary first. Leaving replicas keep theirs.
     orphans = {name for name, view in members.items() if view.myself.primary in ids}
     changes = _replications(layout, nodes, given_up=ids)
     steps = tuple(step for step in changes if step.node in orphans or isinstance(step, BumpEpoch))
     if steps:
-        return Next(steps)
+        return NextSteps(steps)
     if orphans:
-        return Next(waiting_for=f"{min(orphans)} still follows a node that is gone")
+        return NextSteps(waiting_for=f"{min(orphans)} still follows a node that is gone")
     able = {name: view for name, view in nodes.items() if view.myself.primary not in ids}
-    return Next(tuple(Forget(name, lost) for name, view in able.items() for lost in sorted(ids & view.peers.keys())))
+    return NextSteps(
+        tuple(Forget(name, lost) for name, view in able.items() for lost in sorted(ids & view.peers.keys()))
+    )
 
 
 def _replications(
@@ -521,7 +527,7 @@ def _replications(
     return (*overtaken.values(), *(step for step in found if step.primary not in overtaken))
 
 
-def may_move_slots(agreement: Agreement) -> bool:
+def may_move_slots(agreement: HealthReport) -> bool:
     """Return whether all nodes agree well enough for slots to move.
 
     Replicas may still be missing in CLUSTER SLOTS. They appear there later, and only clients that read from replicas
@@ -530,7 +536,7 @@ def may_move_slots(agreement: Agreement) -> bool:
     return agreement.only("hidden")
 
 
-def may_part(goal: Goal, agreement: Agreement, views: Views) -> bool:
+def may_part(goal: Goal, agreement: HealthReport, views: Views) -> bool:
     """Return whether the members may forget the leaving nodes now.
 
     The members must agree about everything else. But if a leaving node is lost, the cluster is not healthy before they
@@ -539,7 +545,7 @@ def may_part(goal: Goal, agreement: Agreement, views: Views) -> bool:
     leaving = {node.name for node in goal.leaving}
     # A primary that gave its last slot away follows the new owner. Nothing has to wait until it is in sync.
     doubts = tuple(doubt for doubt in agreement.doubts if doubt.node not in leaving and doubt.about not in leaving)
-    others = Agreement(agreement.layout, doubts)
+    others = HealthReport(agreement.layout, doubts)
     if lost_nodes(goal.leaving, views):
         return not others.of("silent", "mode", "identity", "unknown")
     return may_move_slots(others)

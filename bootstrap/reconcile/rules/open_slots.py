@@ -13,7 +13,7 @@ The move may have stopped after any step, and its nodes may since have been kill
 While the owner is migrating a slot, clients write new keys at the target. Then both nodes may have keys of the slot, so
 its move must be finished. Otherwise the slot stays with its owner: other nodes send their keys of it to the owner, and
 leave the importing or migrating state. If the owner is gone for good, the target becomes the owner, with the keys that
-it has. Where that could lose keys, nothing is done (`Stuck`).
+it has. Where that could lose keys, nothing is done (`StuckSlot`).
 """
 
 from __future__ import annotations
@@ -27,13 +27,13 @@ from valkey_bootstrap.planning.server_versions import reads_keys_of
 from valkey_bootstrap.planning.slots import SLOTS, expand
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.rules.topology import unowned_slots
-from valkey_bootstrap.reconcile.rules.views import NodeView, Silent, Views, answering_nodes
+from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure, Views, responding_servers
 
 _OPEN = re.compile(r"\[(?P<slot>[0-9]{1,5})-(?P<arrow>[<>])-(?P<other>[0-9a-f]{40})\]")
 
 
 @dataclass(frozen=True, slots=True)
-class Opening:
+class OpenSlot:
     """A slot that a primary is migrating to another node, or importing from it. `other` is the id of that node."""
 
     slot: int
@@ -43,7 +43,7 @@ class Opening:
 
 
 @dataclass(frozen=True, slots=True)
-class Finish:
+class FinishMigration:
     """Moves the remaining keys of a slot to the target, and makes the target its owner."""
 
     slot: int
@@ -52,7 +52,7 @@ class Finish:
 
 
 @dataclass(frozen=True, slots=True)
-class Claim:
+class ClaimSlot:
     """Makes a node the owner of a slot that it is importing. No other node owns the slot."""
 
     slot: int
@@ -60,7 +60,7 @@ class Claim:
 
 
 @dataclass(frozen=True, slots=True)
-class Close:
+class MarkStable:
     """Ends the migrating or importing state of a slot at a node. The node has no key of the slot, or is its owner."""
 
     slot: int
@@ -69,7 +69,7 @@ class Close:
 
 
 @dataclass(frozen=True, slots=True)
-class BringHome:
+class MoveKeysToOwner:
     """Moves the keys of a slot from a node that does not own it to the owner.
 
     If both nodes have a key, the owner's value stays.
@@ -81,7 +81,7 @@ class BringHome:
 
 
 @dataclass(frozen=True, slots=True)
-class Stuck:
+class StuckSlot:
     """An open slot that cannot be settled without a risk for its keys.
 
     `reason` says what prevents it, in words that follow the node's name. `needs_silent` says that the slot can be
@@ -94,13 +94,13 @@ class Stuck:
     needs_silent: bool = False
 
 
-Repairing = Finish | Claim | Close | BringHome | Stuck
+SlotRepair = FinishMigration | ClaimSlot | MarkStable | MoveKeysToOwner | StuckSlot
 
-Keys = Mapping[tuple[str, int], int]
+SlotKeyCounts = Mapping[tuple[str, int], int]
 """(node, slot) -> how many keys of the slot the node has."""
 
 
-def read_opening(node: str, text: str) -> Opening:
+def read_opening(node: str, text: str) -> OpenSlot:
     """Parse an open slot of CLUSTER NODES: ``[5->-ID]`` while it migrates to a node, ``[5-<-ID]`` while it is imported.
 
     Raises:
@@ -109,16 +109,16 @@ def read_opening(node: str, text: str) -> Opening:
     found = _OPEN.fullmatch(text)
     if found is None or int(found["slot"]) >= SLOTS:
         raise ValueError(f"not an open slot: {text[:80]!r}")
-    return Opening(int(found["slot"]), node, "migrating" if found["arrow"] == ">" else "importing", found["other"])
+    return OpenSlot(int(found["slot"]), node, "migrating" if found["arrow"] == ">" else "importing", found["other"])
 
 
-def openings(views: Views) -> tuple[Opening, ...]:
+def openings(views: Views) -> tuple[OpenSlot, ...]:
     """Return the open slots of all primaries that answer.
 
     A replica repeats the open slots of its primary, but may miss that they were closed (valkey-io/valkey issue 998). As
     it learns SETSLOTs only from its primary, such a slot counts as open there.
     """
-    nodes = answering_nodes(views)
+    nodes = responding_servers(views)
     names = {view.id: name for name, view in nodes.items()}
     reported: list[tuple[str, str]] = []
     for view in nodes.values():
@@ -140,19 +140,19 @@ def to_count(views: Views) -> tuple[tuple[str, int], ...]:
     return tuple(found)
 
 
-def repair(views: Views, keys: Keys) -> tuple[Repairing, ...]:
+def repair(views: Views, keys: SlotKeyCounts) -> tuple[SlotRepair, ...]:
     """Decide what to do about every open slot, in the order in which it can be done.
 
     `keys` must have the pairs that `to_count` gives.
     """
-    by_slot: dict[int, list[Opening]] = {}
+    by_slot: dict[int, list[OpenSlot]] = {}
     for opening in openings(views):
         by_slot.setdefault(opening.slot, []).append(opening)
     situation = _Situation(views)
     return tuple(each for slot in sorted(by_slot) for each in _repair_slot(situation, by_slot[slot], keys))
 
 
-def _repair_slot(situation: _Situation, found: list[Opening], keys: Keys) -> Iterator[Repairing]:
+def _repair_slot(situation: _Situation, found: list[OpenSlot], keys: SlotKeyCounts) -> Iterator[SlotRepair]:
     slot = found[0].slot
     owner = situation.owner(slot)
     if owner is None:
@@ -160,77 +160,77 @@ def _repair_slot(situation: _Situation, found: list[Opening], keys: Keys) -> Ite
         return
     leaving = next((each for each in found if each.node == owner and each.direction == "migrating"), None)
     ending = _end(situation, leaving, found, keys) if leaving else None
-    if isinstance(ending, Close):
+    if isinstance(ending, MarkStable):
         # The owner comes first: until it has closed the slot, clients may write new keys at the target. The other nodes
         # follow after the next poll.
         yield ending
         return
     for node in dict.fromkeys(each.node for each in found):
-        if isinstance(ending, Finish) and node in (ending.source, ending.target):
+        if isinstance(ending, FinishMigration) and node in (ending.source, ending.target):
             continue
-        if isinstance(ending, Stuck) and node == owner:
+        if isinstance(ending, StuckSlot) and node == owner:
             continue
         action = _leave(situation, slot, node, owner, keys)
         # An owner that is migrating the slot takes no new keys. Other nodes send theirs to the new owner, after the
         # next poll.
-        if not (isinstance(ending, Finish) and isinstance(action, BringHome)):
+        if not (isinstance(ending, FinishMigration) and isinstance(action, MoveKeysToOwner)):
             yield action
     if ending is not None:
         yield ending
 
 
-def _inherit(situation: _Situation, found: list[Opening]) -> Repairing:
+def _inherit(situation: _Situation, found: list[OpenSlot]) -> SlotRepair:
     """Decide about a slot whose owner is not among the nodes that answer."""
     slot = found[0].slot
     node = found[0].node
     if situation.silent or slot not in situation.unowned:
         why = f"has the half moved slot {slot}, but no node that answers owns it{situation.silence()}"
-        return Stuck(slot, node, why, needs_silent=bool(situation.silent))
+        return StuckSlot(slot, node, why, needs_silent=bool(situation.silent))
     target = next((each.node for each in found if each.direction == "importing"), None)
     if target:
-        return Claim(slot, target)
+        return ClaimSlot(slot, target)
     # Without a target, the owner died after the move, and the source has no key of the slot any more.
-    return Close(slot, node, node)
+    return MarkStable(slot, node, node)
 
 
-def _end(situation: _Situation, leaving: Opening, found: list[Opening], keys: Keys) -> Repairing:
+def _end(situation: _Situation, leaving: OpenSlot, found: list[OpenSlot], keys: SlotKeyCounts) -> SlotRepair:
     """Decide about a slot that its owner is migrating."""
     slot = leaving.slot
     owner = leaving.node
     target = situation.leader(leaving.other)
     if target == owner:
         # The target has become a replica of the source, so it has no key that the source lacks.
-        return Close(slot, owner, owner)
+        return MarkStable(slot, owner, owner)
     if target is not None:
         importing = any(each.node == target and each.direction == "importing" for each in found)
         # A target that is not importing redirects clients, so no new key was written there.
         able = importing and reads_keys_of(situation.nodes[owner], situation.nodes[target])
         if able or keys.get((target, slot)):
-            return Finish(slot, owner, target)
-        return Close(slot, owner, owner)
+            return FinishMigration(slot, owner, target)
+        return MarkStable(slot, owner, owner)
     if situation.silent:
         why = f"is moving slot {slot} to a node that does not answer{situation.silence()}"
-        return Stuck(slot, owner, why, needs_silent=True)
+        return StuckSlot(slot, owner, why, needs_silent=True)
     # Every node answers, and none is the target. So the target lost its data and has another id now, or was removed.
-    return Close(slot, owner, owner)
+    return MarkStable(slot, owner, owner)
 
 
-def _leave(situation: _Situation, slot: int, node: str, owner: str, keys: Keys) -> Repairing:
+def _leave(situation: _Situation, slot: int, node: str, owner: str, keys: SlotKeyCounts) -> SlotRepair:
     """Decide about a node that has a slot open, but takes no part in a move that can be finished."""
     if node == owner or not keys.get((node, slot)):
-        return Close(slot, node, owner)
+        return MarkStable(slot, node, owner)
     if situation.claims(node, slot):
-        return Stuck(slot, node, f"has keys of slot {slot} and claims to own it, but {owner} owns it")
-    return BringHome(slot, node, owner)
+        return StuckSlot(slot, node, f"has keys of slot {slot} and claims to own it, but {owner} owns it")
+    return MoveKeysToOwner(slot, node, owner)
 
 
 class _Situation:
     """Finds the owner of a slot and the primary that has a node's data, from what the nodes report about themselves."""
 
     def __init__(self, views: Views) -> None:
-        self.nodes = answering_nodes(views)
+        self.nodes = responding_servers(views)
         self._names = {view.id: name for name, view in self.nodes.items()}
-        self.silent = tuple(name for name, view in views.items() if isinstance(view, Silent))
+        self.silent = tuple(name for name, view in views.items() if isinstance(view, PollFailure))
         self.unowned = expand(unowned_slots(self.nodes))
 
     def owner(self, slot: int) -> str | None:

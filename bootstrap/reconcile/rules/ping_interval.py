@@ -18,8 +18,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from valkey_bootstrap.reconcile.rules.convergence import Agreement
-from valkey_bootstrap.reconcile.rules.views import Views, answering_nodes
+from valkey_bootstrap.reconcile.rules.convergence import HealthReport
+from valkey_bootstrap.reconcile.rules.views import Views, responding_servers
 
 BRISK_UP_TO = 48
 """Measured on two cores: 48 nodes still form within a second, and 100 flag each other as failing."""
@@ -40,7 +40,7 @@ SPEAKING_ROUNDS = 25
 """Clusters of over 200 nodes get more speakers instead of more rounds. They run on many cores."""
 
 
-class Pace(NamedTuple):
+class GossipTiming(NamedTuple):
     """The ping interval and the node timeout of a cluster that forms, in milliseconds.
 
     A node that is silent for the timeout is flagged as failing. A primary that had no majority also waits for this time
@@ -51,8 +51,8 @@ class Pace(NamedTuple):
     timeout: int
 
 
-BRISK = Pace(100, 500)
-CALM = Pace(4000, 15000)
+BRISK = GossipTiming(100, 500)
+CALM = GossipTiming(4000, 15000)
 
 TIMEOUTS = (500, 1000, 2000, 4000, 5000, 8000, 15000)
 """Every node timeout that this tool sets while a cluster forms, in milliseconds."""
@@ -92,7 +92,7 @@ def left_by_command(values: Mapping[str, str], originals: Mapping[str, str]) -> 
     return left_open(values, originals)
 
 
-def pace_for(nodes: int, *, pings: bool = True, containers: bool = False) -> Pace:
+def pace_for(nodes: int, *, pings: bool = True, containers: bool = False) -> GossipTiming:
     """Return the pace at which a formation begins.
 
     Servers without `pings` lack `cluster-ping-interval`, as Redis 7.0 does. They ping after half the node timeout, so
@@ -104,21 +104,21 @@ def pace_for(nodes: int, *, pings: bool = True, containers: bool = False) -> Pac
     shortest_timeout_up_to = BRISK_UP_TO / 2 if pings else BRISK_UP_TO / 4
     if nodes > shortest_timeout_up_to:
         # With more nodes some answer late at times. The longer timeout keeps them from being flagged as failing.
-        return Pace(BRISK.ping, 2 * BRISK.timeout)
+        return GossipTiming(BRISK.ping, 2 * BRISK.timeout)
     return BRISK
 
 
-def strained(agreement: Agreement, round_trip: float) -> bool:
+def strained(agreement: HealthReport, round_trip: float) -> bool:
     """Return whether the machine does not keep up: nodes answer slowly, or suspect others of having failed."""
     return round_trip > SLOW_SECONDS or _has_suspicions(agreement)
 
 
-def _has_suspicions(agreement: Agreement) -> bool:
+def _has_suspicions(agreement: HealthReport) -> bool:
     """Return whether a node suspects another one by itself (``fail?``), which no majority has confirmed."""
     return any(doubt.peer and "fail?" in doubt.peer.flags for doubt in agreement.of("flag"))
 
 
-def speakers(views: Views, agreement: Agreement) -> tuple[str, ...]:
+def speakers(views: Views, agreement: HealthReport) -> tuple[str, ...]:
     """Return the nodes that should ping all others now, in a calm cluster.
 
     - Nodes whose role, slots, address or replication offset another node does not know yet.
@@ -127,7 +127,7 @@ def speakers(views: Views, agreement: Agreement) -> tuple[str, ...]:
     The result is empty while a node does not answer, or while many are still connecting to each other. Without a
     connection no ping can be sent, and connecting keeps the machine busy enough.
     """
-    nodes = answering_nodes(views)
+    nodes = responding_servers(views)
     linking = {doubt.node for doubt in agreement.of("link")}
     if agreement.of("silent", "mode", "identity") or len(linking) > len(nodes) * STRAGGLERS:
         return ()
@@ -135,7 +135,7 @@ def speakers(views: Views, agreement: Agreement) -> tuple[str, ...]:
     named |= {doubt.node for doubt in agreement.of("unknown", "flag")}
     # A replica has no replication offset to report before the link to its primary is up.
     named |= {doubt.about for doubt in agreement.of("hidden") if nodes[doubt.about].link == "up"}
-    # Replicas whose offset is still 0 come last: their primaries have just been told to raise it (`Nudge`).
+    # Replicas whose offset is still 0 come last: their primaries have just been told to raise it (`AdvanceOffset`).
     in_order = sorted(nodes, key=lambda name: nodes[name].link == "up" and nodes[name].offset == 0)
     return tuple(name for name in in_order if name in named)
 
@@ -148,7 +148,7 @@ def speakers_at_once(nodes: int) -> int:
     return max(SPEAKERS_AT_ONCE, nodes // SPEAKING_ROUNDS)
 
 
-def ready_to_settle(views: Views, agreement: Agreement) -> tuple[str, ...]:
+def ready_to_settle(views: Views, agreement: HealthReport) -> tuple[str, ...]:
     """Return the nodes that only wait for a delay that their node timeout sets. A lower timeout makes it shorter.
 
     There are two of these delays: primaries wait before they report ok, and a node that has flagged a primary with
@@ -159,10 +159,10 @@ def ready_to_settle(views: Views, agreement: Agreement) -> tuple[str, ...]:
         return ()
     flagging = {doubt.node for doubt in agreement.of("flag")}
     if flagging:
-        return tuple(name for name in answering_nodes(views) if name in flagging)
+        return tuple(name for name in responding_servers(views) if name in flagging)
     if agreement.of("belief"):
         return ()
     lacking = {doubt.node for doubt in agreement.of("state")}
     return tuple(
-        name for name, view in answering_nodes(views).items() if name in lacking and view.myself.role == "primary"
+        name for name, view in responding_servers(views).items() if name in lacking and view.myself.role == "primary"
     )

@@ -31,8 +31,8 @@ from valkey_bootstrap.reconcile.rules.commands import (
     Step,
     Transaction,
 )
-from valkey_bootstrap.reconcile.rules.users import ALL_PERMISSIONS, Rules
-from valkey_bootstrap.reconcile.rules.views import HIDDEN, NodeView, Views, answering_nodes
+from valkey_bootstrap.reconcile.rules.users import ALL_PERMISSIONS, AclRules
+from valkey_bootstrap.reconcile.rules.views import HIDDEN, NodeView, Views, responding_servers
 
 PLACEHOLDER = "0" * 40
 """The placeholder's node id."""
@@ -64,7 +64,7 @@ def hide_state(node: str, user: str | None) -> tuple[Step, ...]:
     )
 
 
-def hides_state(rules: Rules) -> bool:
+def hides_state(rules: AclRules) -> bool:
     """Return whether a user is as `hide_state` leaves it."""
     return rules.permissions == (*ALL_PERMISSIONS, _HIDING_RULE)
 
@@ -88,7 +88,7 @@ def follows_placeholder(view: NodeView) -> bool:
 
 def never_met(views: Views) -> bool:
     """Return whether the creation of a cluster with these nodes was interrupted before they agreed."""
-    nodes = answering_nodes(views)
+    nodes = responding_servers(views)
     started = [view for view in nodes.values() if follows_placeholder(view) or view.state == HIDDEN]
     alone = [view for view in nodes.values() if follows_placeholder(view) or view.alone]
     return bool(started) or (len(views) > 1 and 0 < len(nodes) == len(alone))

@@ -16,16 +16,16 @@ from collections.abc import Collection, Iterator, Mapping
 from valkey_bootstrap.planning.layout import Layout, Shard, make_layout
 from valkey_bootstrap.planning.slots import ALL_SLOTS
 from valkey_bootstrap.planning.text import plural
-from valkey_bootstrap.reconcile.rules.cluster_health import Gap
-from valkey_bootstrap.reconcile.rules.convergence import Agreement, Doubt
+from valkey_bootstrap.reconcile.rules.cluster_health import RedundancyGap
+from valkey_bootstrap.reconcile.rules.convergence import HealthIssue, HealthReport
 from valkey_bootstrap.reconcile.rules.replication_views import (
+    MonitoredInstance,
     SentinelView,
     ServerView,
-    Watched,
     sentinels_of,
     servers_of,
 )
-from valkey_bootstrap.reconcile.rules.views import Silent, Views
+from valkey_bootstrap.reconcile.rules.views import PollFailure, Views
 
 
 def present_primary(views: Views) -> str | None:
@@ -37,21 +37,21 @@ def present_primary(views: Views) -> str | None:
     return max(primaries, key=lambda name: (named[name], followed[name]), default=None)
 
 
-def agree_replicated(views: Views) -> Agreement:
+def agree_replicated(views: Views) -> HealthReport:
     """Judge the nodes of these views. What they report about other nodes does not count."""
     servers = servers_of(views)
     sentinels = sentinels_of(views)
     primary = present_primary(views)
-    doubts = [Doubt.silent(name, view) for name, view in views.items() if isinstance(view, Silent)]
+    doubts = [HealthIssue.silent(name, view) for name, view in views.items() if isinstance(view, PollFailure)]
     if primary is None and servers:
-        doubts.append(Doubt("", "coverage", "no server that answers is a primary"))
+        doubts.append(HealthIssue("", "coverage", "no server that answers is a primary"))
     for name, server in servers.items():
         if name != primary:
             doubts += _replica_doubts(server, primary)
     for sentinel in sentinels.values():
         doubts += _sentinel_doubts(sentinel, primary, servers)
         doubts += _peer_doubts(sentinel, sentinels)
-    return Agreement(_layout(primary, servers), tuple(doubts))
+    return HealthReport(_layout(primary, servers), tuple(doubts))
 
 
 def _layout(primary: str | None, servers: Mapping[str, ServerView]) -> Layout | None:
@@ -60,52 +60,54 @@ def _layout(primary: str | None, servers: Mapping[str, ServerView]) -> Layout | 
     return make_layout([Shard(primary, ALL_SLOTS, tuple(name for name in servers if name != primary))])
 
 
-def _replica_doubts(server: ServerView, primary: str | None) -> Iterator[Doubt]:
+def _replica_doubts(server: ServerView, primary: str | None) -> Iterator[HealthIssue]:
     if server.follows is None:
-        yield Doubt(server.id, "belief", f"is a second primary beside {primary}", server.id)
+        yield HealthIssue(server.id, "belief", f"is a second primary beside {primary}", server.id)
     elif primary is not None and server.follows != primary:
-        yield Doubt(server.id, "belief", f"follows {server.follows} instead of {primary}", server.id)
+        yield HealthIssue(server.id, "belief", f"follows {server.follows} instead of {primary}", server.id)
     elif server.link != "up":
-        yield Doubt(server.id, "replication", "replication link is down")
+        yield HealthIssue(server.id, "replication", "replication link is down")
     elif server.writes_files:
         # Until then, its files have the keys from before its copy. It also refuses to stop.
-        yield Doubt(server.id, "files", "still writes its append-only files")
+        yield HealthIssue(server.id, "files", "still writes its append-only files")
 
 
-def _sentinel_doubts(sentinel: SentinelView, primary: str | None, servers: Mapping[str, ServerView]) -> Iterator[Doubt]:
+def _sentinel_doubts(
+    sentinel: SentinelView, primary: str | None, servers: Mapping[str, ServerView]
+) -> Iterator[HealthIssue]:
     name = sentinel.id
     leader = sentinel.leader
     if sentinel.tilt:
-        yield Doubt(name, "sentinel", "is in TILT mode, and takes no part in failovers")
+        yield HealthIssue(name, "sentinel", "is in TILT mode, and takes no part in failovers")
     if leader is None:
-        yield Doubt(name, "sentinel", "does not watch the primary")
+        yield HealthIssue(name, "sentinel", "does not watch the primary")
         return
     if primary is None:
         return
     if leader.name != primary:
-        yield Doubt(name, "belief", f"names {leader.name} as the primary instead of {primary}", primary)
+        yield HealthIssue(name, "belief", f"names {leader.name} as the primary instead of {primary}", primary)
         return
     for other, server in servers.items():
         watched = leader if other == primary else sentinel.replicas.get(other)
         text = _what_it_lacks(watched, server)
         if text:
-            yield Doubt(name, "sentinel", text, other)
+            yield HealthIssue(name, "sentinel", text, other)
 
 
-def _what_it_lacks(watched: Watched | None, server: ServerView) -> str:
+def _what_it_lacks(watched: MonitoredInstance | None, server: ServerView) -> str:
     """Return in what a Sentinel's picture of a server is wrong or old, "" if it is right."""
     if watched is None:
         return f"does not know the replica {server.id}"
     if watched.faults:
         return f"reports {server.id} as {','.join(watched.faults)}"
-    if watched.run != server.run:
+    if watched.run != server.run_id:
         return f"has had no report from {server.id} yet"
     if server.link == "up" and not (watched.linked and watched.follows == server.follows):
         return f"does not know yet that {server.id} is in sync"
     return ""
 
 
-def _peer_doubts(sentinel: SentinelView, sentinels: Collection[str]) -> Iterator[Doubt]:
+def _peer_doubts(sentinel: SentinelView, sentinels: Collection[str]) -> Iterator[HealthIssue]:
     if sentinel.leader is None:
         return
     for name in sentinels:
@@ -113,11 +115,11 @@ def _peer_doubts(sentinel: SentinelView, sentinels: Collection[str]) -> Iterator
             continue
         peer = sentinel.others.get(name)
         if peer is None:
-            yield Doubt(sentinel.id, "sentinel", f"does not know {name}", name)
+            yield HealthIssue(sentinel.id, "sentinel", f"does not know {name}", name)
         elif peer.faults:
-            yield Doubt(sentinel.id, "sentinel", f"reports {name} as {','.join(peer.faults)}", name)
+            yield HealthIssue(sentinel.id, "sentinel", f"reports {name} as {','.join(peer.faults)}", name)
         elif peer.pinged:
-            yield Doubt(sentinel.id, "hidden", f"waits for a pong of {name}", name)
+            yield HealthIssue(sentinel.id, "hidden", f"waits for a pong of {name}", name)
 
 
 def copying_replicas(views: Views) -> dict[str, str]:
@@ -131,7 +133,7 @@ def copying_replicas(views: Views) -> dict[str, str]:
     return found
 
 
-def judge_replicated(views: Views, refusals: Mapping[str, str]) -> Agreement:
+def judge_replicated(views: Views, refusals: Mapping[str, str]) -> HealthReport:
     """Judge the health for users. A copy, new files and a ping end by themselves, and are no faults."""
     agreement = agree_replicated(views)
     copying = copying_replicas(views)
@@ -140,8 +142,8 @@ def judge_replicated(views: Views, refusals: Mapping[str, str]) -> Agreement:
         for doubt in agreement.doubts
         if doubt.kind not in ("hidden", "files") and not (doubt.kind == "replication" and doubt.node in copying)
     ]
-    doubts += (Doubt(name, "refusal", f"refuses writes: {reason}") for name, reason in refusals.items())
-    return Agreement(agreement.layout, tuple(doubts))
+    doubts += (HealthIssue(name, "refusal", f"refuses writes: {reason}") for name, reason in refusals.items())
+    return HealthReport(agreement.layout, tuple(doubts))
 
 
 def why_unserved(views: Views, refusals: Mapping[str, str], sentinels: Collection[str]) -> str:
@@ -157,15 +159,17 @@ def why_unserved(views: Views, refusals: Mapping[str, str], sentinels: Collectio
     return ""
 
 
-def replicated_gaps(views: Views) -> Iterator[Gap]:
+def replicated_gaps(views: Views) -> Iterator[RedundancyGap]:
     """Find replicas that still copy data, and settings that keep the Sentinels from any failover."""
     for name, primary in copying_replicas(views).items():
-        yield Gap(name, f"still copies the data of {primary}")
+        yield RedundancyGap(name, f"still copies the data of {primary}")
     replicas = [view for view in servers_of(views).values() if view.follows is not None]
     leader = present_primary(views)
     if leader and sentinels_of(views) and replicas and not any(view.priority for view in replicas):
-        yield Gap(leader, "has no replica that Sentinels may promote: replica-priority is 0")
+        yield RedundancyGap(leader, "has no replica that Sentinels may promote: replica-priority is 0")
     for name, sentinel in sentinels_of(views).items():
         known = len(sentinel.others) + 1
         if sentinel.quorum > known:
-            yield Gap(name, f"begins no failover: its quorum is {sentinel.quorum}, of {plural(known, 'Sentinel')}")
+            yield RedundancyGap(
+                name, f"begins no failover: its quorum is {sentinel.quorum}, of {plural(known, 'Sentinel')}"
+            )

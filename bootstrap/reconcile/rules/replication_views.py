@@ -60,7 +60,7 @@ class ServerView(NodeView):
 
 
 @dataclass(frozen=True, slots=True)
-class Watched:
+class MonitoredInstance:
     """What a Sentinel reports about a server or another Sentinel."""
 
     name: str
@@ -81,13 +81,13 @@ class SentinelView(NodeView):
     """What a Sentinel reported about the primary of one name."""
 
     tilt: bool  # whether it distrusts its clock after a stall, and does nothing for a while
-    leader: Watched | None = None  # None if it does not know that name
+    leader: MonitoredInstance | None = None  # None if it does not know that name
     quorum: int = 0
     options: Mapping[str, str] = field(default_factory=dict)  # those options of `SENTINEL SET` that it reports
     monitored: int = 1  # how many primaries it watches, under any name
-    replicas: Mapping[str, Watched] = field(default_factory=dict)
+    replicas: Mapping[str, MonitoredInstance] = field(default_factory=dict)
     listed_servers: tuple[str, ...] = ()  # the primary and the replicas, once for each address that it knows
-    others: Mapping[str, Watched] = field(default_factory=dict)  # the other Sentinels
+    others: Mapping[str, MonitoredInstance] = field(default_factory=dict)  # the other Sentinels
 
     @property
     def is_member(self) -> bool:
@@ -137,7 +137,7 @@ def make_server_view(name: str, info: Mapping[str, str], libraries: object, iden
         keys=dict(keys_by_database(info)),
         functions=parse_functions(libraries),
         zone=info.get("availability_zone", ""),
-        run=info.get("run_id", ""),
+        run_id=info.get("run_id", ""),
         port=int(info.get("tcp_port", 0)),
         writes_files="1" in (info.get("aof_rewrite_in_progress"), info.get("aof_rewrite_scheduled")),
         was_replica=info.get("second_repl_offset", "-1") != "-1",
@@ -164,7 +164,7 @@ def make_sentinel_view(
         flavor=flavor_of(info),
         version=version_of(info),
         cluster_mode=False,
-        run=info.get("run_id", ""),
+        run_id=info.get("run_id", ""),
         tilt=info.get("sentinel_tilt") == "1",
         monitored=_number(info, "sentinel_masters"),
     )
@@ -193,16 +193,16 @@ _SAME_REPLY_MILLISECONDS = 100
 """By how much two ages of the same reply may differ: a Sentinel reads its clock anew for each field."""
 
 
-def _by_name(entries: Sequence[object], identify: Identify) -> dict[str, Watched]:
+def _by_name(entries: Sequence[object], identify: Identify) -> dict[str, MonitoredInstance]:
     found = (_watched(as_map(entry), identify) for entry in entries)
     return {each.name: each for each in found}
 
 
-def _watched(fields: Mapping[str, object], identify: Identify) -> Watched:
+def _watched(fields: Mapping[str, object], identify: Identify) -> MonitoredInstance:
     address = Address(str(fields.get("ip", "")), _number(fields, "port"))
     # Until the first reply of a replica, this port is 0, and its link counts as up.
     followed = Address(str(fields.get("master-host", "")), _number(fields, "master-port"))
-    return Watched(
+    return MonitoredInstance(
         name=identify(address),
         address=address,
         faults=tuple(flag for flag in str(fields.get("flags", "")).split(",") if flag not in _NO_FAULTS),

@@ -53,4 +53,4 @@ def _watches_calmly(sentinel: SentinelView, primary: ServerView) -> bool:
     leader = sentinel.leader
     if leader is None or sentinel.tilt:
         return False
-    return (leader.name, leader.run) == (primary.id, primary.run) and not leader.faults
+    return (leader.name, leader.run) == (primary.id, primary.run_id) and not leader.faults

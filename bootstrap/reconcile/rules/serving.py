@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from valkey_bootstrap.planning.slots import expand, gaps, slots_text
 from valkey_bootstrap.reconcile.rules.convergence import unowned
-from valkey_bootstrap.reconcile.rules.views import NO_NAME, NodeView, Views, answering_nodes, nameless
+from valkey_bootstrap.reconcile.rules.views import NO_NAME, NodeView, Views, nameless, responding_servers
 
 
 def unserved(views: Views, refused: Mapping[str, str], before: Views | None = None) -> str:
@@ -17,13 +17,13 @@ def unserved(views: Views, refused: Mapping[str, str], before: Views | None = No
     if refused:
         name, reason = next(iter(refused.items()))
         return f"{name} refuses writes: {reason}"
-    answers = answering_nodes(views)
+    answers = responding_servers(views)
     nodes = [view for view in answers.values() if view.myself.role == "primary" and view.state == "ok"]
     # One that has moved reports ok for a while, and sends clients to the old addresses of the others.
     serving = [view.myself for view in nodes if view.links or view.alone]
     free = expand(gaps([pair for node in serving for pair in node.slots]))
     if free and before:
-        free -= changing_hands(answers) - unowned(answering_nodes(before))
+        free -= changing_hands(answers) - unowned(responding_servers(before))
     if free:
         return f"no primary accepts writes for {slots_text(free)}"
     lost = [name for name in nameless(answers) if answers[name].myself.slots]

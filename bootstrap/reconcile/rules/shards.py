@@ -8,7 +8,7 @@ from dataclasses import replace
 from valkey_bootstrap.planning.layout import Shard
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.slots import SlotRange, count, divide, expand, gaps, union
-from valkey_bootstrap.reconcile.rules.views import NodeView, Views, answering_nodes
+from valkey_bootstrap.reconcile.rules.views import NodeView, Views, responding_servers
 
 
 def with_present_slots(plan: Plan, views: Views) -> Plan:
@@ -17,7 +17,7 @@ def with_present_slots(plan: Plan, views: Views) -> Plan:
     Slots without an owner go to the shards that have none: most likely these have lost them with their data. If all
     have some, they go to the shard with the fewest.
     """
-    nodes = answering_nodes(views)
+    nodes = responding_servers(views)
     present = {shard.primary: _present_slots(shard, nodes) for shard in plan.layout.shards}
     if all(expand(present[shard.primary]) <= expand(shard.slots) for shard in plan.layout.shards):
         return plan
@@ -39,7 +39,7 @@ def _present_slots(shard: Shard, nodes: Mapping[str, NodeView]) -> tuple[SlotRan
 
 def regrouped(plan: Plan, views: Views) -> Iterator[tuple[str, str]]:
     """Find servers that are in other shards than planned, each with a description. Any node of a shard may lead it."""
-    nodes = answering_nodes(views)
+    nodes = responding_servers(views)
     names = {view.id: name for name, view in nodes.items()}
     for shard in plan.layout.shards:
         present = [name for name in shard.nodes if name in nodes]

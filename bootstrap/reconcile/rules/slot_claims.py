@@ -12,7 +12,7 @@ from valkey_bootstrap.reconcile.rules.views import NodeView, Peer, parse_nodes
 
 
 @dataclass(frozen=True, slots=True)
-class Claim:
+class SlotClaim:
     """What a server remembers of its shard: the slots, and the config epoch with which it will claim them.
 
     A replica claims none, so its epoch is 0. It remembers the slots of its primary.
@@ -23,7 +23,7 @@ class Claim:
     primary_bus_port: int | None = None  # of a replica's primary; with TLS, the file has 0 as its data port
 
 
-def read_claim(nodes_file: bytes) -> Claim | None:
+def read_claim(nodes_file: bytes) -> SlotClaim | None:
     """Return the claim in a `nodes.conf`. Return None if the file is missing or damaged: the server reports that."""
     lines = nodes_file.decode(errors="replace").splitlines()
     try:
@@ -33,7 +33,7 @@ def read_claim(nodes_file: bytes) -> Claim | None:
     return claim_in(peers)
 
 
-def claim_in(peers: Mapping[str, Peer]) -> Claim | None:
+def claim_in(peers: Mapping[str, Peer]) -> SlotClaim | None:
     """Return the claim of the node that knows these peers."""
     for own in peers.values():
         if "myself" in own.flags:
@@ -41,11 +41,11 @@ def claim_in(peers: Mapping[str, Peer]) -> Claim | None:
             slots = leader.slots if leader else ()
             epoch = own.epoch if own.role == "primary" else 0
             primary_bus_port = leader.bus_port if leader and own.primary else None
-            return Claim(slots, epoch, primary_bus_port)
+            return SlotClaim(slots, epoch, primary_bus_port)
     return None
 
 
-def cluster_shards(claims: Mapping[str, Claim], answering: Collection[str]) -> dict[str, list[str]]:
+def cluster_shards(claims: Mapping[str, SlotClaim], answering: Collection[str]) -> dict[str, list[str]]:
     """Return the last primary of each shard -> all its nodes. An answering one counts, or else the highest epoch."""
     rank = {name: (name in answering, claim.epoch) for name, claim in claims.items() if claim.epoch and claim.slots}
     shards = {}
@@ -56,13 +56,13 @@ def cluster_shards(claims: Mapping[str, Claim], answering: Collection[str]) -> d
     return shards
 
 
-def kept_elsewhere(claim: Claim | None, nodes: Mapping[str, NodeView]) -> bool:
+def kept_elsewhere(claim: SlotClaim | None, nodes: Mapping[str, NodeView]) -> bool:
     """Return whether other nodes have the slots that a server remembers, and so its keys."""
     unowned = gaps(pair for view in nodes.values() for pair in view.myself.slots)
     return claim is not None and not common(claim.slots, unowned)
 
 
-def outranking(claims: Collection[Claim], layout: Layout, nodes: Mapping[str, NodeView]) -> tuple[BumpEpoch, ...]:
+def outranking(claims: Collection[SlotClaim], layout: Layout, nodes: Mapping[str, NodeView]) -> tuple[BumpEpoch, ...]:
     """Return the next steps that raise the config epochs of new owners above the claims of absent nodes.
 
     The higher epoch wins, whenever the old owner comes back. It would take its slots back, and the new owners would

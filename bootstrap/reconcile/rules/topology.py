@@ -11,10 +11,10 @@ from valkey_bootstrap.planning.addressing import NodeAddresses
 from valkey_bootstrap.planning.layout import Layout, Shard, make_layout
 from valkey_bootstrap.planning.plan import PlannedNode
 from valkey_bootstrap.planning.slots import SlotRange, common, expand, gaps, union
-from valkey_bootstrap.reconcile.rules.views import NodeView, Peer, View, Views, answering_nodes
+from valkey_bootstrap.reconcile.rules.views import NodeView, Peer, View, Views, responding_servers
 
 
-class Lost(NamedTuple):
+class LostNode(NamedTuple):
     """A node that does not answer, as the other nodes describe it."""
 
     id: str
@@ -30,11 +30,11 @@ class TrappedReplica(NamedTuple):
     leader: str  # the replica's primary
 
 
-def current_layout(nodes: Mapping[str, NodeView], lost: Mapping[str, Lost] | None = None) -> Layout:
+def current_layout(nodes: Mapping[str, NodeView], lost: Mapping[str, LostNode] | None = None) -> Layout:
     """Return the topology, from what every node reports about itself. Replicas of unknown primaries are left out."""
     lost = lost or {}
     names = {view.id: name for name, view in nodes.items()} | {node.id: name for name, node in lost.items()}
-    described: dict[str, NodeView | Lost] = {**nodes, **lost}
+    described: dict[str, NodeView | LostNode] = {**nodes, **lost}
     replicas: dict[str, list[str]] = {}
     for name, node in described.items():
         if node.primary is not None and node.primary in names:
@@ -178,7 +178,7 @@ def best_copy(replicas: Collection[str], nodes: Mapping[str, NodeView]) -> str:
 def members_of(leaving: Sequence[PlannedNode], views: Views) -> Views:
     """Return the views that must agree with each other: without leaving and absent nodes that are already out."""
     known = still_known(leaving, views)
-    nodes = answering_nodes(views)
+    nodes = responding_servers(views)
     answering = {view.id for view in nodes.values()}
     leaving_names = {node.name for node in leaving}
     staying = [view for name, view in nodes.items() if name not in leaving_names]
@@ -214,7 +214,7 @@ def still_known(leaving: Sequence[PlannedNode], views: Views) -> dict[str, str]:
     """Return name -> node id for the leaving nodes that other nodes still know, even if they do not answer."""
     if not leaving:
         return {}
-    nodes = answering_nodes(views)
+    nodes = responding_servers(views)
     leaving_names = {node.name for node in leaving}
     known = {peer.id: peer for name, view in nodes.items() if name not in leaving_names for peer in view.peers.values()}
     # A leaving node with slots must forget a dead one, too. Before that, no other node can get the dead node's slots.
@@ -234,16 +234,16 @@ def still_known(leaving: Sequence[PlannedNode], views: Views) -> dict[str, str]:
     return found
 
 
-def lost_nodes(leaving: Sequence[PlannedNode], views: Views) -> dict[str, Lost]:
+def lost_nodes(leaving: Sequence[PlannedNode], views: Views) -> dict[str, LostNode]:
     """Return name -> what the others report about it, for the leaving nodes that do not answer."""
-    nodes = answering_nodes(views)
-    found: dict[str, Lost] = {}
+    nodes = responding_servers(views)
+    found: dict[str, LostNode] = {}
     for name, node_id in still_known(leaving, views).items():
         if name in nodes:
             continue
         lines = [view.peers[node_id] for view in nodes.values() if node_id in view.peers]
         slots = union({pair for line in lines for pair in line.slots})
-        found[name] = Lost(node_id, slots, lines[0].primary)
+        found[name] = LostNode(node_id, slots, lines[0].primary)
     return found
 
 
@@ -252,7 +252,7 @@ def not_joined(nodes: Sequence[PlannedNode], views: Views) -> list[PlannedNode]:
 
     Such nodes may know each other: a command may have been killed while it introduced them.
     """
-    running = answering_nodes(views)
+    running = responding_servers(views)
     names = {view.id: name for name, view in running.items()}
     if any(view.myself.slots for view in running.values()):
         empty = {name for name, view in running.items() if view.myself.role == "primary" and not view.myself.slots}

@@ -22,13 +22,13 @@ ALL_PERMISSIONS = ("~*", "&*", "+@all")
 
 
 @dataclass(frozen=True, slots=True, repr=False)
-class Rules:
+class AclRules:
     """The ACL rules of one user, in their order. They may contain passwords."""
 
     words: tuple[str, ...]
 
     @classmethod
-    def listed(cls, words: Iterable[str]) -> Rules:
+    def listed(cls, words: Iterable[str]) -> AclRules:
         """Return the rules in a line of `ACL LIST`, in a form that is the same on all servers."""
         stated = [word for word in words if word not in _IMPLIED]
         flags = [word for word in stated if word in (*_SWITCHES, "nopass")]
@@ -37,7 +37,7 @@ class Rules:
         return cls((*flags, *digests, *_without_idle_grants(_in_fixed_order(permissions))))
 
     @classmethod
-    def of_administrator(cls, passwords: Iterable[str]) -> Rules:
+    def of_administrator(cls, passwords: Iterable[str]) -> AclRules:
         """Return the rules of a user who may do everything."""
         return cls.listed(("on", *(f"#{digest(password)}" for password in passwords), *ALL_PERMISSIONS))
 
@@ -61,13 +61,13 @@ class Rules:
         resets = [at for at, word in enumerate(words) if word.lower() == "reset"]
         return tuple(word for word in words[max(resets, default=0) :] if not _is_about_login(word))
 
-    def with_permissions_of(self, other: Rules) -> Rules:
-        return Rules((*filter(_is_about_login, self.words), *other.permissions))
+    def with_permissions_of(self, other: AclRules) -> AclRules:
+        return AclRules((*filter(_is_about_login, self.words), *other.permissions))
 
-    def hashed(self) -> Rules:
+    def hashed(self) -> AclRules:
         """Return the same rules with digests in place of passwords."""
         marks = {">": "#", "<": "!"}
-        return Rules(tuple(marks[word[0]] + digest(word[1:]) if word[0] in marks else word for word in self.words))
+        return AclRules(tuple(marks[word[0]] + digest(word[1:]) if word[0] in marks else word for word in self.words))
 
     def has_password(self, password: str) -> bool:
         """Return whether `listed` rules have this password."""
@@ -104,12 +104,12 @@ def _is_about_login(word: str) -> bool:
     return word.lower() in (*_SWITCHES, "nopass", "resetpass", *_IMPLIED) or word.startswith(_PASSWORD_MARKS)
 
 
-Users = Mapping[str, Rules]
+Users = Mapping[str, AclRules]
 """The name of a user -> its rules."""
 
-OPEN = Rules(("on", "nopass", *ALL_PERMISSIONS))
+OPEN = AclRules(("on", "nopass", *ALL_PERMISSIONS))
 """The rules of the default user on a server whose configuration does not name it."""
-SWITCHED_OFF = Rules(("off", "resetchannels", "-@all"))
+SWITCHED_OFF = AclRules(("off", "resetchannels", "-@all"))
 
 
 def digest(password: str) -> str:
@@ -117,12 +117,12 @@ def digest(password: str) -> str:
     return hashlib.sha256(password.encode(errors="surrogateescape")).hexdigest()
 
 
-def listed_users(lines: Iterable[str]) -> dict[str, Rules]:
+def listed_users(lines: Iterable[str]) -> dict[str, AclRules]:
     """Return the users in a reply to `ACL LIST`, whose lines are ``user NAME RULE...``."""
     users = {}
     for line in lines:
         _, name, *words = line.split(" ")
-        users[name] = Rules.listed(words)
+        users[name] = AclRules.listed(words)
     return users
 
 

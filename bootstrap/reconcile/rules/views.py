@@ -78,7 +78,7 @@ class NodeView:
     keys: Mapping[str, int] = field(default_factory=dict)  # database -> number of keys, without empty databases
     functions: tuple[str, ...] = ()  # names of the function libraries
     zone: str = ""  # ``availability_zone``
-    run: str = ""  # ``run_id``; servers with copied files have the same node id, but not this
+    run_id: str = ""  # ``run_id``; servers with copied files have the same node id, but not this
     snapshot_format: int = 0  # a poll does not ask for it; see `reconcile.capabilities`
     repl_id: str = field(default="", compare=False)  # ``master_replid``: offsets are only comparable within one
 
@@ -142,7 +142,7 @@ class NodeView:
         return self.alone and not self.myself.slots and self.myself.role == "primary"
 
 
-SilentCode = Literal[
+PollFailureCode = Literal[
     "unreachable",  # no connection
     "no-connection",  # no connection in time
     "no-answer",  # a connection, but no answer in time
@@ -158,17 +158,17 @@ SilentCode = Literal[
 
 
 @dataclass(frozen=True, slots=True)
-class Silent:
+class PollFailure:
     """A node that could not be asked, and why."""
 
     reason: str  # words that follow the node's name
-    code: SilentCode = "unreachable"
+    code: PollFailureCode = "unreachable"
     reply: str = ""  # the error that a ``busy`` server has answered
     stopped: bool = False  # whether the runtime says that the server does not run
     port_taken: bool = False  # whether another process has the port of the stopped server; `reason` names it
 
     @classmethod
-    def busy(cls, reply: str) -> Silent:
+    def busy(cls, reply: str) -> PollFailure:
         """Return the view of a server that answers with this error."""
         return cls(f"answers {reply}", "busy", reply)
 
@@ -178,23 +178,23 @@ class Silent:
         return self.reply.startswith("LOADING")
 
 
-STOPPED = Silent("stopped", stopped=True)
+STOPPED = PollFailure("stopped", stopped=True)
 """The view of a node whose server does not run."""
 
 LATE = ("no-connection", "no-answer")
 """The codes of nodes that may only be busy, or whose packets were lost. They are asked again."""
 
-View = NodeView | Silent
+View = NodeView | PollFailure
 Views = Mapping[str, View]
 
 
-def answering_nodes(views: Views) -> dict[str, NodeView]:
+def responding_servers(views: Views) -> dict[str, NodeView]:
     """Return the servers that answered, and run in the right mode. Sentinels are left out."""
     return {name: view for name, view in views.items() if isinstance(view, NodeView) and view.has_keys}
 
 
-def answering_members(views: Views) -> dict[str, NodeView]:
-    """Return the `answering_nodes`, and the Sentinels that answered."""
+def responding_nodes(views: Views) -> dict[str, NodeView]:
+    """Return the `responding_servers`, and the Sentinels that answered."""
     return {name: view for name, view in views.items() if isinstance(view, NodeView) and view.is_member}
 
 
@@ -206,7 +206,7 @@ def nameless(nodes: Mapping[str, NodeView]) -> list[str]:
 
 def only_loading(views: Views) -> bool:
     """Return whether there are servers that could not be asked, all of them because they still load their data."""
-    silent = [view for view in views.values() if isinstance(view, Silent)]
+    silent = [view for view in views.values() if isinstance(view, PollFailure)]
     return bool(silent) and all(view.loading for view in silent)
 
 
@@ -343,7 +343,7 @@ def make_view(info: Mapping[str, str], state: str, nodes: str, slots: object, li
         keys=dict(keys_by_database(info)),
         functions=parse_functions(libraries),
         zone=info.get("availability_zone", ""),
-        run=info.get("run_id", ""),
+        run_id=info.get("run_id", ""),
     )
 
 

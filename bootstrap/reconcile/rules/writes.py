@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from valkey_bootstrap.planning.slots import covering_key
 from valkey_bootstrap.reconcile.rules.commands import Command
-from valkey_bootstrap.reconcile.rules.views import Views, answering_nodes
+from valkey_bootstrap.reconcile.rules.views import Views, responding_servers
 
 PROBE_KEY = "valkey-bootstrap:probe"
 
@@ -34,7 +34,7 @@ def write_probes(views: Views) -> dict[str, Command]:
     """
     return {
         name: ("SETRANGE", covering_key(*view.slots[0], PROBE_KEY), "0", "")
-        for name, view in answering_nodes(views).items()
+        for name, view in responding_servers(views).items()
         if view.role == "primary" and view.slots
     }
 

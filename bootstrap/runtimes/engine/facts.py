@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from valkey_bootstrap.planning.addressing import LOOPBACK, Address
-from valkey_bootstrap.planning.site import EnginePlace
+from valkey_bootstrap.planning.site import EngineLocation
 from valkey_bootstrap.runtimes import listening
 from valkey_bootstrap.runtimes.engine import labels
 from valkey_bootstrap.runtimes.engine.connection import endpoint, machine_of
@@ -28,7 +28,7 @@ _MOUNTS = Path("/proc/self/mountinfo")
 _OWN_FILE = re.compile(r"containers/([0-9a-f]{64})/\S+ /etc/(?:hostname|hosts|resolv\.conf) ")
 """Finds the id of a container in its list of mounts: its engine keeps these files in a folder with this name."""
 
-OPENS_PORTS_HERE: frozenset[EnginePlace] = frozenset({"local", "rootless", "desktop"})
+OPENS_PORTS_HERE: frozenset[EngineLocation] = frozenset({"local", "rootless", "desktop"})
 """The places of engines that open the published ports of containers on this machine."""
 
 
@@ -38,7 +38,7 @@ def is_docker_desktop(info: Mapping[str, Any]) -> bool:
 
 def engine_place(
     host: str, info: Mapping[str, Any], containers: Collection[str], *, machine: str, system: str, container: str
-) -> EnginePlace:
+) -> EngineLocation:
     """Return where an engine runs as seen from this process. `planning.site.Engine` describes the places.
 
     Args:
@@ -68,7 +68,7 @@ def engine_place(
     return "local"
 
 
-def find_place(info: Mapping[str, Any], containers: Sequence[Mapping[str, Any]]) -> EnginePlace:
+def find_place(info: Mapping[str, Any], containers: Sequence[Mapping[str, Any]]) -> EngineLocation:
     """Return where the engine runs as seen from this process.
 
     Args:
@@ -89,7 +89,7 @@ def own_container(mounts: str, machine: str) -> str:
     return found[1] if found else machine
 
 
-def taken_ports(containers: Sequence[Mapping[str, Any]], place: EnginePlace) -> dict[int, str]:
+def taken_ports(containers: Sequence[Mapping[str, Any]], place: EngineLocation) -> dict[int, str]:
     """Return the TCP ports in use on the engine's machine, each with its holder in words.
 
     Args:

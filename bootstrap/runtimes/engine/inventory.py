@@ -18,7 +18,7 @@ from docker.errors import APIError, NotFound
 
 from valkey_bootstrap.errors import Conflict, RuntimeUnavailable
 from valkey_bootstrap.planning.addressing import Address
-from valkey_bootstrap.planning.site import Engine, EnginePlace, Host, ServerInfo, Site
+from valkey_bootstrap.planning.site import Engine, EngineLocation, Host, ServerInfo, Site
 from valkey_bootstrap.runtimes import addresses, listening
 from valkey_bootstrap.runtimes.base import LOG_LINES, Record
 from valkey_bootstrap.runtimes.engine import labels
@@ -60,7 +60,7 @@ def engine_id(api: APIClient) -> str:
     return "engine-" + re.sub(r"\W", "", found)[:12].lower()
 
 
-def locate(api: APIClient) -> EnginePlace:
+def locate(api: APIClient) -> EngineLocation:
     with engine_errors("report where it runs"):
         return find_place(api.info(), api.containers(all=True))
 
@@ -105,7 +105,7 @@ def survey_engine(
     )
 
 
-def _describe_engine(place: EnginePlace, version: str, machine: str, used_subnets: set[str]) -> Engine:
+def _describe_engine(place: EngineLocation, version: str, machine: str, used_subnets: set[str]) -> Engine:
     room_for_neighbours = 0
     if place == "local":
         used_subnets = used_subnets.union(addresses.routed_subnets())
@@ -202,7 +202,7 @@ def connected_nodes(api: APIClient, cluster: str) -> set[str]:
     return {node for node, each in by_node.items() if each["State"] in UP and each["NetworkSettings"]["Networks"]}
 
 
-def list_taken_ports(api: APIClient, place: EnginePlace) -> dict[int, str]:
+def list_taken_ports(api: APIClient, place: EngineLocation) -> dict[int, str]:
     with engine_errors("list containers"):
         return taken_ports(api.containers(), place)
 
@@ -239,7 +239,7 @@ def list_servers(api: APIClient, cluster: str) -> dict[str, tuple[Server, int]]:
     return {node: server for node, server in found.items() if server is not None}
 
 
-def servers_at(api: APIClient, wanted: Mapping[str, Address], place: EnginePlace) -> dict[str, tuple[Server, int]]:
+def servers_at(api: APIClient, wanted: Mapping[str, Address], place: EngineLocation) -> dict[str, tuple[Server, int]]:
     """Return the servers in the running containers that some addresses lead to, and their process ids.
 
     Args:

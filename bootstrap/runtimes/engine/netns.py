@@ -16,9 +16,9 @@ from pathlib import Path
 
 from valkey_bootstrap.concurrency import in_thread
 from valkey_bootstrap.runtimes.addresses import in_hosts_file
-from valkey_bootstrap.runtimes.base import Ask
+from valkey_bootstrap.runtimes.base import ProbeTransport
 from valkey_bootstrap.runtimes.port_probes import contact_at, question_for
-from valkey_bootstrap.runtimes.servers import Contact
+from valkey_bootstrap.runtimes.servers import ProbeResult
 
 _CLONE_NEWNET = 0x40000000
 
@@ -33,8 +33,8 @@ def can_enter(pids: Iterable[int]) -> bool:
     )
 
 
-class NamespaceVantage:
-    """Connects from inside the network namespace of a container; see `runtimes.base.Vantage`.
+class NamespaceOrigin:
+    """Connects from inside the network namespace of a container; see `runtimes.base.ProbeOrigin`.
 
     Args:
         name: the place in words.
@@ -51,25 +51,25 @@ class NamespaceVantage:
         self._find = (lambda: pid) if isinstance(pid, int) else pid
         self._found: int | None = None
 
-    async def dial(self, host: str, port: int, *, timeout: float, ask: Ask = None) -> Contact:
+    async def dial(self, host: str, port: int, *, timeout: float, ask: ProbeTransport = None) -> ProbeResult:
         """Names are resolved as the container resolves them."""
         prepared = await in_thread(self._prepare, host, timeout)
-        if isinstance(prepared, Contact):
+        if isinstance(prepared, ProbeResult):
             return prepared
         made, ip = prepared
         return await contact_at(made, (ip, port), timeout=timeout, ask=question_for(host, ask))
 
-    def _prepare(self, host: str, timeout: float) -> tuple[socket.socket, str] | Contact:
-        """Return a socket in the namespace and the IP address of the host, or a `Contact` if one of them is missing."""
+    def _prepare(self, host: str, timeout: float) -> tuple[socket.socket, str] | ProbeResult:
+        """Return a socket in the namespace and the IP address of the host, or a `ProbeResult` if either is missing."""
         pid = self._pid()
         if pid is None:
-            return Contact("unreachable")
+            return ProbeResult("unreachable")
         ip = resolve_inside(pid, host, timeout)
         if ip is None:
-            return Contact("unresolvable")
+            return ProbeResult("unresolvable")
         made = socket_inside(pid, _family_of(ip), socket.SOCK_STREAM)
         if made is None:
-            return Contact("unreachable")
+            return ProbeResult("unreachable")
         return made, ip
 
     def _pid(self) -> int | None:

@@ -15,7 +15,7 @@ from docker.errors import APIError, NotFound
 from docker.types import IPAMConfig, IPAMPool
 
 from valkey_bootstrap.errors import Taken
-from valkey_bootstrap.planning.plan import Facts, Plan, PlannedNode, fill_symbols
+from valkey_bootstrap.planning.plan import Plan, PlannedNode, SymbolValues, fill_symbols
 from valkey_bootstrap.planning.ports import taken_error
 from valkey_bootstrap.planning.subnets import Network
 from valkey_bootstrap.runtimes import daemons
@@ -30,7 +30,7 @@ from valkey_bootstrap.runtimes.records import amended_record, newcomers, record_
 from valkey_bootstrap.runtimes.stored_state import StoredState
 
 
-def prepare_network(api: APIClient, images: Images, plan: Plan, owner: int | None) -> Facts:
+def prepare_network(api: APIClient, images: Images, plan: Plan, owner: int | None) -> SymbolValues:
     """Create the network of a cluster, whose labels hold the record."""
     assert plan.network is not None, "containers are planned with a network"
     existing = find_network(api, plan.name)
@@ -108,11 +108,11 @@ def _refuse_taken(api: APIClient, nodes: Sequence[PlannedNode]) -> None:
         raise taken_error(found)
 
 
-def _facts(images: Images, plan: Plan) -> Facts:
+def _facts(images: Images, plan: Plan) -> SymbolValues:
     mapped = {address for node in plan.nodes if node.container for _, address in node.container.hosts}
     if "host-gateway" not in mapped:
-        return Facts({})
-    return Facts({"host_gateway": images.host_gateway(plan.server)})
+        return SymbolValues({})
+    return SymbolValues({"host_gateway": images.host_gateway(plan.server)})
 
 
 def _refuse_foreign_objects(api: APIClient, plan: Plan) -> None:

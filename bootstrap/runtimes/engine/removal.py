@@ -23,7 +23,7 @@ ENDPOINT_SECONDS = 5.0
 
 
 @dataclass(frozen=True, slots=True)
-class Owned:
+class OwnedResource:
     """A container, volume or network that this tool created, and the node that it belongs to ("" for none)."""
 
     kind: Literal["container", "volume", "network"]
@@ -32,27 +32,27 @@ class Owned:
     node: str = ""
 
 
-def owned_by(api: APIClient, name: str, nodes: Collection[str] | None) -> list[Owned]:
+def owned_by(api: APIClient, name: str, nodes: Collection[str] | None) -> list[OwnedResource]:
     """Return everything that belongs to a cluster, or only what belongs to some of its nodes."""
     wanted = {"label": f"{labels.CLUSTER}={name}"}
     # A killed `doctor` may have left some of its containers.
     probes = {"label": f"{PROBE}={name}"}
     with engine_errors(f"list the containers, volumes and networks of {name}"):
         containers = [
-            Owned("container", each["Id"], each["Names"][0].lstrip("/"), each["Labels"].get(labels.NODE, ""))
+            OwnedResource("container", each["Id"], each["Names"][0].lstrip("/"), each["Labels"].get(labels.NODE, ""))
             for each in (*list_containers(api, wanted), *api.containers(all=True, filters=probes))
         ]
         volumes = [
-            Owned("volume", each["Name"], each["Name"], (each.get("Labels") or {}).get(labels.NODE, ""))
+            OwnedResource("volume", each["Name"], each["Name"], (each.get("Labels") or {}).get(labels.NODE, ""))
             for each in api.volumes(filters=wanted).get("Volumes") or ()
         ]
-        networks = [Owned("network", each["Id"], each["Name"]) for each in api.networks(filters=wanted)]
+        networks = [OwnedResource("network", each["Id"], each["Name"]) for each in api.networks(filters=wanted)]
     if nodes is None:
         return [*containers, *volumes, *networks]
     return [each for each in (*containers, *volumes) if each.node in nodes]
 
 
-def remove_owned(api: APIClient, owned: Owned) -> str:
+def remove_owned(api: APIClient, owned: OwnedResource) -> str:
     """Remove one object by its id. Return "" or the reason why it is left."""
     try:
         with engine_errors("remove it"), suppress(NotFound):

@@ -21,14 +21,14 @@ from typing import Concatenate, ParamSpec, TypeVar
 import anyio
 from docker import APIClient
 
-from valkey_bootstrap.concurrency import THREADS, in_cancellable_thread, in_thread, to_the_end, together
+from valkey_bootstrap.concurrency import THREADS, in_cancellable_thread, in_thread, run_concurrently, run_shielded
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.planning.addressing import Address
-from valkey_bootstrap.planning.plan import Facts, Plan, PlannedNode
+from valkey_bootstrap.planning.plan import Plan, PlannedNode, SymbolValues
 from valkey_bootstrap.planning.ports import lasting_holders
-from valkey_bootstrap.planning.site import EnginePlace, ServerInfo, Site
+from valkey_bootstrap.planning.site import EngineLocation, ServerInfo, Site
 from valkey_bootstrap.planning.spec import DEFAULT_IMAGE, Pull
-from valkey_bootstrap.runtimes.base import NOTHING, STOP_SECONDS, Action, Record, Secrets, Vantage
+from valkey_bootstrap.runtimes.base import NOTHING, STOP_SECONDS, Action, ProbeOrigin, Record, Secrets
 from valkey_bootstrap.runtimes.engine import locks
 from valkey_bootstrap.runtimes.engine.connection import CONTACT_SECONDS, connect, endpoint, knock
 from valkey_bootstrap.runtimes.engine.containers import (
@@ -57,14 +57,14 @@ from valkey_bootstrap.runtimes.engine.inventory import (
     survey_engine,
 )
 from valkey_bootstrap.runtimes.engine.logs import log_after, log_of
-from valkey_bootstrap.runtimes.engine.netns import NamespaceVantage, can_enter
+from valkey_bootstrap.runtimes.engine.netns import NamespaceOrigin, can_enter
 from valkey_bootstrap.runtimes.engine.network_faults import no_partitions, set_blocked, set_connected
 from valkey_bootstrap.runtimes.engine.preparation import prepare_network, replace_record, replace_state
-from valkey_bootstrap.runtimes.engine.removal import Owned, owned_by, remove_owned
-from valkey_bootstrap.runtimes.engine.sidecar import SidecarVantage
+from valkey_bootstrap.runtimes.engine.removal import OwnedResource, owned_by, remove_owned
+from valkey_bootstrap.runtimes.engine.sidecar import SidecarOrigin
 from valkey_bootstrap.runtimes.exit_wait import await_end
 from valkey_bootstrap.runtimes.file_locks import claimed, root_of
-from valkey_bootstrap.runtimes.port_probes import LocalVantage
+from valkey_bootstrap.runtimes.port_probes import LocalOrigin
 from valkey_bootstrap.runtimes.secret_files import FOLDER, remove_files, store_files, stored_files
 from valkey_bootstrap.runtimes.servers import Server
 from valkey_bootstrap.runtimes.stored_state import StoredState
@@ -106,7 +106,7 @@ class EngineRuntime:
         self._made: APIClient | None = None
         self._made_by = 0
         self._making = threading.Lock()
-        self._place: EnginePlace | None = None
+        self._place: EngineLocation | None = None
         self._id = ""
         self._pids: dict[tuple[str, str], int] = {}
         self._images = Images(lambda: self._api)
@@ -195,9 +195,9 @@ class EngineRuntime:
                 yield
             finally:
                 for mark in held:
-                    await to_the_end(partial(in_thread, locks.let_go, self._api, name, mark))
+                    await run_shielded(partial(in_thread, locks.let_go, self._api, name, mark))
 
-    async def prepare(self, plan: Plan) -> Facts:
+    async def prepare(self, plan: Plan) -> SymbolValues:
         if not (await self.stored_secrets(plan.name)).files:
             # An earlier cluster of this name may have left some.
             await in_thread(remove_files, await self._secrets(plan.name))
@@ -288,14 +288,14 @@ class EngineRuntime:
         found = await self._call(owned_by, name, nodes)
         left: list[str] = []
 
-        async def remove(owned: Owned) -> None:
+        async def remove(owned: OwnedResource) -> None:
             reason = await self._call(remove_owned, owned)
             if reason:
                 left.append(f"{owned.kind} {owned.name} ({reason})")
 
         # Containers are removed first, because a volume or a network that is in use cannot be removed.
         for kind in ("container", "volume", "network"):
-            await together(partial(remove, each) for each in found if each.kind == kind)
+            await run_concurrently(partial(remove, each) for each in found if each.kind == kind)
         if nodes is None and not left:
             await in_thread(remove_files, await self._secrets(name))
         return tuple(sorted(left))
@@ -344,14 +344,14 @@ class EngineRuntime:
         names = [node.name for record in records for node in record.nodes]
         return {name: servers.get(name, Server("missing", container=name)) for name in names}
 
-    async def _locate(self) -> EnginePlace:
+    async def _locate(self) -> EngineLocation:
         """Return where the engine runs. It is asked only once."""
         if self._place is None:
-            place: EnginePlace = await self._call(locate)
+            place: EngineLocation = await self._call(locate)
             self._place = place
         return self._place
 
-    def vantages(self, record: Record) -> Sequence[Vantage]:
+    def vantages(self, record: Record) -> Sequence[ProbeOrigin]:
         """Return this machine, and the network of each container.
 
         If this process may not enter the containers' networks, it starts another container in them to connect.
@@ -360,13 +360,13 @@ class EngineRuntime:
         enter = self._place == "local" and can_enter(pids)
         # If the containers' networks cannot be entered, a local machine stands in for them: it reaches containers as
         # they reach each other. Otherwise only the connections of clients are tried from here.
-        here = LocalVantage(among_servers=self._place == "local" and not enter)
+        here = LocalOrigin(among_servers=self._place == "local" and not enter)
         return (here, *(self._inside(record.name, node.name, enter=enter) for node in record.nodes))
 
-    def _inside(self, name: str, node: str, *, enter: bool) -> Vantage:
+    def _inside(self, name: str, node: str, *, enter: bool) -> ProbeOrigin:
         if enter:
-            return NamespaceVantage(f"inside {node}", node, partial(self._pid_of, name, node))
-        return SidecarVantage(
+            return NamespaceOrigin(f"inside {node}", node, partial(self._pid_of, name, node))
+        return SidecarOrigin(
             f"the network of {node}", node, lambda: self._api, lambda: inspect_running(self._api, name, node)
         )
 
@@ -380,7 +380,7 @@ class EngineRuntime:
             return None
         return int(found["State"]["Pid"])
 
-    async def containers_at(self, addresses: Mapping[str, Address]) -> dict[str, tuple[Server, Vantage | None]]:
+    async def containers_at(self, addresses: Mapping[str, Address]) -> dict[str, tuple[Server, ProbeOrigin | None]]:
         """Find the running containers that some addresses lead to. Other tools may have created these containers.
 
         Args:
@@ -393,10 +393,10 @@ class EngineRuntime:
         place = await self._locate()
         found = await self._call(servers_at, addresses, place)
         enter = place == "local" and can_enter(pid for _, pid in found.values())
-        containers: dict[str, tuple[Server, Vantage | None]] = {}
+        containers: dict[str, tuple[Server, ProbeOrigin | None]] = {}
         for name, (server, pid) in found.items():
             vantage = None
             if enter:
-                vantage = NamespaceVantage(f"inside {server.container}", name, pid)
+                vantage = NamespaceOrigin(f"inside {server.container}", name, pid)
             containers[name] = (server, vantage)
         return containers

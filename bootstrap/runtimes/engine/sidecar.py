@@ -17,10 +17,10 @@ import docker
 from docker.errors import NotFound
 
 from valkey_bootstrap.concurrency import in_thread
-from valkey_bootstrap.runtimes.base import Ask
+from valkey_bootstrap.runtimes.base import ProbeTransport
 from valkey_bootstrap.runtimes.engine import labels
 from valkey_bootstrap.runtimes.engine.failures import engine_errors
-from valkey_bootstrap.runtimes.servers import Contact, Outcome
+from valkey_bootstrap.runtimes.servers import ProbeOutcome, ProbeResult
 
 PROBE = "valkey-bootstrap.probe"
 """The label of the containers that connect. Its value is the name of the cluster, which `delete` removes them with."""
@@ -30,7 +30,7 @@ START_SECONDS = 5.0
 
 _REPLY = re.compile(r"Error reply to PING from (?:primary|master): '(?P<said>-[^']*)'", re.IGNORECASE)
 
-_SIGNS: tuple[tuple[str, Outcome], ...] = (
+_SIGNS: tuple[tuple[str, ProbeOutcome], ...] = (
     # Texts in the logs of servers (`syncWithPrimary`, `connectWithPrimary` in replication.c). The first one that is
     # found counts, so precise texts come first.
     ("connection refused", "refused"),
@@ -53,8 +53,8 @@ _SIGNS: tuple[tuple[str, Outcome], ...] = (
 )
 
 
-class SidecarVantage:
-    """Connects from a new container in the network of a node's container; see `runtimes.base.Vantage`.
+class SidecarOrigin:
+    """Connects from a new container in the network of a node's container; see `runtimes.base.ProbeOrigin`.
 
     Args:
         name: the place in words.
@@ -76,16 +76,16 @@ class SidecarVantage:
         self._api = api
         self._find = find
 
-    async def dial(self, host: str, port: int, *, timeout: float, ask: Ask = None) -> Contact:
+    async def dial(self, host: str, port: int, *, timeout: float, ask: ProbeTransport = None) -> ProbeResult:
         """The result never has a node id, because the connecting server does not ask for one."""
         return await in_thread(self._dial, host, port, timeout, ask is not None)
 
-    def _dial(self, host: str, port: int, timeout: float, ask: bool) -> Contact:
+    def _dial(self, host: str, port: int, timeout: float, ask: bool) -> ProbeResult:
         api = self._api()
         with engine_errors(f"connect to {host}:{port} from the network of {self.node}"):
             container = self._find()
             if container is None:
-                return Contact("unreachable")
+                return ProbeResult("unreachable")
             made = api.create_container(
                 image=container["Image"],
                 entrypoint=container["Config"]["Entrypoint"],
@@ -104,7 +104,7 @@ class SidecarVantage:
                     api.remove_container(made["Id"], force=True, v=True)
         if ask:
             return contact
-        return Contact(contact.outcome)
+        return ProbeResult(contact.outcome)
 
 
 def _arguments(host: str, port: int, timeout: float) -> list[str]:
@@ -125,7 +125,7 @@ def _arguments(host: str, port: int, timeout: float) -> list[str]:
     return [*words, "--replicaof", host, str(port)]
 
 
-def _await_sign(api: docker.APIClient, container: str, timeout: float) -> Contact:
+def _await_sign(api: docker.APIClient, container: str, timeout: float) -> ProbeResult:
     end = time.monotonic() + timeout + START_SECONDS
     while time.monotonic() < end:
         log = api.logs(container).decode(errors="replace")
@@ -133,16 +133,16 @@ def _await_sign(api: docker.APIClient, container: str, timeout: float) -> Contac
         if contact is not None:
             return contact
         time.sleep(0.05)
-    return Contact("silent")
+    return ProbeResult("silent")
 
 
-def read_sign(log: str) -> Contact | None:
+def read_sign(log: str) -> ProbeResult | None:
     """Return the result from the log of the server that connects, or None if the log does not show it yet."""
     reply = _REPLY.search(log)
     if reply:
-        return Contact("open", reply["said"])
+        return ProbeResult("open", reply["said"])
     lowered = log.lower()
     for sign, outcome in _SIGNS:
         if sign in lowered:
-            return Contact(outcome)
+            return ProbeResult(outcome)
     return None

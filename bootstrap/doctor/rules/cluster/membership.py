@@ -7,15 +7,15 @@ from collections.abc import Collection, Iterator, Sequence
 
 from valkey_bootstrap.doctor.evidence import Evidence, Finding
 from valkey_bootstrap.doctor.repair_actions import (
-    Complete,
+    CompleteFormation,
     ReplaceDead,
     Turn,
 )
 from valkey_bootstrap.planning.slots import SLOTS, expand, slots_text
 from valkey_bootstrap.planning.text import listing, plural, short_id
-from valkey_bootstrap.reconcile.rules.convergence import Agreement
+from valkey_bootstrap.reconcile.rules.convergence import HealthReport
 from valkey_bootstrap.reconcile.rules.topology import trapped_replicas, unowned_slots
-from valkey_bootstrap.reconcile.rules.views import Peer, answering_nodes
+from valkey_bootstrap.reconcile.rules.views import Peer, responding_servers
 
 FORGOTTEN_SECONDS = 60
 """How long servers refuse a node after ``CLUSTER FORGET``, unless `cluster-blacklist-ttl` says otherwise."""
@@ -23,13 +23,13 @@ FORGOTTEN_SECONDS = 60
 
 def identities(evidence: Evidence) -> Iterator[Finding]:
     """Find different nodes with the same id, and nodes that the user gave twice, by two addresses."""
-    nodes = answering_nodes(evidence.views)
+    nodes = responding_servers(evidence.views)
     first: dict[str, str] = {}
     for name, view in nodes.items():
         other = first.setdefault(view.id, name)
         if other == name:
             continue
-        if view.run == nodes[other].run:
+        if view.run_id == nodes[other].run_id:
             yield Finding(name, "same-server", f"is the same server as {other}, under another address", "give it once")
             continue
         keys = {each: nodes[each].key_count for each in (name, other)}
@@ -44,7 +44,7 @@ def identities(evidence: Evidence) -> Iterator[Finding]:
 
 def not_formed(evidence: Evidence) -> Finding | None:
     """Find out whether all external servers that answer are new, so that only `form` can help them."""
-    nodes = answering_nodes(evidence.views)
+    nodes = responding_servers(evidence.views)
     if evidence.cluster or not nodes or not all(view.blank and not view.keys for view in nodes.values()):
         return None
     words = "there is no cluster yet: every server is empty, and knows no other one"
@@ -53,7 +53,7 @@ def not_formed(evidence: Evidence) -> Finding | None:
 
 def strangers(evidence: Evidence) -> Iterator[Finding]:
     """Find nodes that the members know, but that do not belong to the cluster."""
-    nodes = answering_nodes(evidence.views)
+    nodes = responding_servers(evidence.views)
     if len(nodes) < len(evidence.views):
         # An unknown id may be that of a member that did not answer.
         return
@@ -101,12 +101,12 @@ def _merged(evidence: Evidence, strangers: Sequence[Peer]) -> Finding:
     ours = (str(where.meet) for where in evidence.nodes.values())
     leave = shlex.join(["valkey-bootstrap", "remove-node", "-c", others[0], *ours])
     repair = f"leave the other cluster, which has most slots, and gets the remaining keys: `{leave}`"
-    return Finding("", "foreign-node", words, repair, turn=Turn.STOP, needs=(Complete("form this one again"),))
+    return Finding("", "foreign-node", words, repair, turn=Turn.STOP, needs=(CompleteFormation("form this one again"),))
 
 
-def unknown(evidence: Evidence, agreement: Agreement, blamed: Collection[str]) -> Iterator[Finding]:
+def unknown(evidence: Evidence, agreement: HealthReport, blamed: Collection[str]) -> Iterator[Finding]:
     """Find nodes that other nodes do not know."""
-    nodes = answering_nodes(evidence.views)
+    nodes = responding_servers(evidence.views)
     alone = {name for name, view in nodes.items() if view.alone}
     for doubt in agreement.of("unknown"):
         if doubt.node in blamed or doubt.about in blamed:
@@ -125,18 +125,18 @@ def unknown(evidence: Evidence, agreement: Agreement, blamed: Collection[str]) -
         yield Finding(node, "unknown", words, evidence=(f"{doubt.node} {doubt.text}",), needs=(need,))
 
 
-def _introduce(evidence: Evidence, unaware: str, node_id: str) -> Complete:
+def _introduce(evidence: Evidence, unaware: str, node_id: str) -> CompleteFormation:
     """Return the need to introduce a node to the node `unaware`, which may have been told to forget it."""
-    nodes = answering_nodes(evidence.views)
+    nodes = responding_servers(evidence.views)
     if nodes[unaware].blank and sum(node_id in view.peers for view in nodes.values()) == 1:
-        return Complete("add it to the cluster")
+        return CompleteFormation("add it to the cluster")
     seconds = int(evidence.setting(unaware, "cluster-blacklist-ttl") or FORGOTTEN_SECONDS)
-    return Complete(f"introduce it again, which can take {seconds} seconds if it was forgotten", 2 * seconds)
+    return CompleteFormation(f"introduce it again, which can take {seconds} seconds if it was forgotten", 2 * seconds)
 
 
-def other_cluster(evidence: Evidence, agreement: Agreement) -> Finding | None:
+def other_cluster(evidence: Evidence, agreement: HealthReport) -> Finding | None:
     """Find out whether the user gave nodes of two complete clusters. If they met, one would lose its keys."""
-    nodes = answering_nodes(evidence.views)
+    nodes = responding_servers(evidence.views)
     for doubt in agreement.of("unknown"):
         one, other = nodes[doubt.node], nodes[doubt.about]
         if not (one.peers.keys() & other.peers.keys() or unowned_slots({"": one}) or unowned_slots({"": other})):
@@ -147,10 +147,10 @@ def other_cluster(evidence: Evidence, agreement: Agreement) -> Finding | None:
 
 def handshakes(evidence: Evidence, blamed: Collection[str]) -> Iterator[Finding]:
     """Find handshakes that do not end: the node reported them both times that it was asked."""
-    before = answering_nodes(evidence.before)
+    before = responding_servers(evidence.before)
     # Earlier findings blame these nodes already. That is not repeated for every node that tries to reach them.
     blamed_addresses = {where.meet for name, where in evidence.nodes.items() if name in blamed}
-    for name, view in answering_nodes(evidence.views).items():
+    for name, view in responding_servers(evidence.views).items():
         if name not in before or name in blamed:
             continue
         earlier = {peer.address for peer in before[name].peers.values() if peer.handshake}
@@ -163,11 +163,11 @@ def handshakes(evidence: Evidence, blamed: Collection[str]) -> Iterator[Finding]
 
 
 def epochs(evidence: Evidence) -> Iterator[Finding]:
-    nodes = answering_nodes(evidence.views)
+    nodes = responding_servers(evidence.views)
     words = "is a replica, but other nodes show it as a primary without slots: they know it with a higher config epoch"
     for holder, replica, leader in trapped_replicas(nodes):
         known = nodes[holder].peers[nodes[replica].id].epoch
         own = nodes[leader].epoch
-        need = Complete("raise the epoch of its primary")
+        need = CompleteFormation("raise the epoch of its primary")
         line = f"{holder} knows it with epoch {known}, and its primary with {own}"
         yield Finding(replica, "epoch-trap", words, setting="config epoch", evidence=(line,), needs=(need,))

@@ -8,7 +8,13 @@ from dataclasses import replace
 from functools import partial
 
 from valkey_bootstrap.doctor.evidence import Evidence, Finding
-from valkey_bootstrap.doctor.repair_actions import Complete, Direct, Need, ReplaceDead, Turn
+from valkey_bootstrap.doctor.repair_actions import (
+    CompleteFormation,
+    ManualAction,
+    RepairAction,
+    ReplaceDead,
+    Turn,
+)
 from valkey_bootstrap.doctor.rules.not_running import NOT_CONNECTED, port_taken
 from valkey_bootstrap.doctor.rules.server_health import NEEDLESS_LOGIN
 from valkey_bootstrap.doctor.rules.unresponsive import CREDENTIALS_ADVICE, all_refuse, explain_silence, forbidden
@@ -16,19 +22,19 @@ from valkey_bootstrap.planning.slots import common
 from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.rules.convergence import FORBIDDEN_STATE
 from valkey_bootstrap.reconcile.rules.topology import unclaimed_slots
-from valkey_bootstrap.reconcile.rules.views import HIDDEN, NodeView, Silent, answering_nodes
+from valkey_bootstrap.reconcile.rules.views import HIDDEN, NodeView, PollFailure, responding_servers
 
 
-def bring_back(evidence: Evidence, name: str) -> tuple[Need, ...]:
+def bring_back(evidence: Evidence, name: str) -> tuple[RepairAction, ...]:
     """Return what a stopped server needs. If it has lost the only copy of some keys, these have to be given up."""
     if name not in evidence.lost_files:
         return (evidence.start_again(name),)
     lost_shards = [shard for shard in evidence.stored_shards if evidence.lost_files.keys() >= set(shard)]
     if evidence.lost_files[name] == "damaged" and any(name in shard for shard in lost_shards):
-        return (Direct(repair_of_files(evidence, name)), Complete("start it again"))
+        return (ManualAction(repair_of_files(evidence, name)), CompleteFormation("start it again"))
     if had_only_copy(evidence, name):
-        return (ReplaceDead(), Complete("start it again, without its keys"))
-    return (Complete("start it again, which fills it from the node that has its keys, if there is one"),)
+        return (ReplaceDead(), CompleteFormation("start it again, without its keys"))
+    return (CompleteFormation("start it again, which fills it from the node that has its keys, if there is one"),)
 
 
 def repair_of_files(evidence: Evidence, name: str) -> str:
@@ -40,7 +46,7 @@ def repair_of_files(evidence: Evidence, name: str) -> str:
 
 def had_only_copy(evidence: Evidence, name: str) -> bool:
     """Return whether the nodes show a silent server with slots, and with no replica that has its files."""
-    nodes = answering_nodes(evidence.views)
+    nodes = responding_servers(evidence.views)
     lines = {peer for view in nodes.values() for peer in view.peers.values()}
     unclaimed = unclaimed_slots(nodes)
     own = {peer.id for peer in lines if common(peer.slots, unclaimed) and evidence.silent_at(peer) == name}
@@ -57,7 +63,7 @@ def deleted_directories(evidence: Evidence) -> Iterator[Finding]:
     folderless = evidence.without_directory
     if not folderless:
         return
-    nodes = answering_nodes(evidence.views)
+    nodes = responding_servers(evidence.views)
     replicas = [each for each, view in nodes.items() if view.link == "up" and each not in folderless]
     copied = {nodes[each].myself.primary for each in replicas}
     # A replica has no keys that its primary lacks, if that one answers or has its files.
@@ -71,7 +77,7 @@ def deleted_directories(evidence: Evidence) -> Iterator[Finding]:
 
 def _folder_deleted(evidence: Evidence, name: str, unsaved: Sequence[str]) -> Finding:
     """Say how to give a server a new folder without losing data. `unsaved` servers have the only copy of some keys."""
-    nodes = answering_nodes(evidence.views)
+    nodes = responding_servers(evidence.views)
     node = nodes[name]
     words = "runs, but its folder was deleted: it can save nothing, and ends when the cluster changes"
     finding = partial(Finding, name, "folder-deleted", words, setting="dir", level="warning")
@@ -89,7 +95,7 @@ def _folder_deleted(evidence: Evidence, name: str, unsaved: Sequence[str]) -> Fi
 
 def _rescue(evidence: Evidence, name: str) -> str:
     """Say how to save the keys that a server has only in memory."""
-    nodes = answering_nodes(evidence.views)
+    nodes = responding_servers(evidence.views)
     urgently = "before anything changes in the cluster, since that ends the server"
     # Case 1: all primaries answer, which `save` needs.
     if not unclaimed_slots(nodes):
@@ -112,7 +118,7 @@ def silence(evidence: Evidence) -> Iterator[Finding]:
             yield _plain_server(evidence, name, view)
         elif isinstance(view, NodeView) and view.state == HIDDEN and not evidence.cluster:
             yield forbidden(evidence, name, FORBIDDEN_STATE)
-        elif isinstance(view, Silent) and name not in down:
+        elif isinstance(view, PollFailure) and name not in down:
             finding = _explain(evidence, name, view)
             if finding is None:
                 continue
@@ -135,14 +141,14 @@ def _plain_server(evidence: Evidence, name: str, view: NodeView) -> Finding:
         enable = "write `cluster-enabled yes` in its configuration file, and restart it"
         return finding(f"if it should be a node of a cluster, {enable}")
     repair = "leave its mode as it is, and pass only nodes of the cluster"
-    if not answering_nodes(evidence.views):
+    if not responding_servers(evidence.views):
         repair = "leave its mode as it is; to examine plain servers, pass the address of their Sentinel"
     if view.link == "down":
         repair += "; for its link, check `replicaof` and `masterauth`, and see its log"
     return finding(repair, evidence=tuple(uses))
 
 
-def _explain(evidence: Evidence, name: str, view: Silent) -> Finding | None:
+def _explain(evidence: Evidence, name: str, view: PollFailure) -> Finding | None:
     """Explain why a node did not answer. None if a failed dial explains it better."""
     if view.code in NOT_CONNECTED:
         return _unreachable(evidence, name, view)
@@ -151,7 +157,7 @@ def _explain(evidence: Evidence, name: str, view: Silent) -> Finding | None:
     return explain_silence(evidence, name, view)
 
 
-def _unreachable(evidence: Evidence, name: str, view: Silent) -> Finding | None:
+def _unreachable(evidence: Evidence, name: str, view: PollFailure) -> Finding | None:
     if view.port_taken:
         return port_taken(name, view, (evidence.start_again(name),))
     if not evidence.cluster and _linked(evidence, name):
@@ -172,14 +178,16 @@ def _linked(evidence: Evidence, name: str) -> bool:
     if name not in evidence.nodes:
         return False
     where = evidence.nodes[name].meet
-    peers = (peer for view in answering_nodes(evidence.views).values() for peer in view.peers.values())
+    peers = (peer for view in responding_servers(evidence.views).values() for peer in view.peers.values())
     return any(peer.address == where and peer.connected and not peer.faults for peer in peers)
 
 
-def _login(evidence: Evidence, name: str, view: Silent) -> Finding:
+def _login(evidence: Evidence, name: str, view: PollFailure) -> Finding:
     """Explain a refused login: either the login is wrong, or this node has another password than the others."""
-    refusing = [each for each, other in evidence.views.items() if isinstance(other, Silent) and other.code == "login"]
-    answering = answering_nodes(evidence.views)
+    refusing = [
+        each for each, other in evidence.views.items() if isinstance(other, PollFailure) and other.code == "login"
+    ]
+    answering = responding_servers(evidence.views)
     wrong = all_refuse(evidence.views) if evidence.cluster else len(refusing) >= len(answering)
     if not wrong:
         return _other_password(evidence, name, view.reason)

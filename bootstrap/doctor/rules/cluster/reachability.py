@@ -9,9 +9,9 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import NamedTuple
 
-from valkey_bootstrap.doctor.evidence import Dial, Evidence, Finding
+from valkey_bootstrap.doctor.evidence import Evidence, Finding, PortProbe
 from valkey_bootstrap.doctor.repair_actions import (
-    Complete,
+    CompleteFormation,
 )
 from valkey_bootstrap.doctor.rules.unresponsive import certificate, protected
 from valkey_bootstrap.planning.addressing import Address
@@ -19,8 +19,8 @@ from valkey_bootstrap.planning.configuration import ANNOUNCE_HOSTNAME
 from valkey_bootstrap.planning.spec import BUS_OFFSET
 from valkey_bootstrap.planning.text import listing, mid_sentence, short_id
 from valkey_bootstrap.reconcile.rules.commands import Meet
-from valkey_bootstrap.reconcile.rules.convergence import Agreement, Doubt, met_at_loopback
-from valkey_bootstrap.reconcile.rules.views import NodeView, answering_nodes
+from valkey_bootstrap.reconcile.rules.convergence import HealthIssue, HealthReport, met_at_loopback
+from valkey_bootstrap.reconcile.rules.views import NodeView, responding_servers
 from valkey_bootstrap.runtimes.servers import OUTCOME_WORDS, Server
 
 _ID_LENGTH = 40
@@ -30,9 +30,9 @@ ANNOUNCE_IP = "cluster-announce-ip"
 _MAP_ADDRESSES = "let clients map addresses: add `--client LIBRARY` to this command to see how"
 
 
-def connections(evidence: Evidence, agreement: Agreement) -> tuple[Finding, ...]:
+def connections(evidence: Evidence, agreement: HealthReport) -> tuple[Finding, ...]:
     """Find addresses that other nodes or clients are told to use, and that do not lead to their node."""
-    nodes = answering_nodes(evidence.views)
+    nodes = responding_servers(evidence.views)
     missing = {node for _, node in lacking_more(agreement.of("link", "unknown"))}
     # A node that reports another one as failing works itself. Whether a node answers this tool does not matter here.
     missing |= {each.about for each in agreement.of("flag")}
@@ -41,7 +41,7 @@ def connections(evidence: Evidence, agreement: Agreement) -> tuple[Finding, ...]
     return tuple(_Connections(evidence, {name: nodes[name].id for name in nodes}, missing, unreplicated).findings())
 
 
-def lacking_more(doubts: Iterable[Doubt]) -> Iterator[tuple[Doubt, str]]:
+def lacking_more(doubts: Iterable[HealthIssue]) -> Iterator[tuple[HealthIssue, str]]:
     """Yield each doubt about a connection of two nodes, with the one of them that lacks more connections."""
     among = [doubt for doubt in doubts if doubt.about]
     lacking = Counter(name for pair in {frozenset((each.node, each.about)) for each in among} for name in pair)
@@ -51,7 +51,7 @@ def lacking_more(doubts: Iterable[Doubt]) -> Iterator[tuple[Doubt, str]]:
 
 def met_themselves(evidence: Evidence) -> Iterator[Finding]:
     """Find nodes that use 127.0.0.1 as their own address, because they were told to meet themselves there."""
-    nodes = answering_nodes(evidence.views)
+    nodes = responding_servers(evidence.views)
     for name, known in met_at_loopback(nodes).items():
         node = nodes[name]
         others = [each for each, view in nodes.items() if each != name and node.id in view.peers]
@@ -65,7 +65,7 @@ def met_themselves(evidence: Evidence) -> Iterator[Finding]:
 
 def one_way(evidence: Evidence, node: str) -> Iterator[str]:
     """Describe each node that this node has a bus connection to, but that has none to this node (CLUSTER LINKS)."""
-    views = answering_nodes(evidence.views)
+    views = responding_servers(evidence.views)
     if node not in views:
         return
     for name, details in evidence.details.items():
@@ -113,7 +113,7 @@ class _Connections:
             if finding:
                 yield finding
 
-    def _explain_outcome(self, dial: Dial) -> Finding | None:
+    def _explain_outcome(self, dial: PortProbe) -> Finding | None:
         if dial.outcome != "open":
             return self._explain_failure(dial)
         # A bus port does not say whose it is.
@@ -121,7 +121,7 @@ class _Connections:
             return self._other_port(dial)
         return self._led_elsewhere(dial)
 
-    def _explain_failure(self, dial: Dial) -> Finding:
+    def _explain_failure(self, dial: PortProbe) -> Finding:
         if dial.address.loopback and dial.source:
             return self._loopback(dial)
         if dial.outcome == "unresolvable":
@@ -131,7 +131,7 @@ class _Connections:
             found = self._for_clients(dial)
         return found or self._not_bound(dial) or self._moved(dial) or self._blocked(dial)
 
-    def _own_port(self, dial: Dial) -> _OwnPort:
+    def _own_port(self, dial: PortProbe) -> _OwnPort:
         if dial.port == "bus":
             tls = self.evidence.setting(dial.node, "tls-cluster") == "yes"
             data_port = self._data_port(dial.node, tls=tls)
@@ -146,14 +146,14 @@ class _Connections:
         setting = "tls-port" if tls else "port"
         return int(self.evidence.setting(node, setting) or 0)
 
-    def _only_from_here(self, dial: Dial) -> bool:
+    def _only_from_here(self, dial: PortProbe) -> bool:
         """Return whether external servers can use an address that this machine cannot reach, as in another network."""
         external = not dial.source and dial.node not in self.evidence.servers and not dial.address.loopback
         # A refused connection has reached the server's machine.
         works = dial.node not in self.missing and dial.node not in self.unreplicated
         return external and works and dial.outcome != "refused"
 
-    def _not_its_own(self, dial: Dial) -> Finding | None:
+    def _not_its_own(self, dial: PortProbe) -> Finding | None:
         """The finding for a local process of this tool that announces another address than its own to the nodes."""
         host = dial.address.host
         where = self.evidence.nodes.get(dial.node)
@@ -165,14 +165,14 @@ class _Connections:
         # A restart would not help: the server has stored the address in its nodes.conf.
         return self._announces_wrong(dial, where.meet.host)
 
-    def _announces_wrong(self, dial: Dial, host: str) -> Finding:
+    def _announces_wrong(self, dial: PortProbe, host: str) -> Finding:
         words = f"announces {dial.address.host} to the other nodes, but it runs at {host}"
         command = self.evidence.change(f"CONFIG SET cluster-announce-ip {host}", nodes=[dial.node])
         return Finding(
             dial.node, "announced-address-differs", words, f"announce its own address: {command}", ANNOUNCE_IP
         )
 
-    def _announcing(self, dial: Dial, finding: Finding, *, otherwise: str = "") -> Finding:
+    def _announcing(self, dial: PortProbe, finding: Finding, *, otherwise: str = "") -> Finding:
         """Return the finding for a wrong address or name with its repair. `otherwise` is another way to repair it."""
         evidence = self.evidence
         if evidence.cluster and otherwise and evidence.announced.get(dial.node) == dial.address:
@@ -192,7 +192,7 @@ class _Connections:
             repair = f"announce an <ADDRESS> at which all nodes reach it: {call}"
         return replace(finding, repair="; or ".join(filter(None, (otherwise, repair))))
 
-    def _own_address(self, dial: Dial) -> str:
+    def _own_address(self, dial: PortProbe) -> str:
         """Return another address than the dialled one at which nodes reach an external server, "" if none is known."""
         server = self.evidence.servers.get(dial.node)
         if server is not None and server.container:
@@ -203,7 +203,7 @@ class _Connections:
         all_local = all(each.meet.loopback for each in self.evidence.nodes.values())
         return where.meet.host if all_local or not where.meet.loopback else ""
 
-    def _other_port(self, dial: Dial) -> Finding | None:
+    def _other_port(self, dial: PortProbe) -> Finding | None:
         """The finding for a server on this machine that announces a port at which it is not reached."""
         server = self.evidence.servers.get(dial.node)
         own = self._own_port(dial)
@@ -218,7 +218,7 @@ class _Connections:
         repair = f"announce its own port: {self.evidence.change(f'CONFIG SET {setting} 0', nodes=[dial.node])}"
         return Finding(dial.node, "announced-port-differs", words, repair, setting, (str(dial),))
 
-    def _led_elsewhere(self, dial: Dial) -> Finding | None:
+    def _led_elsewhere(self, dial: PortProbe) -> Finding | None:
         """The finding for a successful connection that led to another server, or that the server then refused."""
         said = dial.contact.answer
         if said.startswith("-DENIED"):
@@ -233,7 +233,7 @@ class _Connections:
             return self._loopback(dial)
         return self._other_server(dial, said)
 
-    def _other_server(self, dial: Dial, reached_id: str) -> Finding:
+    def _other_server(self, dial: PortProbe, reached_id: str) -> Finding:
         stranger = f"a node of another cluster ({short_id(reached_id)})"
         other = next((name for name, node_id in self.ids.items() if node_id == reached_id), stranger)
         host = dial.address.host
@@ -246,12 +246,12 @@ class _Connections:
         words = f"its address {dial.address} leads to another server"
         return self._announcing(dial, Finding(dial.node, "leads-elsewhere", words, setting=ANNOUNCE_IP, evidence=lines))
 
-    def _loopback(self, dial: Dial) -> Finding:
+    def _loopback(self, dial: PortProbe) -> Finding:
         words = f"announces {dial.address.host}, where every other node only reaches itself"
         finding = Finding(dial.node, "announced-loopback", words, setting=ANNOUNCE_IP, evidence=(str(dial),))
         return self._announcing(dial, finding)
 
-    def _unresolvable(self, dial: Dial) -> Finding:
+    def _unresolvable(self, dial: PortProbe) -> Finding:
         words = f"announces {dial.address.host}, which cannot be resolved everywhere"
         otherwise = f"make {dial.address.host} known to all nodes and clients"
         setting = ANNOUNCE_IP
@@ -262,7 +262,7 @@ class _Connections:
         finding = Finding(dial.node, "announce-host-unresolvable", words, setting=setting, evidence=(str(dial),))
         return self._announcing(dial, finding, otherwise=otherwise)
 
-    def _for_clients(self, dial: Dial) -> Finding:
+    def _for_clients(self, dial: PortProbe) -> Finding:
         server = self.evidence.servers.get(dial.node)
         ip = _ip(dial.address.host)
         inside = server is not None and dial.address.host in server.addresses
@@ -272,7 +272,7 @@ class _Connections:
         repair = "announce another address to clients (`cluster-announce-client-ipv4`, Valkey 8.1 or newer)"
         return Finding(dial.node, cause, words, f"{repair}; or {_MAP_ADDRESSES}", ANNOUNCE_IP, (str(dial),))
 
-    def _not_bound(self, dial: Dial) -> Finding | None:
+    def _not_bound(self, dial: PortProbe) -> Finding | None:
         """The finding for a server that does not listen on the address that it announces."""
         server = self.evidence.servers.get(dial.node)
         translated = server is not None and server.container and dial.address.host not in server.addresses
@@ -296,7 +296,7 @@ class _Connections:
         words = f"does not listen on {dial.address.host}, which it announces: it is bound to {listing(bound)}"
         return Finding(dial.node, "not-bound", words, repair, "bind", (str(dial),))
 
-    def _blocked(self, dial: Dial) -> Finding:
+    def _blocked(self, dial: PortProbe) -> Finding:
         why = {
             "silent": "a firewall drops what is sent there",
             "refused": "nothing listens there, or a firewall rejects them",
@@ -310,22 +310,22 @@ class _Connections:
             lines += one_way(self.evidence, dial.node)
         return Finding(dial.node, cause, words, repair, evidence=tuple(lines))
 
-    def _stale(self, dial: Dial) -> Finding | None:
+    def _stale(self, dial: PortProbe) -> Finding | None:
         """The finding for an address that the node had before it was restarted."""
         if not dial.among_servers:
             return None
-        node = answering_nodes(self.evidence.views).get(dial.node)
+        node = responding_servers(self.evidence.views).get(dial.node)
         now = self.evidence.addresses_now(dial.node)
         if node is None or not now or dial.address.host in now or self._is_hostname(dial):
             return None
         return self._introduce(dial)
 
-    def _introduce(self, dial: Dial) -> Finding:
+    def _introduce(self, dial: PortProbe) -> Finding:
         words = "moved to another address, and the other nodes still look for it at the old one"
-        need = Complete("give it a fixed address if it can move again, and introduce it")
+        need = CompleteFormation("give it a fixed address if it can move again, and introduce it")
         return Finding(dial.node, "stale-address", words, setting=ANNOUNCE_IP, evidence=(str(dial),), needs=(need,))
 
-    def _moved(self, dial: Dial) -> Finding | None:
+    def _moved(self, dial: PortProbe) -> Finding | None:
         """The finding for an external server that answers at another address than the one that other nodes know."""
         where = self.evidence.nodes.get(dial.node)
         if self.evidence.cluster or where is None or dial.node not in self.ids or _ip(dial.address.host) is None:
@@ -333,7 +333,9 @@ class _Connections:
         node_id = self.ids[dial.node]
         known = dial.address.host
         others = [
-            view.peers.get(node_id) for name, view in answering_nodes(self.evidence.views).items() if name != dial.node
+            view.peers.get(node_id)
+            for name, view in responding_servers(self.evidence.views).items()
+            if name != dial.node
         ]
         reached = any(peer and peer.address.host == known and peer.connected and not peer.faults for peer in others)
         # At a loopback address, a server only answers programs on its own machine.
@@ -345,17 +347,17 @@ class _Connections:
             return self._announces_wrong(dial, where.meet.host)
         return self._introduce(dial)
 
-    def _is_hostname(self, dial: Dial) -> bool:
+    def _is_hostname(self, dial: PortProbe) -> bool:
         return self.evidence.setting(dial.node, ANNOUNCE_HOSTNAME) == dial.address.host
 
 
-def _port_text(dial: Dial) -> str:
+def _port_text(dial: PortProbe) -> str:
     if dial.port == "bus":
         return f"bus port {dial.address.port}"
     return f"port {dial.address.port}"
 
 
-def _of_container(evidence: Evidence, dial: Dial, server: Server, own_port: _OwnPort) -> Finding | None:
+def _of_container(evidence: Evidence, dial: PortProbe, server: Server, own_port: _OwnPort) -> Finding | None:
     """The finding for a container's port that is not published, or is published as another port."""
     host, port = dial.address.host, dial.address.port
     everything = [place for places in server.published.values() for place in places]

@@ -6,20 +6,20 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from valkey_bootstrap.doctor.evidence import Evidence, Finding
 from valkey_bootstrap.doctor.repair_actions import (
-    Change,
-    Complete,
-    Direct,
-    Need,
-    Regroup,
+    CompleteFormation,
+    ManualAction,
+    ReassignReplicas,
+    RepairAction,
+    RunCommand,
     Turn,
     Wait,
 )
 from valkey_bootstrap.planning.layout import FAILOVER_PRIMARIES, Shard, failover_needs
-from valkey_bootstrap.reconcile.rules.cluster_health import Gap, lost_redundancy
-from valkey_bootstrap.reconcile.rules.convergence import Agreement
+from valkey_bootstrap.reconcile.rules.cluster_health import RedundancyGap, lost_redundancy
+from valkey_bootstrap.reconcile.rules.convergence import HealthReport
 
 
-def topology(evidence: Evidence, agreement: Agreement) -> Iterator[Finding]:
+def topology(evidence: Evidence, agreement: HealthReport) -> Iterator[Finding]:
     """Find too few primaries, and replicas on their primary's machine."""
     layout = agreement.layout
     if layout is None:
@@ -35,20 +35,20 @@ def topology(evidence: Evidence, agreement: Agreement) -> Iterator[Finding]:
         for replica in shard.replicas:
             if hosts.get(replica) is not None and hosts.get(replica) == hosts.get(shard.primary):
                 words = f"is on the same machine as its primary {shard.primary}: {hosts[replica]}"
-                yield Finding(replica, "shares-host", words, level="warning", needs=(Regroup(),))
+                yield Finding(replica, "shares-host", words, level="warning", needs=(ReassignReplicas(),))
 
 
 def _few_primaries(evidence: Evidence, serving: Sequence[Shard]) -> Finding:
     words = "use 3 primaries or more, with replicas"
-    need: Need = Direct(words, Turn.GROW)
+    need: RepairAction = ManualAction(words, Turn.GROW)
     if evidence.cluster:
         _, flags = failover_needs([len(shard.replicas) for shard in serving])
-        need = Change(words, "scale", tuple(flags.split()))
+        need = RunCommand(words, "scale", tuple(flags.split()))
     text = "there is no automatic failover: that needs 3 primaries"
     return Finding("", "few-primaries", text, level="warning", needs=(need,))
 
 
-def redundancy(evidence: Evidence, agreement: Agreement, stuck: Collection[str]) -> Iterator[Finding]:
+def redundancy(evidence: Evidence, agreement: HealthReport, stuck: Collection[str]) -> Iterator[Finding]:
     """Find primaries that have lost their replicas, and nodes that could replace the lost replicas.
 
     Other findings say why the copies of the `stuck` replicas do not end.
@@ -62,16 +62,16 @@ def redundancy(evidence: Evidence, agreement: Agreement, stuck: Collection[str])
         yield Finding(gap.node, "redundancy", gap.text, level="warning", needs=(_restoring(evidence, gap),))
 
 
-def _restoring(evidence: Evidence, gap: Gap) -> Need:
+def _restoring(evidence: Evidence, gap: RedundancyGap) -> RepairAction:
     if gap.spare == gap.node:
-        return Complete("make it a replica")
+        return CompleteFormation("make it a replica")
     if gap.spare:
-        return Regroup()
+        return ReassignReplicas()
     if not gap.primary:
         return Wait("wait until it is done")
     if evidence.cluster:
-        return Change("add a replica", "add-node", ("--replica-of", gap.primary))
-    return Direct("start an empty server, and give the doctor its address, too", Turn.GROW)
+        return RunCommand("add a replica", "add-node", ("--replica-of", gap.primary))
+    return ManualAction("start an empty server, and give the doctor its address, too", Turn.GROW)
 
 
 def hosts_of(evidence: Evidence) -> Mapping[str, str]:

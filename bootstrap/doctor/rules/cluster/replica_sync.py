@@ -7,13 +7,22 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from valkey_bootstrap.doctor.evidence import Evidence, Finding
-from valkey_bootstrap.doctor.repair_actions import Complete, Configure, Direct, Need, Refill, ReplaceDead, Restart, Turn
+from valkey_bootstrap.doctor.repair_actions import (
+    CompleteFormation,
+    Configure,
+    ForceFullSync,
+    ManualAction,
+    RepairAction,
+    ReplaceDead,
+    Restart,
+    Turn,
+)
 from valkey_bootstrap.doctor.rules.full_sync import last_lines
 from valkey_bootstrap.doctor.rules.last_copy import last_copy
 from valkey_bootstrap.doctor.rules.server_health import refused_login, why_no_link
 from valkey_bootstrap.planning.text import plural
-from valkey_bootstrap.reconcile.rules.convergence import Agreement
-from valkey_bootstrap.reconcile.rules.views import NodeView, Views, answering_nodes
+from valkey_bootstrap.reconcile.rules.convergence import HealthReport
+from valkey_bootstrap.reconcile.rules.views import NodeView, Views, responding_servers
 
 _LEAST_BYTES_FOR_A_KEY = 7
 """The fewest bytes that a replica gets for a key that is added or deleted: one argument of `DEL`."""
@@ -34,7 +43,7 @@ def differences(views: Views) -> dict[str, Difference]:
 
     One poll proves nothing: a `FLUSHALL` may be on its way, and a node reports its offset and its keys in two replies.
     """
-    nodes = answering_nodes(views)
+    nodes = responding_servers(views)
     names = {view.id: name for name, view in nodes.items()}
     found = {}
     for name, replica in nodes.items():
@@ -55,7 +64,7 @@ def _unexplained_keys(replica: NodeView, primary: NodeView) -> int:
 
 def differing_copies(evidence: Evidence) -> Iterator[Finding]:
     """Find the replicas that differ in all polls, and do not catch up."""
-    nodes = answering_nodes(evidence.views)
+    nodes = responding_servers(evidence.views)
     earlier = differences(evidence.before)
     for name, now in differences(evidence.views).items():
         if name not in earlier or earlier[name].primary != now.primary or _catches_up(earlier[name], now):
@@ -77,31 +86,31 @@ def _catches_up(before: Difference, now: Difference) -> bool:
     return 2 * now.keys <= before.keys
 
 
-def _read_only(evidence: Evidence, replica: str) -> Iterator[Need]:
+def _read_only(evidence: Evidence, replica: str) -> Iterator[RepairAction]:
     for key, value in _OWN_WRITES.items():
         if evidence.setting(replica, key) == value:
             yield Configure("let only its primary change its keys", key, "yes", evidence.alike(replica, key))
 
 
-def _refill(nodes: Mapping[str, NodeView], replica: str, primary: str) -> Refill:
+def _refill(nodes: Mapping[str, NodeView], replica: str, primary: str) -> ForceFullSync:
     """Clients see the keys of the primary, so these count, unless there are none."""
     if not nodes[primary].keys:
-        return Refill(f"let {primary} copy the keys", primary, successor=replica)
+        return ForceFullSync(f"let {primary} copy the keys", primary, successor=replica)
     words = "empty it for a full copy"
     if nodes[replica].key_count > nodes[primary].key_count:
         words = f"if its keys are the right ones, run `failover` for it instead; otherwise {words}"
     if nodes[replica].keys:
         words += f", which deletes the keys that {primary} does not have"
-    return Refill(words, replica)
+    return ForceFullSync(words, replica)
 
 
-def last_copies(evidence: Evidence, agreement: Agreement) -> Iterator[Finding]:
+def last_copies(evidence: Evidence, agreement: HealthReport) -> Iterator[Finding]:
     """Apply `last_copy` to each shard."""
 
-    def take_over(words: str, name: str) -> Need:
-        return Direct(f"{words}: {evidence.call('CLUSTER FAILOVER TAKEOVER', nodes=[name])}", Turn.RESCUE)
+    def take_over(words: str, name: str) -> RepairAction:
+        return ManualAction(f"{words}: {evidence.call('CLUSTER FAILOVER TAKEOVER', nodes=[name])}", Turn.RESCUE)
 
-    nodes = answering_nodes(evidence.views)
+    nodes = responding_servers(evidence.views)
     unlinked = _without_link(evidence, agreement)
     for name, primary in nodes.items():
         if primary.slots:
@@ -109,18 +118,18 @@ def last_copies(evidence: Evidence, agreement: Agreement) -> Iterator[Finding]:
             yield from last_copy(evidence, name, replicas, take_over)
 
 
-def _without_link(evidence: Evidence, agreement: Agreement) -> list[str]:
+def _without_link(evidence: Evidence, agreement: HealthReport) -> list[str]:
     """Return the replicas that are not in sync, and not on their way there."""
     reported = [doubt.node for doubt in agreement.of("replication")]
     return list(dict.fromkeys([*reported, *evidence.refused_replicas]))
 
 
-def unlinked_replicas(evidence: Evidence, agreement: Agreement, stuck: Collection[str]) -> Iterator[Finding]:
+def unlinked_replicas(evidence: Evidence, agreement: HealthReport, stuck: Collection[str]) -> Iterator[Finding]:
     """Find replicas whose replication link is down. If they cannot reach their primary, `connections` reports it.
 
     Other findings say why the copies of the `stuck` replicas do not end.
     """
-    nodes = answering_nodes(evidence.views)
+    nodes = responding_servers(evidence.views)
     names = {view.id: name for name, view in nodes.items()}
     for name in _without_link(evidence, agreement):
         if name in stuck:
@@ -137,7 +146,7 @@ def _link_down(evidence: Evidence, replica: str, primary: str) -> Finding:
     words = f"its replication link to {primary or 'its primary'} is down"
     finding = Finding(replica, "replication-down", words, evidence=last_lines(evidence, replica, primary))
     if not primary:
-        return replace(finding, needs=(ReplaceDead(), Complete("give it a primary")))
+        return replace(finding, needs=(ReplaceDead(), CompleteFormation("give it a primary")))
     if evidence.cluster:
         return replace(finding, needs=(Restart("restart it, which restores its settings", replica),))
     return replace(finding, repair=f"see the logs of {replica} and {primary}")
@@ -145,7 +154,7 @@ def _link_down(evidence: Evidence, replica: str, primary: str) -> Finding:
 
 def _explained_elsewhere(evidence: Evidence, replica: str, primary: str) -> bool:
     """Return whether the primary does not answer, or cannot be reached from its replica. Other rules report both."""
-    nodes = answering_nodes(evidence.views)
+    nodes = responding_servers(evidence.views)
     if not primary:
         gone = nodes[replica].peers.get(nodes[replica].myself.primary or "")
         return len(nodes) < len(evidence.views) or (gone is not None and bool(gone.slots))

@@ -7,21 +7,21 @@ from collections.abc import Iterator, Mapping
 from dataclasses import replace
 
 from valkey_bootstrap.doctor.evidence import Evidence, Finding, Level
-from valkey_bootstrap.doctor.repair_actions import Complete, Configure
+from valkey_bootstrap.doctor.repair_actions import CompleteFormation, Configure
 from valkey_bootstrap.planning.configuration import ANNOUNCE_HOSTNAME, ENDPOINT_TYPE
 from valkey_bootstrap.planning.field_values import looks_like_an_address
 from valkey_bootstrap.planning.text import listing, short_id
 from valkey_bootstrap.reconcile.rules.ping_interval import left_by_command
-from valkey_bootstrap.reconcile.rules.views import answering_nodes, nameless
+from valkey_bootstrap.reconcile.rules.views import nameless, responding_servers
 
 
 def host_names(evidence: Evidence) -> Iterator[Finding]:
     """Find nodes whose clients are sent to a host name that is not known."""
-    nodes = answering_nodes(evidence.views)
+    nodes = responding_servers(evidence.views)
     for name in nameless(nodes):
         if nodes[name].myself.hostname:
             words = "not all nodes have heard its host name: clients get `?`"
-            yield Finding(name, "no-hostname", words, needs=(Complete("let the nodes tell each other"),))
+            yield Finding(name, "no-hostname", words, needs=(CompleteFormation("let the nodes tell each other"),))
             continue
         words = "announces no host name, but its clients are sent to one: they get `?`"
         by_ip = evidence.change(f"CONFIG SET {ENDPOINT_TYPE} ip")
@@ -42,7 +42,7 @@ def settings(evidence: Evidence) -> Iterator[Finding]:
             lines = tuple(f"{key} is {details.settings[key]} instead of {value}" for key, value in left.items())
             finding = Finding(name, "formation-settings", words, "", listing(sorted(left)), lines, "warning")
             repair = "restore them" if evidence.cluster else "finish that command, which restores them"
-            yield replace(finding, needs=(Complete(repair),))
+            yield replace(finding, needs=(CompleteFormation(repair),))
         timeout = details.settings.get("cluster-node-timeout")
         if timeout:
             timeouts[name] = left.get("cluster-node-timeout", timeout)
@@ -81,7 +81,7 @@ def no_failover(evidence: Evidence) -> Iterator[Finding]:
     setting = "cluster-replica-no-failover"
     barred = {name for name, details in evidence.details.items() if details.settings.get(setting) == "yes"}
     replicas: dict[str, set[str]] = {}
-    nodes = answering_nodes(evidence.views)
+    nodes = responding_servers(evidence.views)
     for name, view in nodes.items():
         if view.myself.primary:
             replicas.setdefault(view.myself.primary, set()).add(name)

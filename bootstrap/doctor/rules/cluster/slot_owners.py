@@ -6,23 +6,23 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from valkey_bootstrap.doctor.evidence import Evidence, Finding
 from valkey_bootstrap.doctor.repair_actions import (
-    Complete,
+    CompleteFormation,
     ReplaceDead,
 )
 from valkey_bootstrap.planning.slots import SlotRange, common, expand, merge, slots_text, union
 from valkey_bootstrap.planning.text import listing, plural, short_id
-from valkey_bootstrap.reconcile.rules.convergence import Agreement, claimed_twice, unowned
-from valkey_bootstrap.reconcile.rules.open_slots import Opening, read_opening
+from valkey_bootstrap.reconcile.rules.convergence import HealthReport, claimed_twice, unowned
+from valkey_bootstrap.reconcile.rules.open_slots import OpenSlot, read_opening
 from valkey_bootstrap.reconcile.rules.topology import unowned_slots
-from valkey_bootstrap.reconcile.rules.views import NodeView, Peer, answering_nodes
+from valkey_bootstrap.reconcile.rules.views import NodeView, Peer, responding_servers
 
 _MOST_STRAY_SLOTS = 10
 """For how many slots of a node one run prints a command each."""
 
 
-def slots(evidence: Evidence, agreement: Agreement, explained: Collection[str]) -> Iterator[Finding]:
+def slots(evidence: Evidence, agreement: HealthReport, explained: Collection[str]) -> Iterator[Finding]:
     """Find what is wrong with slots. Other findings say why the `explained` nodes do not answer."""
-    nodes = answering_nodes(evidence.views)
+    nodes = responding_servers(evidence.views)
     owners = [peer for peer in lines_of_silent(nodes) if peer.slots]
     # Slots of nodes that did not answer this tool. If the other nodes reach the owner, nothing is wrong with its slots.
     absent = expand({pair for peer in owners for pair in peer.slots}) & unowned(nodes)
@@ -41,19 +41,19 @@ def lines_of_silent(nodes: Mapping[str, NodeView]) -> list[Peer]:
 
 
 def _uncovered(evidence: Evidence, absent: frozenset[int]) -> Iterator[Finding]:
-    nodes = answering_nodes(evidence.views)
-    missing = unowned(nodes, answering_nodes(evidence.before)) - absent
+    nodes = responding_servers(evidence.views)
+    missing = unowned(nodes, responding_servers(evidence.before)) - absent
     if missing and not _may_return(evidence):
         words = "give them to a primary"
         if not evidence.cluster and missing & expand(unowned_slots(nodes)) - evidence.holders.keys():
             # Their owner may be a server that all nodes have forgotten.
             words = f"if another server still has their keys, give the doctor its address, too; otherwise {words}"
-        yield Finding("", "slots-uncovered", f"no primary has {slots_text(missing)}", needs=(Complete(words),))
+        yield Finding("", "slots-uncovered", f"no primary has {slots_text(missing)}", needs=(CompleteFormation(words),))
 
 
 def _claimed_twice(evidence: Evidence) -> Iterator[Finding]:
-    nodes = answering_nodes(evidence.views)
-    for (one, other), both in claimed_twice(nodes, answering_nodes(evidence.before)).items():
+    nodes = responding_servers(evidence.views)
+    for (one, other), both in claimed_twice(nodes, responding_servers(evidence.before)).items():
         if nodes[one].id in nodes[other].peers or nodes[other].id in nodes[one].peers:
             # They are one server, or one is a copy, or they belong to one cluster and are not connected. When they are,
             # the one that was replaced gives the slots up: it has the lower config epoch.
@@ -95,10 +95,10 @@ def _slots_of_shard(old: Peer, nodes: Mapping[str, NodeView]) -> Sequence[SlotRa
 
 def without_identity(evidence: Evidence) -> Iterator[Finding]:
     """Find the servers of `former_ids`."""
-    nodes = answering_nodes(evidence.views)
+    nodes = responding_servers(evidence.views)
     for name, old in former_ids(nodes).items():
         words = f"has lost its nodes.conf: it has its keys, but the other nodes know it as {short_id(old.id)}"
-        needs = (ReplaceDead(), Complete("let it join under its new id"))
+        needs = (ReplaceDead(), CompleteFormation("let it join under its new id"))
         yield Finding(name, "identity-lost", words, setting="nodes.conf", needs=needs)
 
 
@@ -107,7 +107,7 @@ def _may_return(evidence: Evidence) -> bool:
 
     This is so even if all other nodes have forgotten it. Only a node that they show as a replica owns none.
     """
-    nodes = answering_nodes(evidence.views)
+    nodes = responding_servers(evidence.views)
     if len(nodes) == len(evidence.views):
         return False
     lines = [peer for view in nodes.values() for peer in view.peers.values()]
@@ -124,7 +124,7 @@ def _slots_down(
     # A node that does not know the address of another one shows it without a host.
     lines = sorted(silent, key=lambda peer: bool(peer.address.host))
     down = {peer.id: peer for peer in lines if peer.id not in alive}
-    renamed = {old.id for old in former_ids(answering_nodes(evidence.views)).values()}
+    renamed = {old.id for old in former_ids(responding_servers(evidence.views)).values()}
     for peer in down.values():
         name = evidence.silent_at(peer)
         if name in explained or peer.id in renamed:
@@ -147,7 +147,7 @@ def _half_moved(evidence: Evidence, holders: Collection[str]) -> Iterator[Findin
 
     Both primaries may report the same slot as open. The finding is then for the one that gives the slot away.
     """
-    nodes = answering_nodes(evidence.views)
+    nodes = responding_servers(evidence.views)
     names = {view.id: name for name, view in nodes.items()}
     # A replica repeats the open slots of its primary.
     sources = [name for name in holders if names.get(nodes[name].myself.primary or "") not in holders]
@@ -160,12 +160,12 @@ def _half_moved(evidence: Evidence, holders: Collection[str]) -> Iterator[Findin
         mine = [each for each in reported if each.node == name]
         if mine:
             words = f"has {plural(len(mine), 'slot')} half moved: {listing([str(each.slot) for each in mine], 5)}"
-            need = Complete("finish the move, unless a command is still at work on it")
+            need = CompleteFormation("finish the move, unless a command is still at work on it")
             lines = tuple(_describe_opening(each, names) for each in mine)
             yield Finding(name, "open-slots", words, evidence=lines, needs=(need,))
 
 
-def _describe_opening(opening: Opening, names: Mapping[str, str]) -> str:
+def _describe_opening(opening: OpenSlot, names: Mapping[str, str]) -> str:
     """Return text such as ``migrating slot 7 to valkey1``. `names` has the name of each node id."""
     other = names.get(opening.other, short_id(opening.other))
     preposition = "to" if opening.direction == "migrating" else "from"
@@ -175,12 +175,14 @@ def _describe_opening(opening: Opening, names: Mapping[str, str]) -> str:
 def _stray_keys(evidence: Evidence, name: str) -> Finding:
     """The finding for keys in slots of other primaries, as after `CLUSTER SETSLOT STABLE` in the middle of a move."""
     counts = evidence.stray_keys[name]
-    owners = {slot: view.id for view in answering_nodes(evidence.views).values() for slot in expand(view.myself.slots)}
+    owners = {
+        slot: view.id for view in responding_servers(evidence.views).values() for slot in expand(view.myself.slots)
+    }
     chosen = sorted(counts)[:_MOST_STRAY_SLOTS]
     calls = [evidence.call(f"CLUSTER SETSLOT {slot} IMPORTING {owners[slot]}", nodes=[name]) for slot in chosen]
     repair = f"mark {slots_text(chosen)} as half moved: {', '.join(calls)}"
     if len(chosen) < len(counts):
         repair += "; the next run of the doctor has further ones"
-    need = Complete("move the keys to their owner, whose value stays if both have a key")
+    need = CompleteFormation("move the keys to their owner, whose value stays if both have a key")
     words = f"has {plural(sum(counts.values()), 'key')} that no client finds: it does not own {slots_text(counts)}"
     return Finding(name, "stray-keys", words, repair, needs=(need,))

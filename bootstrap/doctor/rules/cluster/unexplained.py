@@ -6,11 +6,11 @@ from collections.abc import Collection, Iterator, Mapping
 from typing import NamedTuple
 
 from valkey_bootstrap.doctor.evidence import Evidence, Finding
-from valkey_bootstrap.doctor.repair_actions import Complete, Direct, Need
+from valkey_bootstrap.doctor.repair_actions import CompleteFormation, ManualAction, RepairAction
 from valkey_bootstrap.doctor.rules.cluster.reachability import lacking_more, one_way
 from valkey_bootstrap.errors import see_log
-from valkey_bootstrap.reconcile.rules.convergence import Agreement, Doubt, DoubtKind
-from valkey_bootstrap.reconcile.rules.views import Silent, answering_nodes
+from valkey_bootstrap.reconcile.rules.convergence import HealthIssue, HealthIssueKind, HealthReport
+from valkey_bootstrap.reconcile.rules.views import PollFailure, responding_servers
 
 
 class _Wording(NamedTuple):
@@ -18,49 +18,49 @@ class _Wording(NamedTuple):
 
     cause: str
     text: str  # if another node reports it
-    need: Need
+    need: RepairAction
 
 
 # Rules explain the other kinds of doubts.
-_UNEXPLAINED: Mapping[DoubtKind, _Wording] = {
+_UNEXPLAINED: Mapping[HealthIssueKind, _Wording] = {
     "belief": _Wording(
         cause="views-differ",
         text="other nodes show it in a wrong role",
-        need=Complete("make them agree; if that does not help, look for `Ignore stale message` in the logs"),
+        need=CompleteFormation("make them agree; if that does not help, look for `Ignore stale message` in the logs"),
     ),
     "link": _Wording(
         cause="no-link",
         text="it and other nodes do not reach each other",
-        need=Direct("check whether it is overloaded, and whether the bus ports of all nodes can be reached"),
+        need=ManualAction("check whether it is overloaded, and whether the bus ports of all nodes can be reached"),
     ),
     "address": _Wording(
         cause="announced-other",
         text="is announced at another address than planned",
-        need=Direct("correct the address that it announces"),
+        need=ManualAction("correct the address that it announces"),
     ),
-    "state": _Wording(cause="not-ok", text="", need=Complete("take the steps that are missing")),
+    "state": _Wording(cause="not-ok", text="", need=CompleteFormation("take the steps that are missing")),
 }
 
 
 _SLOT_CAUSES = ("slots-uncovered", "slots-twice", "slots-down", "open-slots", "identity-lost")
 
 
-def unexplained(evidence: Evidence, agreement: Agreement, found: Collection[Finding]) -> list[Finding]:
+def unexplained(evidence: Evidence, agreement: HealthReport, found: Collection[Finding]) -> list[Finding]:
     """Make findings of silent nodes, missing links and other doubts that no finding explains."""
-    nodes = answering_nodes(evidence.views)
+    nodes = responding_servers(evidence.views)
     errors = [finding for finding in found if finding.level == "error"]
     # A node that does not know a primary cannot show the roles of its replicas correctly.
     unknown = {nodes[finding.node].id for finding in errors if finding.cause == "unknown"}
     blamed = {each.node for each in errors} | {name for name, view in nodes.items() if view.myself.primary in unknown}
     blamed_addresses = {where.meet for name, where in evidence.nodes.items() if name in blamed}
-    down = {name: view for name, view in evidence.views.items() if isinstance(view, Silent)}
+    down = {name: view for name, view in evidence.views.items() if isinstance(view, PollFailure)}
     apart = list(_disconnected(evidence, agreement, blamed, "link" if down else "flag"))
     # `processes.silence` explains every refused login.
     silent = [name for name, view in down.items() if name not in blamed and view.code != "login"]
     blamed |= {finding.node for finding in apart}
     wrong_slots = any(finding.cause in _SLOT_CAUSES for finding in errors)
 
-    def is_explained(doubt: Doubt) -> bool:
+    def is_explained(doubt: HealthIssue) -> bool:
         if blamed & {doubt.node, doubt.about}:
             return True
         if doubt.kind == "state":
@@ -77,7 +77,7 @@ def unexplained(evidence: Evidence, agreement: Agreement, found: Collection[Find
     ]
 
 
-def _repeat_doubt(evidence: Evidence, doubt: Doubt) -> Finding:
+def _repeat_doubt(evidence: Evidence, doubt: HealthIssue) -> Finding:
     wording = _UNEXPLAINED[doubt.kind]
     if not doubt.about:
         return Finding(doubt.node, wording.cause, doubt.text, needs=(wording.need,))
@@ -88,7 +88,9 @@ def _repeat_doubt(evidence: Evidence, doubt: Doubt) -> Finding:
     return finding
 
 
-def _disconnected(evidence: Evidence, agreement: Agreement, blamed: set[str], *kinds: DoubtKind) -> Iterator[Finding]:
+def _disconnected(
+    evidence: Evidence, agreement: HealthReport, blamed: set[str], *kinds: HealthIssueKind
+) -> Iterator[Finding]:
     """Find nodes that are not connected to others, for which no other finding names a cause.
 
     Of two nodes that do not reach each other, the one that lacks more connections is reported.

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from valkey_bootstrap.doctor.evidence import Dial, Finding, Level, NodeDetails
-from valkey_bootstrap.doctor.replication_evidence import ReplicatedEvidence
+from valkey_bootstrap.doctor.evidence import Finding, Level, NodeDetails, PortProbe
+from valkey_bootstrap.doctor.replication_evidence import ReplicationEvidence
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.field_values import looks_like_an_address
-from valkey_bootstrap.reconcile.rules.views import NodeView, Silent
+from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure
 from valkey_bootstrap.runtimes.servers import OUTCOME_WORDS
 
 _ONE_HOST = (
@@ -25,11 +25,11 @@ _CLOCK_SECONDS = 2
 """By how much the age of a Sentinel's report and the uptime of a server may be off."""
 
 
-def unusable_addresses(evidence: ReplicatedEvidence) -> Iterator[Finding]:
+def unusable_addresses(evidence: ReplicationEvidence) -> Iterator[Finding]:
     """Find nodes that work, but not at the address that clients on this machine get."""
     failed = {dial.node: dial for dial in evidence.dials if dial.outcome != "open"}
     for name, view in evidence.views.items():
-        is_unconnected = isinstance(view, Silent) and view.code in ("unreachable", "no-connection")
+        is_unconnected = isinstance(view, PollFailure) and view.code in ("unreachable", "no-connection")
         is_hidden = is_unconnected and not evidence.cluster and evidence.works_for_sentinels(name)
         if name in failed and (is_hidden or isinstance(view, NodeView)):
             yield _unreachable(evidence, name, failed[name])
@@ -40,7 +40,7 @@ def unusable_addresses(evidence: ReplicatedEvidence) -> Iterator[Finding]:
             yield Finding(name, "leads-elsewhere", words, _repair(evidence), "monitor")
 
 
-def _unreachable(evidence: ReplicatedEvidence, name: str, dial: Dial | None) -> Finding:
+def _unreachable(evidence: ReplicationEvidence, name: str, dial: PortProbe | None) -> Finding:
     server = evidence.servers.get(name)
     address = dial.address if dial else evidence.handed_out(name)
     cause = "announced-unreachable"
@@ -55,34 +55,34 @@ def _unreachable(evidence: ReplicatedEvidence, name: str, dial: Dial | None) -> 
     return Finding(name, cause, words, _repair(evidence), evidence=(seen,), level=_level(evidence, name))
 
 
-def _level(evidence: ReplicatedEvidence, name: str) -> Level:
+def _level(evidence: ReplicationEvidence, name: str) -> Level:
     """Most clients only ask the Sentinels that they were given. A deployment may be made for containers only."""
     if name in evidence.sentinels or (evidence.cluster and not evidence.nodes[name].routed):
         return "warning"
     return "error"
 
 
-def _repair(evidence: ReplicatedEvidence) -> str:
+def _repair(evidence: ReplicationEvidence) -> str:
     if evidence.cluster:
         return "run the clients in the deployment's network, or make that address lead to the node from here"
     return _ONE_HOST.format(name=evidence.primary_name)
 
 
-def _is_another_server(evidence: ReplicatedEvidence, name: str) -> bool:
+def _is_another_server(evidence: ReplicationEvidence, name: str) -> bool:
     """Return whether all Sentinels have heard from another process at this address, since this one has started."""
     server = evidence.answering_servers.get(name)
     reports = [each for each in evidence.reports_on(name).values() if each.run and not each.faults]
     if server is None or not reports:
         return False
     uptime = evidence.details.get(name, NodeDetails()).number("uptime_in_seconds")
-    return all(each.run != server.run and each.report_age + _CLOCK_SECONDS < uptime for each in reports)
+    return all(each.run != server.run_id and each.report_age + _CLOCK_SECONDS < uptime for each in reports)
 
 
-def vanished_names(evidence: ReplicatedEvidence) -> Iterator[Finding]:
+def vanished_names(evidence: ReplicationEvidence) -> Iterator[Finding]:
     """Find external nodes whose host names have gone with their containers, so that Sentinels stall."""
     if evidence.cluster:
         return
-    silent = [name for name, view in evidence.views.items() if isinstance(view, Silent)]
+    silent = [name for name, view in evidence.views.items() if isinstance(view, PollFailure)]
     hosts = {name: evidence.handed_out(name).host for name in silent if not evidence.works_for_sentinels(name)}
     down = [name for name, host in hosts.items() if _is_name(host)]
     logs = "\n".join(map(evidence.log, evidence.sentinels))
@@ -105,7 +105,7 @@ def _is_name(host: str) -> bool:
     return not (looks_like_an_address(host) or ":" in host or host == "localhost")
 
 
-def other_announcements(evidence: ReplicatedEvidence) -> Iterator[Finding]:
+def other_announcements(evidence: ReplicationEvidence) -> Iterator[Finding]:
     """Find servers of this tool that would make Sentinels hand out another address than the planned one."""
     if not (evidence.cluster and evidence.sentinels):
         return
@@ -121,7 +121,7 @@ def other_announcements(evidence: ReplicatedEvidence) -> Iterator[Finding]:
             yield evidence.restart_if_managed(finding, "restores the address that it announces")
 
 
-def unreachable_announcements(evidence: ReplicatedEvidence) -> Iterator[Finding]:
+def unreachable_announcements(evidence: ReplicationEvidence) -> Iterator[Finding]:
     """Find external replicas that work, and that Sentinels look for in vain at the address that they announce."""
     if evidence.cluster:
         return

@@ -5,24 +5,24 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from valkey_bootstrap.doctor.evidence import Finding
-from valkey_bootstrap.doctor.repair_actions import Direct, Wait
-from valkey_bootstrap.doctor.replication_evidence import ReplicatedEvidence, watched_by
+from valkey_bootstrap.doctor.repair_actions import ManualAction, Wait
+from valkey_bootstrap.doctor.replication_evidence import ReplicationEvidence, watched_by
 from valkey_bootstrap.doctor.rules.unresponsive import CREDENTIALS_ADVICE, all_refuse
 from valkey_bootstrap.planning.text import listing
-from valkey_bootstrap.reconcile.rules.views import NodeView, Silent
+from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure
 
 
-def refused_logins(evidence: ReplicatedEvidence) -> Iterator[Finding]:
+def refused_logins(evidence: ReplicationEvidence) -> Iterator[Finding]:
     """Explain the nodes that refuse the doctor's login. Servers and Sentinels may have different passwords."""
     servers = [name for name in evidence.views if name not in evidence.sentinels]
     yield from _refused_by(evidence, servers, "servers")
     yield from _refused_by(evidence, evidence.sentinels, "Sentinels")
 
 
-def _refused_by(evidence: ReplicatedEvidence, names: Sequence[str], kind: str) -> Iterator[Finding]:
+def _refused_by(evidence: ReplicationEvidence, names: Sequence[str], kind: str) -> Iterator[Finding]:
     views = {name: evidence.views[name] for name in names}
     down = {name for name, server in evidence.servers.items() if server.state != "running"}
-    silent = {name: view for name, view in views.items() if isinstance(view, Silent) and name not in down}
+    silent = {name: view for name, view in views.items() if isinstance(view, PollFailure) and name not in down}
     refusing = {name: view.reason for name, view in silent.items() if view.code == "login"}
     answering = [name for name, view in views.items() if isinstance(view, NodeView)]
 
@@ -49,14 +49,14 @@ def _refused_by(evidence: ReplicatedEvidence, names: Sequence[str], kind: str) -
     yield Finding("", "login-refused", words, CREDENTIALS_ADVICE, evidence=seen)
 
 
-def _all_refuse(evidence: ReplicatedEvidence) -> bool:
+def _all_refuse(evidence: ReplicationEvidence) -> bool:
     """Managed Sentinels with a password have that of the servers. So it is right if one of them accepts it."""
     if any(evidence.locked.get(name) for name in evidence.answering_sentinels):
         return False
     return all_refuse({name: view for name, view in evidence.views.items() if name not in evidence.sentinels})
 
 
-def _differs(evidence: ReplicatedEvidence, name: str, words: str, reason: str) -> Finding:
+def _differs(evidence: ReplicationEvidence, name: str, words: str, reason: str) -> Finding:
     if evidence.cluster:
         finding = Finding(name, "password-differs", "refuses the stored login", "", "requirepass", (reason,))
         return evidence.restart_if_managed(finding, "restores its password")
@@ -67,7 +67,7 @@ def _differs(evidence: ReplicatedEvidence, name: str, words: str, reason: str) -
     return Finding(name, "password-differs", words, repair, "requirepass", (reason,))
 
 
-def _without_password(evidence: ReplicatedEvidence, answering: Sequence[str], kind: str) -> Iterator[Finding]:
+def _without_password(evidence: ReplicationEvidence, answering: Sequence[str], kind: str) -> Iterator[Finding]:
     """Find external nodes that differ from most others in whether they need a password. Clients use one login."""
     locked = [name for name in answering if evidence.logins[name].password is not None]
     unlocked = [name for name in answering if name not in locked]
@@ -81,7 +81,7 @@ def _without_password(evidence: ReplicatedEvidence, answering: Sequence[str], ki
         yield _differs(evidence, name, f"needs no password, but other {kind} do", f"{locked[0]} needs one")
 
 
-def refused_sentinels(evidence: ReplicatedEvidence) -> Iterator[Finding]:
+def refused_sentinels(evidence: ReplicationEvidence) -> Iterator[Finding]:
     """Find Sentinels that cannot log in. They take these nodes for dead, although `SENTINEL CKQUORUM` may pass."""
     for name, sentinel in evidence.answering_sentinels.items():
         refusing = [each for each, watched in watched_by(sentinel).items() if watched.refused]
@@ -97,7 +97,7 @@ def refused_sentinels(evidence: ReplicatedEvidence) -> Iterator[Finding]:
             yield _cannot_log_in(evidence, name, words, peers[0], ("SENTINEL CONFIG SET", "sentinel-pass"))
 
 
-def _asks_for_login(evidence: ReplicatedEvidence, name: str) -> bool:
+def _asks_for_login(evidence: ReplicationEvidence, name: str) -> bool:
     """Return whether a login is what a node's error reply to PING is about, and the node itself is not at fault."""
     view = evidence.views.get(name)
     if not evidence.locked.get(name) or evidence.refusals.get(name, "").startswith("MISCONF"):
@@ -108,7 +108,7 @@ def _asks_for_login(evidence: ReplicatedEvidence, name: str) -> bool:
     return not evidence.cluster and not any(isinstance(evidence.views[each], NodeView) for each in kin)
 
 
-def _cannot_log_in(evidence: ReplicatedEvidence, name: str, words: str, other: str, command: Sequence[str]) -> Finding:
+def _cannot_log_in(evidence: ReplicationEvidence, name: str, words: str, other: str, command: Sequence[str]) -> Finding:
     """`command` sets the password of the Sentinel `name` for the `other` node. Its last word is the setting."""
     *beginning, setting = command
     if evidence.cluster:
@@ -123,5 +123,5 @@ def _cannot_log_in(evidence: ReplicatedEvidence, name: str, words: str, other: s
     if login.username:
         user_setting = "auth-user" if setting == "auth-pass" else "sentinel-user"
         calls.insert(0, evidence.call(*beginning, user_setting, login.username, nodes=[name]))
-    needs = (Direct(f"{advice}: {', '.join(calls)}"), Wait("wait until it has asked all nodes, up to 10 s"))
+    needs = (ManualAction(f"{advice}: {', '.join(calls)}"), Wait("wait until it has asked all nodes, up to 10 s"))
     return Finding(name, "sentinel-login", words, setting=setting, needs=needs)

@@ -7,7 +7,7 @@ from functools import partial
 
 from valkey_bootstrap.doctor.evidence import Finding
 from valkey_bootstrap.doctor.repair_actions import AwaitFailover, Promote
-from valkey_bootstrap.doctor.replication_evidence import ReplicatedEvidence
+from valkey_bootstrap.doctor.replication_evidence import ReplicationEvidence
 from valkey_bootstrap.doctor.rules.full_sync import progress
 from valkey_bootstrap.doctor.rules.last_copy import last_copy
 from valkey_bootstrap.doctor.rules.not_running import NOT_CONNECTED
@@ -15,10 +15,10 @@ from valkey_bootstrap.doctor.rules.replication.roles import future_primary, is_s
 from valkey_bootstrap.doctor.rules.replication.sentinels import pending_failover
 from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.reconcile.rules.topology import best_copy
-from valkey_bootstrap.reconcile.rules.views import Silent
+from valkey_bootstrap.reconcile.rules.views import PollFailure
 
 
-def last_copies(evidence: ReplicatedEvidence) -> Iterator[Finding]:
+def last_copies(evidence: ReplicationEvidence) -> Iterator[Finding]:
     """The first case that applies decides."""
     servers = evidence.answering_servers
     if not any(view.keys for view in servers.values()):
@@ -44,7 +44,7 @@ def last_copies(evidence: ReplicatedEvidence) -> Iterator[Finding]:
         yield _without_primary(evidence, primary)
 
 
-def _follows_by_itself(evidence: ReplicatedEvidence, name: str, primary: str) -> bool:
+def _follows_by_itself(evidence: ReplicationEvidence, name: str, primary: str) -> bool:
     """Return whether a server has the keys of the primary, or gets them before a user could act."""
     view = evidence.answering_servers[name]
     if view.follows != primary:
@@ -54,28 +54,28 @@ def _follows_by_itself(evidence: ReplicatedEvidence, name: str, primary: str) ->
     return view.link == "up" or is_syncing(evidence, name)
 
 
-def _starts_empty(evidence: ReplicatedEvidence, primary: str) -> bool:
+def _starts_empty(evidence: ReplicationEvidence, primary: str) -> bool:
     shard = evidence.shard
     if shard is None or primary in shard.unresponsive or evidence.lost_files.get(primary) == "damaged":
         return False
     return not shard.files_of(primary).has_data
 
 
-def _is_down(evidence: ReplicatedEvidence, primary: str) -> bool:
+def _is_down(evidence: ReplicationEvidence, primary: str) -> bool:
     """Return whether neither this machine nor any node has a connection to the primary."""
     view = evidence.views.get(primary)
-    if not isinstance(view, Silent) or view.code not in NOT_CONNECTED or evidence.works_for_sentinels(primary):
+    if not isinstance(view, PollFailure) or view.code not in NOT_CONNECTED or evidence.works_for_sentinels(primary):
         return False
     servers = evidence.answering_servers
     return not any(each.link == "up" and each.follows not in servers for each in servers.values())
 
 
-def _best_successor(evidence: ReplicatedEvidence) -> str:
+def _best_successor(evidence: ReplicationEvidence) -> str:
     with_keys = {name: view for name, view in evidence.answering_servers.items() if view.keys}
     return best_copy(with_keys, with_keys)
 
 
-def _without_primary(evidence: ReplicatedEvidence, primary: str) -> Finding:
+def _without_primary(evidence: ReplicationEvidence, primary: str) -> Finding:
     name = _best_successor(evidence)
     keys = plural(evidence.answering_servers[name].key_count, "key")
     words = f"has {keys}, and loses them if its primary {primary} starts again without its data"

@@ -4,17 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from valkey_bootstrap.doctor.replication_evidence import ReplicatedEvidence
+from valkey_bootstrap.doctor.replication_evidence import ReplicationEvidence
 from valkey_bootstrap.planning.spec import DEFAULT_USER
 
 
-def remove_commands(evidence: ReplicatedEvidence, sentinels: Sequence[str]) -> str:
+def remove_commands(evidence: ReplicationEvidence, sentinels: Sequence[str]) -> str:
     """Return the commands with which Sentinels forget their primary, "" if they watch none."""
     watching = [name for name in sentinels if evidence.answering_sentinels[name].leader]
     return evidence.call("SENTINEL REMOVE", evidence.primary_name, nodes=watching) if watching else ""
 
 
-def monitor_commands(evidence: ReplicatedEvidence, sentinels: Sequence[str], primary: str) -> str:
+def monitor_commands(evidence: ReplicationEvidence, sentinels: Sequence[str], primary: str) -> str:
     """Return the commands with which Sentinels watch a primary. They restore what `SENTINEL REMOVE` has deleted."""
     model = max(evidence.answering_sentinels.values(), key=lambda view: view.quorum)
     where = evidence.handed_out(primary)

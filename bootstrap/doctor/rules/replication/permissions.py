@@ -7,12 +7,12 @@ from dataclasses import replace
 from functools import partial
 
 from valkey_bootstrap.doctor.evidence import Finding, Level
-from valkey_bootstrap.doctor.replication_evidence import ReplicatedEvidence
+from valkey_bootstrap.doctor.replication_evidence import ReplicationEvidence
 from valkey_bootstrap.doctor.rules.replication.roles import unready_level
 from valkey_bootstrap.doctor.rules.users import keeping_users
 
 
-def forbidden_sentinels(evidence: ReplicatedEvidence) -> Iterator[Finding]:
+def forbidden_sentinels(evidence: ReplicationEvidence) -> Iterator[Finding]:
     """Find servers on which a user of the Sentinels lacks permissions."""
     by_server = evidence.sentinel_access
     for name, access in by_server.items():
@@ -28,7 +28,7 @@ def forbidden_sentinels(evidence: ReplicatedEvidence) -> Iterator[Finding]:
             yield replace(finding, level=_level(evidence, rules), needs=keeping_users(evidence))
 
 
-def _level(evidence: ReplicatedEvidence, lacking: Collection[str]) -> Level:
+def _level(evidence: ReplicationEvidence, lacking: Collection[str]) -> Level:
     """Return ``warning`` if a replica is promoted even without these ACL rules."""
     needed = set(lacking)
     if "+multi" in needed:
@@ -39,7 +39,7 @@ def _level(evidence: ReplicatedEvidence, lacking: Collection[str]) -> Level:
     return unready_level(evidence) if needed else "warning"
 
 
-def renamed_commands(evidence: ReplicatedEvidence) -> Iterator[Finding]:
+def renamed_commands(evidence: ReplicationEvidence) -> Iterator[Finding]:
     """Find commands of Sentinels that servers do not know. A Sentinel does not tell which new names it has."""
     finding = partial(Finding, cause="command-renamed", setting="rename-command")
     for name, access in evidence.sentinel_access.items():

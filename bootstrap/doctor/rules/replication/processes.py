@@ -6,37 +6,37 @@ from collections.abc import Collection, Iterator
 from dataclasses import replace
 
 from valkey_bootstrap.doctor.evidence import Finding
-from valkey_bootstrap.doctor.repair_actions import Complete, Direct, Need, Promote, Turn
-from valkey_bootstrap.doctor.replication_evidence import ReplicatedEvidence
+from valkey_bootstrap.doctor.repair_actions import CompleteFormation, ManualAction, Promote, RepairAction, Turn
+from valkey_bootstrap.doctor.replication_evidence import ReplicationEvidence
 from valkey_bootstrap.doctor.rules.not_running import NOT_CONNECTED, port_taken
 from valkey_bootstrap.doctor.rules.unresponsive import explain_silence
 from valkey_bootstrap.reconcile.rules.topology import best_copy
-from valkey_bootstrap.reconcile.rules.views import Silent
+from valkey_bootstrap.reconcile.rules.views import PollFailure
 
 
-def silence(evidence: ReplicatedEvidence, explained: Collection[str]) -> Iterator[Finding]:
+def silence(evidence: ReplicationEvidence, explained: Collection[str]) -> Iterator[Finding]:
     """Explain each node that does not answer, apart from the `explained` ones and those that refuse the credentials."""
     for name, view in evidence.views.items():
-        if isinstance(view, Silent) and view.code != "login" and name not in {*explained, *evidence.not_running}:
+        if isinstance(view, PollFailure) and view.code != "login" and name not in {*explained, *evidence.not_running}:
             yield _silent(evidence, name, view)
 
 
-def bring_back(evidence: ReplicatedEvidence, name: str) -> tuple[Need, ...]:
+def bring_back(evidence: ReplicationEvidence, name: str) -> tuple[RepairAction, ...]:
     lost = evidence.lost_files.get(name)
     if lost is None:
         return (evidence.start_again(name),)
     if lost == "damaged" and name == evidence.chosen:
         return _without_damaged_primary(evidence, name)
     if not _servers_with_keys(evidence):
-        return (Complete("no other server has the keys; give them up, and start it empty"),)
-    return (Complete("start it again, which fills it from a server that has the keys"),)
+        return (CompleteFormation("no other server has the keys; give them up, and start it empty"),)
+    return (CompleteFormation("start it again, which fills it from a server that has the keys"),)
 
 
-def _servers_with_keys(evidence: ReplicatedEvidence) -> list[str]:
+def _servers_with_keys(evidence: ReplicationEvidence) -> list[str]:
     return [name for name in evidence.nodes if name not in evidence.sentinels and name not in evidence.lost_files]
 
 
-def _without_damaged_primary(evidence: ReplicatedEvidence, name: str) -> tuple[Need, ...]:
+def _without_damaged_primary(evidence: ReplicationEvidence, name: str) -> tuple[RepairAction, ...]:
     """`start` never replaces the files of a primary, since they may have writes that no replica has got."""
     running = list(evidence.answering_servers)
     stopped = [each for each in _servers_with_keys(evidence) if each not in running]
@@ -44,14 +44,14 @@ def _without_damaged_primary(evidence: ReplicatedEvidence, name: str) -> tuple[N
     if running or stopped:
         successor = best_copy(running, evidence.answering_servers) if running else stopped[0]
         take_over = Promote(f"let {successor} take over, and give up the writes that it lacks", successor, name)
-        return take_over, Complete("start it again as a replica")
+        return take_over, CompleteFormation("start it again as a replica")
     if fix:
         repair = f"give up the writes behind the damage: {fix}; if that fails, `reset` gives up all keys"
-        return Direct(repair), Complete("start it again")
-    return (Direct(f"give up all keys: {evidence.for_cluster('reset')}", Turn.START),)
+        return ManualAction(repair), CompleteFormation("start it again")
+    return (ManualAction(f"give up all keys: {evidence.for_cluster('reset')}", Turn.START),)
 
 
-def _silent(evidence: ReplicatedEvidence, name: str, view: Silent) -> Finding:
+def _silent(evidence: ReplicationEvidence, name: str, view: PollFailure) -> Finding:
     if view.port_taken:
         return port_taken(name, view, (evidence.start_again(name),))
     if view.stopped:
@@ -75,18 +75,18 @@ def _silent(evidence: ReplicatedEvidence, name: str, view: Silent) -> Finding:
     return evidence.restart_if_managed(finding, "restores its settings")
 
 
-def _may_be_forgotten(evidence: ReplicatedEvidence, name: str) -> bool:
+def _may_be_forgotten(evidence: ReplicationEvidence, name: str) -> bool:
     """A Sentinel that is reset while the primary is down finds no replica again, and so prevents the failover."""
     named = {view.named for view in evidence.answering_sentinels.values()}
     return bool(evidence.reports_on(name)) and named == {evidence.primary}
 
 
-def forget_advice(evidence: ReplicatedEvidence) -> str:
+def forget_advice(evidence: ReplicationEvidence) -> str:
     reset = evidence.call("SENTINEL RESET", evidence.primary_name, nodes=list(evidence.answering_sentinels))
     return f"let the Sentinels find the nodes anew: {reset}"
 
 
-def deleted_files(evidence: ReplicatedEvidence) -> Iterator[Finding]:
+def deleted_files(evidence: ReplicationEvidence) -> Iterator[Finding]:
     """Find nodes that run, although their folder or their data files were deleted."""
     folderless = evidence.without_directory
     for name in folderless:
@@ -100,7 +100,7 @@ def deleted_files(evidence: ReplicatedEvidence) -> Iterator[Finding]:
             yield replace(finding, repair=f"let it write them anew: {evidence.call('BGREWRITEAOF', nodes=[name])}")
 
 
-def _new_folder(evidence: ReplicatedEvidence, name: str, folderless: Collection[str]) -> tuple[Need, ...]:
+def _new_folder(evidence: ReplicationEvidence, name: str, folderless: Collection[str]) -> tuple[RepairAction, ...]:
     """Return how a node gets a folder again without a loss of keys. `stop` and `start` refuse while it runs."""
     servers = evidence.answering_servers
     primary = evidence.primary
@@ -111,23 +111,23 @@ def _new_folder(evidence: ReplicatedEvidence, name: str, folderless: Collection[
         # Without a primary, the keys cannot be saved first. So the servers have to keep running.
         ending = [each for each in folderless if each in evidence.sentinels]
     # A primary waits until its replicas have all writes before it ends.
-    end = Direct(f"end it: {evidence.call('SHUTDOWN NOSAVE', nodes=ending)}", Turn.STOP)
-    again = Complete("start it again")
+    end = ManualAction(f"end it: {evidence.call('SHUTDOWN NOSAVE', nodes=ending)}", Turn.STOP)
+    again = CompleteFormation("start it again")
     if name in evidence.sentinels or has_other_copy:
         return end, again
     if primary is None:
         best = best_copy(servers, servers)
         promote = evidence.call("REPLICAOF NO ONE", nodes=[best])
-        return (Direct(f"promote {best}, since only the keys of a primary can be saved: {promote}", Turn.RESCUE),)
+        return (ManualAction(f"promote {best}, since only the keys of a primary can be saved: {promote}", Turn.RESCUE),)
     rescued = f"{evidence.cluster}-rescued"
     # Otherwise it would write the snapshot into its folder first.
     without_file = evidence.call("CONFIG SET repl-diskless-sync yes", nodes=[primary])
     save = f"stop your writers, and save the keys: {without_file}, then {evidence.for_cluster('save', rescued)}"
     load = f"load the keys again: {evidence.for_cluster('load', rescued)}"
-    return Direct(save, Turn.RESCUE), end, again, Direct(load, Turn.GROW)
+    return ManualAction(save, Turn.RESCUE), end, again, ManualAction(load, Turn.GROW)
 
 
-def _has_complete_aof(evidence: ReplicatedEvidence) -> bool:
+def _has_complete_aof(evidence: ReplicationEvidence) -> bool:
     """Return whether the last primary is stopped, and has all writes in its AOF."""
     shard = evidence.shard
     if shard is None or not shard.aof_enabled or shard.last_primary in {*shard.answering, *evidence.lost_files}:

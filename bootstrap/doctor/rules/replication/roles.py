@@ -7,17 +7,17 @@ from dataclasses import replace
 
 from valkey_bootstrap.doctor.evidence import Finding, Level, NodeDetails
 from valkey_bootstrap.doctor.repair_actions import AwaitFailover, Configure, Wait
-from valkey_bootstrap.doctor.replication_evidence import ReplicatedEvidence
+from valkey_bootstrap.doctor.replication_evidence import ReplicationEvidence
 from valkey_bootstrap.doctor.rules.error_replies import explain
 from valkey_bootstrap.doctor.rules.full_sync import is_served, last_lines, progress
 from valkey_bootstrap.doctor.rules.server_health import refused_login, why_no_link
 from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.rules.replication_health import copying_replicas
 from valkey_bootstrap.reconcile.rules.topology import best_copy
-from valkey_bootstrap.reconcile.rules.views import Silent
+from valkey_bootstrap.reconcile.rules.views import PollFailure
 
 
-def unready_level(evidence: ReplicatedEvidence) -> Level:
+def unready_level(evidence: ReplicationEvidence) -> Level:
     """Return the level of a finding that only spoils a failover.
 
     `status` calls a deployment of this tool healthy then. For external Sentinels, the doctor is the only check.
@@ -25,7 +25,7 @@ def unready_level(evidence: ReplicatedEvidence) -> Level:
     return "warning" if evidence.cluster else "error"
 
 
-def wrong_roles(evidence: ReplicatedEvidence) -> Iterator[Finding]:
+def wrong_roles(evidence: ReplicationEvidence) -> Iterator[Finding]:
     """Find a missing primary, a second one, and replicas that follow another server."""
     servers = evidence.answering_servers
     primary = evidence.primary
@@ -52,26 +52,26 @@ def wrong_roles(evidence: ReplicatedEvidence) -> Iterator[Finding]:
             yield Finding(name, "wrong-primary", words, setting="replicaof", needs=(need,))
 
 
-def _is_failing_over(evidence: ReplicatedEvidence) -> bool:
+def _is_failing_over(evidence: ReplicationEvidence) -> bool:
     """Return whether a Sentinel has promoted a replica, and is giving the other servers their roles."""
     primaries = [name for name, view in evidence.answering_servers.items() if view.follows is None]
     return any("promoted" in report.faults for name in primaries for report in evidence.reports_on(name).values())
 
 
-def _named_by(evidence: ReplicatedEvidence, primary: str) -> Iterator[str]:
+def _named_by(evidence: ReplicationEvidence, primary: str) -> Iterator[str]:
     naming = [name for name, view in evidence.answering_sentinels.items() if view.named == primary]
     if naming:
         yield f"{primary} is the primary for {listing(naming, 3)}"
 
 
-def lost_primary(evidence: ReplicatedEvidence) -> str:
+def lost_primary(evidence: ReplicationEvidence) -> str:
     """Return the server that does not answer, and that Sentinels or replicas take for the primary. "" for none."""
     awaited = [view.named for view in evidence.answering_sentinels.values()]
     awaited += [view.follows for view in evidence.answering_servers.values()]
-    return next((name for name in awaited if name and isinstance(evidence.views.get(name), Silent)), "")
+    return next((name for name in awaited if name and isinstance(evidence.views.get(name), PollFailure)), "")
 
 
-def future_primary(evidence: ReplicatedEvidence) -> str:
+def future_primary(evidence: ReplicationEvidence) -> str:
     """Return the server that is the primary after the usual repairs. At least one server has to answer."""
     servers = evidence.answering_servers
     known = evidence.primary or evidence.chosen or lost_primary(evidence)
@@ -79,7 +79,7 @@ def future_primary(evidence: ReplicatedEvidence) -> str:
     return known or next(filter(None, named), None) or best_copy(list(servers), servers)
 
 
-def _no_primary(evidence: ReplicatedEvidence) -> Iterator[Finding]:
+def _no_primary(evidence: ReplicationEvidence) -> Iterator[Finding]:
     """If the nodes wait for a server that does not answer, the finding about that one explains it."""
     servers = evidence.answering_servers
     if not servers or lost_primary(evidence):
@@ -91,7 +91,7 @@ def _no_primary(evidence: ReplicatedEvidence) -> Iterator[Finding]:
     yield Finding("", "no-primary", "all servers are replicas", setting="replicaof", evidence=seen, needs=(need,))
 
 
-def unlinked_replicas(evidence: ReplicatedEvidence, blamed: Collection[str]) -> Iterator[Finding]:
+def unlinked_replicas(evidence: ReplicationEvidence, blamed: Collection[str]) -> Iterator[Finding]:
     """Find replicas without a link to a primary that works."""
     primary = evidence.primary
     if primary is None or primary in blamed:
@@ -112,7 +112,7 @@ def unlinked_replicas(evidence: ReplicatedEvidence, blamed: Collection[str]) -> 
         yield evidence.restart_if_managed(finding, "restores its settings")
 
 
-def is_syncing(evidence: ReplicatedEvidence, name: str) -> bool:
+def is_syncing(evidence: ReplicationEvidence, name: str) -> bool:
     """Return whether waiting helps a replica without a link. A refused one may also report a full sync."""
     if name in evidence.refused_replicas:
         return False
@@ -122,14 +122,14 @@ def is_syncing(evidence: ReplicatedEvidence, name: str) -> bool:
     return progress(evidence, name) == "advances" or is_served(watch)
 
 
-def _still_copying(evidence: ReplicatedEvidence, name: str, primary: str) -> Finding:
+def _still_copying(evidence: ReplicationEvidence, name: str, primary: str) -> Finding:
     words = f"has no complete copy of {primary} yet"
     if evidence.sentinels:
         words += ", but the Sentinels would promote it"
     return Finding(name, "no-copy", words, level=unready_level(evidence), needs=(Wait("wait until it is in sync"),))
 
 
-def later_logins(evidence: ReplicatedEvidence, blamed: Collection[str]) -> Iterator[Finding]:
+def later_logins(evidence: ReplicationEvidence, blamed: Collection[str]) -> Iterator[Finding]:
     """Find servers whose `masterauth` is wrong, and not in use: the primary's, and that of a replica with a link."""
     primary = evidence.primary
     if primary is None or primary in blamed:
@@ -143,7 +143,7 @@ def later_logins(evidence: ReplicatedEvidence, blamed: Collection[str]) -> Itera
             yield replace(finding, text=f"could not log in {when}", level="warning")
 
 
-def refused_writes(evidence: ReplicatedEvidence) -> Iterator[Finding]:
+def refused_writes(evidence: ReplicationEvidence) -> Iterator[Finding]:
     for name, reply in evidence.refusals.items():
         if reply.startswith("NOREPLICAS"):
             yield _too_few_in_sync(evidence, name, reply)
@@ -154,7 +154,7 @@ def refused_writes(evidence: ReplicatedEvidence) -> Iterator[Finding]:
         yield finding
 
 
-def _too_few_in_sync(evidence: ReplicatedEvidence, name: str, reply: str) -> Finding:
+def _too_few_in_sync(evidence: ReplicationEvidence, name: str, reply: str) -> Finding:
     key = "min-replicas-to-write"
     words = "refuses writes: too few of its replicas are in sync"
     finding = Finding(name, "too-few-in-sync", words, setting=key, evidence=(reply,))

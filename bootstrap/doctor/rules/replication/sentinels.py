@@ -7,13 +7,13 @@ from collections.abc import Collection, Iterator
 from functools import partial
 
 from valkey_bootstrap.doctor.evidence import Finding
-from valkey_bootstrap.doctor.repair_actions import Complete, Configure, Direct, Need, Wait
-from valkey_bootstrap.doctor.replication_evidence import ReplicatedEvidence, SentinelAccess, watched_by
+from valkey_bootstrap.doctor.repair_actions import CompleteFormation, Configure, ManualAction, RepairAction, Wait
+from valkey_bootstrap.doctor.replication_evidence import ReplicationEvidence, SentinelAccess, watched_by
 from valkey_bootstrap.doctor.rules.replication.monitoring import monitor_commands, remove_commands
 from valkey_bootstrap.doctor.rules.replication.roles import unready_level
 from valkey_bootstrap.planning.modes import majority
 from valkey_bootstrap.planning.text import listing, plural, short_id
-from valkey_bootstrap.reconcile.rules.convergence import Doubt
+from valkey_bootstrap.reconcile.rules.convergence import HealthIssue
 from valkey_bootstrap.reconcile.rules.replication_health import agree_replicated
 from valkey_bootstrap.reconcile.rules.replication_views import SentinelView
 
@@ -26,7 +26,7 @@ _FAILOVER_SECONDS = 10
 """How long Sentinels may take to promote a replica once they have flagged its primary. They usually need about 1 s."""
 
 
-def faulty_sentinels(evidence: ReplicatedEvidence, blamed: Collection[str]) -> Iterator[Finding]:
+def faulty_sentinels(evidence: ReplicationEvidence, blamed: Collection[str]) -> Iterator[Finding]:
     """Find the first fault of each Sentinel. What it reports about the `blamed` nodes does not count."""
     doubts = agree_replicated(evidence.views).of("sentinel")
     # Peers list one of two Sentinels with the same id, and switch between them.
@@ -39,7 +39,7 @@ def faulty_sentinels(evidence: ReplicatedEvidence, blamed: Collection[str]) -> I
 
 
 def _first_fault(
-    evidence: ReplicatedEvidence, sentinel: SentinelView, doubts: Collection[Doubt], blamed: Collection[str]
+    evidence: ReplicationEvidence, sentinel: SentinelView, doubts: Collection[HealthIssue], blamed: Collection[str]
 ) -> Iterator[Finding]:
     name = sentinel.id
     primary = evidence.primary
@@ -71,7 +71,7 @@ def _first_fault(
         yield _not_ready(evidence, sentinel, doubts)
 
 
-def _not_ready(evidence: ReplicatedEvidence, sentinel: SentinelView, doubts: Collection[Doubt]) -> Finding:
+def _not_ready(evidence: ReplicationEvidence, sentinel: SentinelView, doubts: Collection[HealthIssue]) -> Finding:
     name = sentinel.id
     advice: str | Wait = Wait("wait until it has asked all nodes, up to 10 s")
     if evidence.waited_for_sentinels:
@@ -86,7 +86,7 @@ def _not_ready(evidence: ReplicatedEvidence, sentinel: SentinelView, doubts: Col
     return Finding(name, "sentinel-not-ready", words, evidence=seen, needs=(evidence.rewrite_or(name, advice),))
 
 
-def _watches_other(evidence: ReplicatedEvidence, sentinel: SentinelView, words: str) -> Finding:
+def _watches_other(evidence: ReplicationEvidence, sentinel: SentinelView, words: str) -> Finding:
     name = sentinel.id
     primary = evidence.primary
     by_hand = "write a line `sentinel monitor` for the primary in its configuration file, and restart it"
@@ -99,7 +99,7 @@ def _watches_other(evidence: ReplicatedEvidence, sentinel: SentinelView, words: 
     return Finding(name, "sentinel-misled", words, setting="monitor", needs=(need,))
 
 
-def same_ids(evidence: ReplicatedEvidence) -> Iterator[Finding]:
+def same_ids(evidence: ReplicationEvidence) -> Iterator[Finding]:
     """Find Sentinels with one `myid`. Each takes the hello messages of the other for its own, and peers see one."""
     finding = partial(Finding, cause="same-node-id", setting="myid")
     repair = "delete the line `sentinel myid` from its configuration file, and start it again"
@@ -127,7 +127,7 @@ def _connections_expected(sentinel: SentinelView, server: str) -> int:
     return sentinel.monitored + max(0, sentinel.listed_servers.count(server) - 1)
 
 
-def has_unknown_sentinels(evidence: ReplicatedEvidence) -> bool:
+def has_unknown_sentinels(evidence: ReplicationEvidence) -> bool:
     """Return whether a server has connections from more Sentinels than answer the doctor."""
     sentinels = evidence.answering_sentinels.values()
     return any(
@@ -136,7 +136,7 @@ def has_unknown_sentinels(evidence: ReplicatedEvidence) -> bool:
     )
 
 
-def pending_failover(evidence: ReplicatedEvidence, lost: str) -> str:
+def pending_failover(evidence: ReplicationEvidence, lost: str) -> str:
     """Return how the Sentinels get to replace a lost primary, as advice. "" if they cannot, or should have by now."""
     promotable = {name for name, view in evidence.answering_servers.items() if view.priority and view.keys}
     absent = [name for name in evidence.sentinels if name not in evidence.answering_sentinels]
@@ -159,7 +159,7 @@ def pending_failover(evidence: ReplicatedEvidence, lost: str) -> str:
     return ""
 
 
-def too_few(evidence: ReplicatedEvidence) -> Iterator[Finding]:
+def too_few(evidence: ReplicationEvidence) -> Iterator[Finding]:
     """Find out whether any Sentinel could get the votes for a failover: its quorum, and a majority of all it knows."""
     watching = [view for view in evidence.answering_sentinels.values() if view.leader is not None]
     if not watching or any(_voters(evidence, view) >= _votes_needed(view) for view in watching):
@@ -171,16 +171,16 @@ def too_few(evidence: ReplicatedEvidence) -> Iterator[Finding]:
     if _votes_needed(best) <= total:
         # Other findings say why, and how these Sentinels come back.
         words += f", but only {_voters(evidence, best)} of {total} can vote"
-        back = (Complete("bring the other Sentinels back"),) if evidence.cluster else ()
+        back = (CompleteFormation("bring the other Sentinels back"),) if evidence.cluster else ()
         yield Finding("", "too-few-sentinels", words, level=unready_level(evidence), needs=back)
         return
     if evidence.primary is None:
         return
     names = [view.id for view in watching]
-    needs: list[Need] = [evidence.rewrite_or(name, "") for name in names]
+    needs: list[RepairAction] = [evidence.rewrite_or(name, "") for name in names]
     if not evidence.cluster:
         lower = evidence.call("SENTINEL SET", evidence.primary_name, "quorum", str(majority(known)), nodes=names)
-        needs = [Direct(f"start more Sentinels, or lower the quorum: {lower}")]
+        needs = [ManualAction(f"start more Sentinels, or lower the quorum: {lower}")]
     words += f", but there {'is' if known == 1 else 'are'} only {known}"
     yield Finding("", "too-few-sentinels", words, setting="quorum", level=unready_level(evidence), needs=tuple(needs))
 
@@ -189,13 +189,13 @@ def _votes_needed(sentinel: SentinelView) -> int:
     return max(sentinel.quorum, majority(len(sentinel.others) + 1))
 
 
-def _voters(evidence: ReplicatedEvidence, sentinel: SentinelView) -> int:
+def _voters(evidence: ReplicationEvidence, sentinel: SentinelView) -> int:
     """Return how many Sentinels, itself included, could vote for this one. A peer may have ended a moment ago."""
     peers = [name for name, peer in sentinel.others.items() if not (peer.faults or peer.refused)]
     return 1 + sum(name in evidence.answering_sentinels or evidence.works_for_sentinels(name) for name in peers)
 
 
-def without_successor(evidence: ReplicatedEvidence) -> Iterator[Finding]:
+def without_successor(evidence: ReplicationEvidence) -> Iterator[Finding]:
     """Find a primary from which the Sentinels would let no replica take over."""
     primary = evidence.primary
     if primary is None or not evidence.answering_sentinels:
@@ -216,7 +216,7 @@ def without_successor(evidence: ReplicatedEvidence) -> Iterator[Finding]:
         yield Finding(primary, "no-successor", "has no replica that Sentinels know", repair, level="warning")
 
 
-def strangers(evidence: ReplicatedEvidence) -> Iterator[Finding]:
+def strangers(evidence: ReplicationEvidence) -> Iterator[Finding]:
     """Find dead nodes that the Sentinels of this tool remember. Dead Sentinels count for the majority."""
     for name, sentinel in evidence.answering_sentinels.items():
         listed = {**sentinel.replicas, **sentinel.others}

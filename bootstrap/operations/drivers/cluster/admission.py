@@ -10,27 +10,33 @@ from valkey_bootstrap.operations.context import D, OperationContext
 from valkey_bootstrap.planning.plan import PlannedNode
 from valkey_bootstrap.reconcile.clients import open_clients
 from valkey_bootstrap.reconcile.nodes import Connect
-from valkey_bootstrap.reconcile.rules.admission import Fault, FaultKind, admit, announced_places, leads_elsewhere
-from valkey_bootstrap.reconcile.rules.views import Views, answering_nodes
+from valkey_bootstrap.reconcile.rules.admission import (
+    Rejection,
+    RejectionKind,
+    admit,
+    announced_places,
+    leads_elsewhere,
+)
+from valkey_bootstrap.reconcile.rules.views import Views, responding_servers
 
 
 async def refuse_unfit_servers(ctx: OperationContext[D], views: Views, *, by_shards: bool) -> None:
     """Raise one error that lists all faults of the planned servers. For `by_shards`, see `admit`."""
     plan = ctx.plan
-    suspected = admit(plan, views, managed=ctx.cluster.runtime is not None, by_shards=by_shards)
-    faults = await without_forwarded(suspected, plan.nodes, views, ctx.cluster.access.connect)
+    suspected = admit(plan, views, managed=ctx.deployment.runtime is not None, by_shards=by_shards)
+    faults = await without_forwarded(suspected, plan.nodes, views, ctx.deployment.access.connect)
     if faults:
-        raise refusal(faults, plan.name if ctx.cluster.runtime else "")
+        raise refusal(faults, plan.name if ctx.deployment.runtime else "")
 
 
 async def without_forwarded(
-    faults: Sequence[Fault], servers: Iterable[PlannedNode], views: Views, connect: Connect
-) -> tuple[Fault, ...]:
+    faults: Sequence[Rejection], servers: Iterable[PlannedNode], views: Views, connect: Connect
+) -> tuple[Rejection, ...]:
     """Return the faults without those of announced ports that work. Each of these ports is asked for its node id."""
     suspects = {fault.node for fault in faults if fault.kind == "port"}
     if not suspects:
         return tuple(faults)
-    nodes = answering_nodes(views)
+    nodes = responding_servers(views)
     places = {node: announced_places(node, nodes[node.name]) for node in servers if node.name in suspects}
     async with open_clients(connect, {str(place): place for own in places.values() for place in own}) as clients:
         answers = await clients.poll_patiently()
@@ -38,7 +44,7 @@ async def without_forwarded(
     return tuple(fault for fault in faults if fault.kind != "port" or fault.node in wrong)
 
 
-def refusal(faults: Sequence[Fault], cluster: str = "") -> Conflict | NodeFailed:
+def refusal(faults: Sequence[Rejection], cluster: str = "") -> Conflict | NodeFailed:
     """Return one error that lists all faults of all nodes. `cluster` is "" for external servers."""
     texts: dict[str, list[str]] = {}
     for fault in faults:
@@ -60,7 +66,7 @@ def refusal(faults: Sequence[Fault], cluster: str = "") -> Conflict | NodeFailed
     return Conflict(message, code=code, nodes=nodes, hint=hint)
 
 
-def _refusal_hint(kind: FaultKind, affected: Sequence[str], cluster: str) -> str:
+def _refusal_hint(kind: RejectionKind, affected: Sequence[str], cluster: str) -> str:
     """Return the hint for the nodes that have a fault of this kind. `cluster` is "" for external servers."""
     usual = _REFUSALS[kind]
     if not cluster:
@@ -89,7 +95,7 @@ _OTHER_CLUSTER = (
     "`CLUSTER RESET`, which can delete its data"
 )
 
-_REFUSALS: Mapping[FaultKind, _Refusal] = {
+_REFUSALS: Mapping[RejectionKind, _Refusal] = {
     "login": _Refusal(code="login-failed", hint="give the password with --password-file or VALKEY_BOOTSTRAP_PASSWORD"),
     "protected": _Refusal(
         code="protected-mode",

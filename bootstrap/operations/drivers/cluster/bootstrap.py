@@ -18,13 +18,13 @@ from valkey_bootstrap.planning.plan import PlannedNode
 from valkey_bootstrap.reconcile.rules.commands import AddSlots, FirstWrite, Meet, Replicate, SetEpoch, Step
 from valkey_bootstrap.reconcile.rules.next_steps import Goal, meet_command, meeting_pairs
 from valkey_bootstrap.reconcile.rules.placeholder_primary import follows_placeholder, in_transactions
-from valkey_bootstrap.reconcile.rules.views import NodeView, View, Views, answering_nodes
+from valkey_bootstrap.reconcile.rules.views import NodeView, View, Views, responding_servers
 
 if TYPE_CHECKING:
-    from valkey_bootstrap.reconcile.loop import Loop
+    from valkey_bootstrap.reconcile.loop import ReconcileLoop
 
 
-async def bootstrap_cluster(loop: Loop, goal: Goal, views: Views) -> None:
+async def bootstrap_cluster(loop: ReconcileLoop, goal: Goal, views: Views) -> None:
     """Form the cluster, and wait until all nodes agree. `views` are from a poll of all servers."""
     nodes = goal.members
     if _are_new(nodes, views):
@@ -41,7 +41,7 @@ async def bootstrap_cluster(loop: Loop, goal: Goal, views: Views) -> None:
         await loop.send(meet_commands(nodes))
 
         # 3. REPLICATE, on each replica as soon as it knows its primary. Other nodes may still be meeting.
-        node_ids = {name: view.id for name, view in answering_nodes(views).items()}
+        node_ids = {name: view.id for name, view in responding_servers(views).items()}
         await loop.send_when_known(replicate_commands(nodes, node_ids))
         await loop.pause(goal, agreement, met=True)
 
@@ -71,7 +71,7 @@ def missing_epochs_and_slots(nodes: Sequence[PlannedNode], views: Views) -> list
     `create` sends it to each server as soon as that answers. Its primaries need the reset: they start as replicas of a
     placeholder, which saves two seconds (`startup_delay.py`).
     """
-    answers = answering_nodes(views)
+    answers = responding_servers(views)
     unused = [node for node in nodes if node.name in answers and _is_unused(answers[node.name])]
     reset = [node.name for node in unused if follows_placeholder(answers[node.name])]
     return epoch_and_slot_commands(unused, reset)

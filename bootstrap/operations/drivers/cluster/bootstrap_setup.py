@@ -18,16 +18,16 @@ from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.slots import expand, slots_text
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment
-from valkey_bootstrap.reconcile.loop import Loop
+from valkey_bootstrap.reconcile.loop import ReconcileLoop
 from valkey_bootstrap.reconcile.probe import read_holders
 from valkey_bootstrap.reconcile.progress import formation_phases
-from valkey_bootstrap.reconcile.rules.convergence import DoubtKind, agree
+from valkey_bootstrap.reconcile.rules.convergence import HealthIssueKind, check_converged
 from valkey_bootstrap.reconcile.rules.next_steps import Goal
 from valkey_bootstrap.reconcile.rules.topology import unowned_slots
-from valkey_bootstrap.reconcile.rules.views import Views, answering_nodes, only_loading
+from valkey_bootstrap.reconcile.rules.views import Views, only_loading, responding_servers
 from valkey_bootstrap.reconcile.tuning import (
-    Opening,
-    Window,
+    ConfigOverride,
+    OverrideFactory,
     fast_window,
     foreign_window,
     in_use,
@@ -37,7 +37,7 @@ from valkey_bootstrap.reconcile.tuning import (
     while_forming,
 )
 
-_SOLVED_LATER: tuple[DoubtKind, ...] = ("forbidden", "hidden", "open")
+_SOLVED_LATER: tuple[HealthIssueKind, ...] = ("forbidden", "hidden", "open")
 """What the bootstrap may leave: a hidden `cluster_state`, replicas missing in `CLUSTER SLOTS`, half-moved slots."""
 
 
@@ -58,12 +58,14 @@ async def form_cluster(ctx: OperationContext[D], command: str = "", *, by_shards
         goal = Goal(ctx.plan.nodes, holders=await _find_slot_holders(ctx, before))
         async with fast_window(window, ctx.clients, ctx.reporter) as tempo:
             with formation_phases(ctx.plan, ctx.reporter) as tell:
-                loop = Loop(ctx.clients, ctx.reporter, tell, ctx.plan.announced, tempo, _SOLVED_LATER, stalls=stalls)
+                loop = ReconcileLoop(
+                    ctx.clients, ctx.reporter, tell, ctx.plan.announced, tempo, _SOLVED_LATER, stalls=stalls
+                )
                 await bootstrap_cluster(loop, goal, before)
                 views = await _open_to_clients(ctx, loop, goal)
-    if any(view.myself.open_slots for view in answering_nodes(views).values()):
+    if any(view.myself.open_slots for view in responding_servers(views).values()):
         views = await _finish_moves(ctx, views, command)
-    servers = answering_nodes(before).values()
+    servers = responding_servers(before).values()
     return FormResult(
         views,
         changed=True,
@@ -74,7 +76,7 @@ async def form_cluster(ctx: OperationContext[D], command: str = "", *, by_shards
 
 async def _find_slot_holders(ctx: OperationContext[D], views: Views) -> Mapping[int, str]:
     """Return the primaries that have keys of slots without an owner. Warn of such slots whose keys are gone."""
-    nodes = answering_nodes(views)
+    nodes = responding_servers(views)
     holders = await read_holders(ctx.clients, views)
     if any(view.keys for view in nodes.values()):
         lost = expand(unowned_slots(nodes)) - holders.keys()
@@ -83,7 +85,7 @@ async def _find_slot_holders(ctx: OperationContext[D], views: Views) -> Mapping[
     return holders
 
 
-async def _open_to_clients(ctx: OperationContext[D], loop: Loop, goal: Goal) -> Views:
+async def _open_to_clients(ctx: OperationContext[D], loop: ReconcileLoop, goal: Goal) -> Views:
     """Show `cluster_state` to clients, and wait until `CLUSTER SLOTS` lists every replica."""
     if loop.agreement(goal).only("open"):
         return loop.last
@@ -92,8 +94,8 @@ async def _open_to_clients(ctx: OperationContext[D], loop: Loop, goal: Goal) -> 
     return await loop.run(goal)
 
 
-async def _window(ctx: OperationContext[D], command: str, opening: Opening) -> Window:
-    if ctx.cluster.runtime:
+async def _window(ctx: OperationContext[D], command: str, opening: OverrideFactory) -> ConfigOverride:
+    if ctx.deployment.runtime:
         return own_window(ctx.plan, opening)
     return await foreign_window(ctx.clients, ctx.reporter, command, opening)
 
@@ -104,12 +106,12 @@ async def _finish_moves(ctx: OperationContext[D], views: Views, command: str) ->
 
     clients = ctx.clients
     reporter = ctx.reporter
-    cluster = Deployment(ctx.plan.name, None, ctx.cluster.access, ctx.plan.nodes)
+    cluster = Deployment(ctx.plan.name, None, ctx.deployment.access, ctx.plan.nodes)
     await check_writes(ctx, views)  # a move writes keys
     with reporter.phase("settle", "Finishing interrupted moves", "Finished interrupted moves") as phase:
         window = await _window(ctx, command, in_use)
         async with patient_window(window, clients, reporter, views):
-            while agree(views).of("open"):
+            while check_converged(views).of("open"):
                 if not await settle(cluster, clients, views, phase, timeout=ctx.timeout):
                     break
                 views = await clients.poll()
@@ -135,11 +137,12 @@ async def until_loaded(clients: Clients, views: Views, seconds: float = math.inf
 def _serves(views: Views) -> bool:
     """Return whether clients may be using the cluster: a primary that holds keys accepts commands for them."""
     return any(
-        view.keys and view.state == "ok" and view.myself.role == "primary" for view in answering_nodes(views).values()
+        view.keys and view.state == "ok" and view.myself.role == "primary"
+        for view in responding_servers(views).values()
     )
 
 
 def _is_complete(plan: Plan, views: Views) -> bool:
     """Return whether the cluster is healthy, and each of its nodes has slots or a primary."""
-    found = agree(views, plan.announced)
+    found = check_converged(views, plan.announced)
     return found.healthy and found.layout is not None and all(shard.slots for shard in found.layout.shards)

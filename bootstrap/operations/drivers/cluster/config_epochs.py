@@ -12,16 +12,16 @@ from valkey_bootstrap.planning.layout import Layout
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.loop import poll_seconds, run_steps
 from valkey_bootstrap.reconcile.rules.commands import BumpEpoch
-from valkey_bootstrap.reconcile.rules.slot_claims import Claim, outranking
+from valkey_bootstrap.reconcile.rules.slot_claims import SlotClaim, outranking
 from valkey_bootstrap.reconcile.rules.topology import current_layout
-from valkey_bootstrap.reconcile.rules.views import answering_nodes
+from valkey_bootstrap.reconcile.rules.views import responding_servers
 
 OUTRANK_SECONDS = 30.0
 """Seconds for raising config epochs. Nodes hear of each other's epochs by pings, a second or more apart."""
 
 
 async def outrank(
-    claims: Collection[Claim], clients: Clients, reporter: Reporter, layout: Layout | None = None
+    claims: Collection[SlotClaim], clients: Clients, reporter: Reporter, layout: Layout | None = None
 ) -> None:
     """Give the new owners of slots higher config epochs than the old owners claim, before one of these comes back.
 
@@ -30,7 +30,7 @@ async def outrank(
     steps: Sequence[BumpEpoch] = ()
     with anyio.move_on_after(OUTRANK_SECONDS):
         while claims:
-            nodes = answering_nodes(await clients.poll_patiently())
+            nodes = responding_servers(await clients.poll_patiently())
             if not nodes:
                 break
             steps = outranking(claims, layout or current_layout(nodes), nodes)

@@ -8,25 +8,25 @@ from typing import TYPE_CHECKING
 
 import anyio
 
-from valkey_bootstrap.concurrency import beside
+from valkey_bootstrap.concurrency import background_task
 from valkey_bootstrap.operations.context import D, ManagedContext, OperationContext
-from valkey_bootstrap.operations.observe.polling import Tell
+from valkey_bootstrap.operations.observe.polling import ProgressCallback
 from valkey_bootstrap.operations.observe.status import not_in_time
 from valkey_bootstrap.planning.layout import Layout
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.clients import Clients
-from valkey_bootstrap.reconcile.deployment import Managed
-from valkey_bootstrap.reconcile.loop import Loop
+from valkey_bootstrap.reconcile.deployment import ManagedDeployment
+from valkey_bootstrap.reconcile.loop import ReconcileLoop
 from valkey_bootstrap.reconcile.rules.commands import Step
-from valkey_bootstrap.reconcile.rules.convergence import Agreement, DoubtKind, summarize
-from valkey_bootstrap.reconcile.rules.next_steps import Goal, Next
-from valkey_bootstrap.reconcile.rules.views import Views, answering_nodes
+from valkey_bootstrap.reconcile.rules.convergence import HealthIssueKind, HealthReport, summarize
+from valkey_bootstrap.reconcile.rules.next_steps import Goal, NextSteps
+from valkey_bootstrap.reconcile.rules.views import Views, responding_servers
 from valkey_bootstrap.reconcile.stalls import StallDetector
 from valkey_bootstrap.reconcile.tuning import fast_window, in_use, own_window
-from valkey_bootstrap.runtimes.port_probes import LocalVantage
+from valkey_bootstrap.runtimes.port_probes import LocalOrigin
 
 if TYPE_CHECKING:
-    from valkey_bootstrap.operations.observe.timeout_causes import Inquiry
+    from valkey_bootstrap.operations.observe.timeout_causes import TimeoutDiagnoser
 
 
 @asynccontextmanager
@@ -39,22 +39,22 @@ async def readiness_deadline(ctx: OperationContext[D]) -> AsyncIterator[StallDet
         raise await _inquiry(ctx).lasting_cause(stalls)
 
     with anyio.move_on_after(ctx.deadline.remaining) as scope:
-        async with beside(watch):
+        async with background_task(watch):
             yield stalls
     if scope.cancelled_caught:
         raise await _inquiry(ctx).explain_timeout(ctx.timeout, ctx.reporter)
 
 
-def _inquiry(ctx: OperationContext[D]) -> Inquiry:
+def _inquiry(ctx: OperationContext[D]) -> TimeoutDiagnoser:
     # Imported here, because most formations do not need the doctor.
-    from valkey_bootstrap.operations.observe.timeout_causes import Inquiry
+    from valkey_bootstrap.operations.observe.timeout_causes import TimeoutDiagnoser
 
-    cluster = ctx.cluster
-    if isinstance(cluster, Managed):
-        return Inquiry(
+    cluster = ctx.deployment
+    if isinstance(cluster, ManagedDeployment):
+        return TimeoutDiagnoser(
             ctx.plan, ctx.clients, cluster.credentials, cluster.runtime.vantages(cluster.record), managed=True
         )
-    return Inquiry(ctx.plan, ctx.clients, cluster.credentials, [LocalVantage()], managed=False)
+    return TimeoutDiagnoser(ctx.plan, ctx.clients, cluster.credentials, [LocalOrigin()], managed=False)
 
 
 def fast_gossip(ctx: ManagedContext, clients: Clients) -> AbstractAsyncContextManager[object]:
@@ -62,21 +62,23 @@ def fast_gossip(ctx: ManagedContext, clients: Clients) -> AbstractAsyncContextMa
     return fast_window(own_window(ctx.plan, in_use), clients, ctx.reporter)
 
 
-async def converge(ctx: ManagedContext, layout: Layout | None, tell: Tell, may_remain: Collection[DoubtKind]) -> Views:
+async def converge(
+    ctx: ManagedContext, layout: Layout | None, tell: ProgressCallback, may_remain: Collection[HealthIssueKind]
+) -> Views:
     """Give the nodes the roles of a layout, and wait until all agree. None keeps the present roles."""
     plan = ctx.plan
     goal = Goal(plan.nodes, layout)
 
-    def tell_agreement(agreement: Agreement, *_: object) -> None:
+    def tell_agreement(agreement: HealthReport, *_: object) -> None:
         tell(summarize(agreement, len(plan.nodes)))
 
-    loop = Loop(ctx.clients, ctx.reporter, tell_agreement, plan.announced, may_remain=may_remain)
+    loop = ReconcileLoop(ctx.clients, ctx.reporter, tell_agreement, plan.announced, may_remain=may_remain)
     with anyio.move_on_after(ctx.deadline.remaining):
         # The settings are changed again after each restart: the restarted server has its configured ones.
         async with fast_gossip(ctx, ctx.clients), ctx.failing_early(loop.stalls, ctx.clients.names):
             return await loop.run(goal)
     text = f"the nodes did not agree after {ctx.timeout:g} s"
-    raise not_in_time(ctx.cluster.command("doctor"), text, loop, goal)
+    raise not_in_time(ctx.deployment.command("doctor"), text, loop, goal)
 
 
 async def join(ctx: ManagedContext, names: Collection[str]) -> None:
@@ -85,18 +87,18 @@ async def join(ctx: ManagedContext, names: Collection[str]) -> None:
     reporter = ctx.reporter
     deadline = ctx.deadline
     others = ctx.clients.only(ctx.running.difference(names))
-    working = {*names, *answering_nodes(await others.poll_patiently())}
+    working = {*names, *responding_servers(await others.poll_patiently())}
     members = [node for node in plan.nodes if node.name in working]
     goal = Goal(members, absent=[node for node in plan.nodes if node not in members])
     clients = ctx.clients.only(working)
     joined = anyio.CancelScope()
 
-    def stop_when_joined(agreement: Agreement, todo: Next, _steps: Sequence[Step]) -> None:
+    def stop_when_joined(agreement: HealthReport, todo: NextSteps, _steps: Sequence[Step]) -> None:
         # Other nodes may have problems that no command solves.
         if not todo.steps and not _still_joining(agreement, names, loop.last):
             joined.cancel()
 
-    loop = Loop(clients, reporter, stop_when_joined, plan.announced)
+    loop = ReconcileLoop(clients, reporter, stop_when_joined, plan.announced)
     # The diagnosis would also blame absent nodes, for which the started ones do not wait.
     failing_early = nullcontext() if goal.absent else ctx.failing_early(loop.stalls, names)
     with reporter.phase("join", "Joining", "Joined the cluster"):
@@ -109,16 +111,16 @@ async def join(ctx: ManagedContext, names: Collection[str]) -> None:
         raise not_in_time(f"`valkey-bootstrap doctor {plan.name}`", text, loop, goal)
 
 
-def _still_joining(agreement: Agreement, names: Collection[str], views: Views) -> bool:
+def _still_joining(agreement: HealthReport, names: Collection[str], views: Views) -> bool:
     """Return whether the started nodes are not part of the cluster yet.
 
     They and the other nodes must know each other and their roles. If each slot has an owner that runs, the cluster must
     also serve it: a primary refuses to for two seconds after its start (`CLUSTER_WRITABLE_DELAY`), and the other nodes
     may report it as failing for longer.
     """
-    nodes = answering_nodes(views)
+    nodes = responding_servers(views)
     ids = {view.id for view in nodes.values()}
-    kinds: tuple[DoubtKind, ...] = ("silent", "unknown", "belief", "replication", "hidden", "address")
+    kinds: tuple[HealthIssueKind, ...] = ("silent", "unknown", "belief", "replication", "hidden", "address")
     if not agreement.of("silent", "coverage"):
         kinds += ("state", "flag", "link")
     return any(

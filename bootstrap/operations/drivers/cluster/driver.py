@@ -12,13 +12,13 @@ from valkey_bootstrap.operations.drivers.cluster.convergence import converge, fa
 from valkey_bootstrap.operations.drivers.cluster.nodes_conf import read_claims
 from valkey_bootstrap.operations.drivers.cluster.start import start_cluster
 from valkey_bootstrap.operations.drivers.cluster.verify import verify_cluster
-from valkey_bootstrap.operations.observe.polling import Tell
+from valkey_bootstrap.operations.observe.polling import ProgressCallback
 from valkey_bootstrap.operations.observe.status import Status
-from valkey_bootstrap.operations.state.fault_kinds import FaultKind, Victims
+from valkey_bootstrap.operations.state.fault_kinds import FaultKind, FaultTargets
 from valkey_bootstrap.planning.layout import Layout
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment
-from valkey_bootstrap.reconcile.rules.convergence import DoubtKind
+from valkey_bootstrap.reconcile.rules.convergence import HealthIssueKind
 from valkey_bootstrap.reconcile.rules.views import Views
 
 
@@ -40,10 +40,14 @@ class ClusterDriver(ModeDriver):
     async def stop(self, ctx: ManagedContext, names: Sequence[str]) -> None:
         from valkey_bootstrap.operations.nodes.shutdown import stop_servers
 
-        await stop_servers(ctx.cluster, names, ctx.reporter)
+        await stop_servers(ctx.deployment, names, ctx.reporter)
 
     async def converge(
-        self, ctx: ManagedContext, layout: Layout | None, tell: Tell, may_remain: Collection[DoubtKind]
+        self,
+        ctx: ManagedContext,
+        layout: Layout | None,
+        tell: ProgressCallback,
+        may_remain: Collection[HealthIssueKind],
     ) -> Views:
         return await converge(ctx, layout, tell, may_remain)
 
@@ -58,7 +62,7 @@ class ClusterDriver(ModeDriver):
         return await ClusterRepair(ctx).run(views)
 
     async def stored_primaries(self, ctx: ManagedContext) -> Collection[str]:
-        claims = await read_claims(ctx.cluster.runtime, ctx.cluster.name, ctx.cluster.addresses)
+        claims = await read_claims(ctx.deployment.runtime, ctx.deployment.name, ctx.deployment.addresses)
         return [name for name, claim in claims.items() if claim.epoch]
 
     def fast_gossip(self, ctx: ManagedContext, clients: Clients) -> AbstractAsyncContextManager[object]:
@@ -67,7 +71,7 @@ class ClusterDriver(ModeDriver):
     async def update_credentials(self, ctx: ManagedContext) -> None:
         """Do nothing, since every node of a cluster takes `CONFIG SET`."""
 
-    def require_successor(self, ctx: ManagedContext, victims: Victims) -> None:
+    def require_successor(self, ctx: ManagedContext, victims: FaultTargets) -> None:
         from valkey_bootstrap.operations.drivers.cluster.faults import require_successor
 
         del ctx
@@ -77,7 +81,7 @@ class ClusterDriver(ModeDriver):
         """Do nothing, since every node of a cluster keeps them in its `nodes.conf`."""
 
     async def await_failover(
-        self, ctx: ManagedContext, kind: FaultKind, victims: Victims, tell: Tell
+        self, ctx: ManagedContext, kind: FaultKind, victims: FaultTargets, tell: ProgressCallback
     ) -> Mapping[str, str]:
         from valkey_bootstrap.operations.drivers.cluster.faults import await_failover
 

@@ -14,17 +14,17 @@ from valkey_bootstrap.operations.lookup.find import find_node
 from valkey_bootstrap.operations.observe.status import Status, make_status, not_healthy, not_in_time
 from valkey_bootstrap.planning.slots import is_partition
 from valkey_bootstrap.reconcile.deployment import Deployment, as_member
-from valkey_bootstrap.reconcile.loop import Loop
+from valkey_bootstrap.reconcile.loop import ReconcileLoop
 from valkey_bootstrap.reconcile.rules.commands import Step
-from valkey_bootstrap.reconcile.rules.convergence import Agreement, agree, summarize
+from valkey_bootstrap.reconcile.rules.convergence import HealthReport, check_converged, summarize
 from valkey_bootstrap.reconcile.rules.manual_failover import best_replica, promoted
-from valkey_bootstrap.reconcile.rules.next_steps import Goal, Next
-from valkey_bootstrap.reconcile.rules.topology import Lost, current_layout, lost_nodes, without
-from valkey_bootstrap.reconcile.rules.views import LATE, Silent, Views, answering_nodes
+from valkey_bootstrap.reconcile.rules.next_steps import Goal, NextSteps
+from valkey_bootstrap.reconcile.rules.topology import LostNode, current_layout, lost_nodes, without
+from valkey_bootstrap.reconcile.rules.views import LATE, PollFailure, Views, responding_servers
 
 
 async def fail_over(ctx: OperationContext[Deployment], ref: str | int) -> Status:
-    deployment = ctx.cluster
+    deployment = ctx.deployment
     reporter = ctx.reporter
     views = await ctx.clients.poll_patiently()
     node = (await find_node(deployment, ref)).name
@@ -46,9 +46,9 @@ async def fail_over(ctx: OperationContext[Deployment], ref: str | int) -> Status
     return await _promote(ctx, views, replica, dead)
 
 
-def _require_healthy_or_dead_primary(node: str, deployment: Deployment, views: Views) -> dict[str, Lost]:
+def _require_healthy_or_dead_primary(node: str, deployment: Deployment, views: Views) -> dict[str, LostNode]:
     """Return the `dead_primary` of this node's shard, if it has one. Raises `Conflict` for any other fault."""
-    agreement = agree(views, deployment.announced)
+    agreement = check_converged(views, deployment.announced)
     if agreement.healthy:
         return {}
     dead = dead_primary(node, deployment, views)
@@ -68,22 +68,24 @@ def _hint_to_add_replica(primary: str, deployment: Deployment) -> str:
     return f"add a replica first: `valkey-bootstrap {command} --replica-of {primary}`"
 
 
-async def _promote(ctx: OperationContext[Deployment], views: Views, replica: str, dead: Mapping[str, Lost]) -> Status:
+async def _promote(
+    ctx: OperationContext[Deployment], views: Views, replica: str, dead: Mapping[str, LostNode]
+) -> Status:
     """Let the replica take over, and return the status when every living node agrees."""
-    deployment = ctx.cluster
+    deployment = ctx.deployment
     reporter = ctx.reporter
     goal = _goal(deployment, views, replica, dead)
     # A dead node is not polled again: on a network of containers, each poll would wait for its timeout.
     living = ctx.clients.only([member.name for member in goal.members])
     with reporter.phase("failover", f"Promoting {replica}", f"Promoted {replica}") as phase:
 
-        def report_progress(now: Agreement, todo: Next, _steps: Sequence[Step]) -> None:
+        def report_progress(now: HealthReport, todo: NextSteps, _steps: Sequence[Step]) -> None:
             if now.layout is not None and any(shard.primary == replica for shard in now.layout.shards):
                 phase.progress(1, summarize(now, len(views)))
             else:
                 phase.progress(0, todo.waiting_for or f"{replica} is not a primary yet")
 
-        loop = Loop(living, reporter, report_progress, deployment.announced)
+        loop = ReconcileLoop(living, reporter, report_progress, deployment.announced)
         with anyio.move_on_after(ctx.timeout):
             views = {**views, **await loop.run(goal)}
             if deployment.runtime:
@@ -94,24 +96,24 @@ async def _promote(ctx: OperationContext[Deployment], views: Views, replica: str
         raise not_in_time(deployment.command("doctor"), text, loop, goal)
 
 
-def _goal(deployment: Deployment, views: Views, replica: str, dead: Mapping[str, Lost]) -> Goal:
+def _goal(deployment: Deployment, views: Views, replica: str, dead: Mapping[str, LostNode]) -> Goal:
     """Return the goal in which this replica is the primary. A dead primary is absent, and may come back later."""
     members = [as_member(node) for node in deployment.nodes]
     return Goal(
         [member for member in members if member.name not in dead],
-        promoted(current_layout(answering_nodes(views), dead), replica, absent=dead),
+        promoted(current_layout(responding_servers(views), dead), replica, absent=dead),
         absent=[member for member in members if member.name in dead],
     )
 
 
-def dead_primary(node: str, deployment: Deployment, views: Views) -> dict[str, Lost]:
+def dead_primary(node: str, deployment: Deployment, views: Views) -> dict[str, LostNode]:
     """Return the dead primary of this node's shard, by name. Empty if it lives, or if the cluster has other faults.
 
     The node may be this primary itself. The dead primary has no slots if a replica has taken over already.
     """
     members = {each.name: as_member(each) for each in deployment.nodes}
-    nodes = answering_nodes(views)
-    silent = {name: view.code for name, view in views.items() if isinstance(view, Silent)}
+    nodes = responding_servers(views)
+    silent = {name: view.code for name, view in views.items() if isinstance(view, PollFailure)}
     lost = lost_nodes([members[name] for name, code in silent.items() if code in ("unreachable", *LATE)], views)
     if node in nodes:
         primary = nodes[node].myself.primary
@@ -120,7 +122,7 @@ def dead_primary(node: str, deployment: Deployment, views: Views) -> dict[str, L
     else:
         primary = None
     dead = {name: each for name, each in lost.items() if each.id == primary and each.primary is None}
-    doubts = agree(without([members[name] for name in dead], views), deployment.announced).doubts
+    doubts = check_converged(without([members[name] for name in dead], views), deployment.announced).doubts
     if any(each.slots for each in dead.values()):
         # Without this primary the cluster is not ok, and its replicas are not connected. Whether the slots of other
         # primaries are missing, too, is checked below.

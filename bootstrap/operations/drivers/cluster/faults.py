@@ -6,11 +6,11 @@ from collections.abc import Collection, Mapping
 from functools import partial
 
 from valkey_bootstrap.errors import Conflict, NotConverged
-from valkey_bootstrap.operations.observe.polling import Tell, poll_until
-from valkey_bootstrap.operations.state.fault_kinds import FaultKind, Victims
+from valkey_bootstrap.operations.observe.polling import ProgressCallback, poll_until
+from valkey_bootstrap.operations.state.fault_kinds import FaultKind, FaultTargets
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.rules.manual_failover import owner_of
-from valkey_bootstrap.reconcile.rules.views import NodeView, Views, answering_nodes
+from valkey_bootstrap.reconcile.rules.views import NodeView, Views, responding_servers
 
 
 def require_successor(names: Collection[str], nodes: Mapping[str, NodeView]) -> None:
@@ -32,7 +32,9 @@ def require_successor(names: Collection[str], nodes: Mapping[str, NodeView]) -> 
         raise Conflict(f"no replica can take over: {votes}", code="no-successor", hint=hint)
 
 
-async def await_failover(kind: FaultKind, victims: Victims, tell: Tell, timeout: float) -> dict[str, str]:
+async def await_failover(
+    kind: FaultKind, victims: FaultTargets, tell: ProgressCallback, timeout: float
+) -> dict[str, str]:
     """Wait until the cluster works without the victims. Return each lost primary -> its successor."""
     lost_ids = {name: victims.all_views[name].id for name in victims.names}
     asked = set(victims.all_views)
@@ -42,7 +44,7 @@ async def await_failover(kind: FaultKind, victims: Victims, tell: Tell, timeout:
     if last.missing:
         hint = f"undo it: {kind.cluster.command('heal')}; or allow more time with --timeout"
         raise NotConverged(f"after {timeout:g} s, {last.missing}", hint=hint)
-    survivors = {name: view for name, view in answering_nodes(last.views).items() if name not in victims.names}
+    survivors = {name: view for name, view in responding_servers(last.views).items() if name not in victims.names}
     return {name: _successor(victims.all_views[name], survivors) for name in victims.primaries}
 
 

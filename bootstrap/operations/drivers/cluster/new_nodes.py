@@ -12,7 +12,7 @@ from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.nodes import Reply, ServerError
 from valkey_bootstrap.reconcile.rules.users import Users, commands_towards, typical_node
-from valkey_bootstrap.reconcile.rules.views import Views, answering_nodes
+from valkey_bootstrap.reconcile.rules.views import Views, responding_servers
 from valkey_bootstrap.reconcile.users import give_users, users_of
 
 
@@ -21,7 +21,7 @@ async def copy_users(clients: Clients, reporter: Reporter, *, managed: bool) -> 
 
     An external server keeps its other users, since other programs may need them. If it refuses, that is a warning.
     """
-    nodes = answering_nodes(await clients.poll_patiently())
+    nodes = responding_servers(await clients.poll_patiently())
     newcomers = [name for name, view in nodes.items() if view.blank]
     owners = [name for name, view in nodes.items() if view.myself.slots]
     if not newcomers or not owners:
@@ -63,7 +63,7 @@ async def copy_functions(clients: Clients, views: Views, targets: Collection[str
     These are new, or were replicas: ``CLUSTER RESET`` deletes all data of a replica. By now their own replicas are in
     sync. Without these, a primary with `min-replicas-to-write` would refuse the libraries.
     """
-    nodes = answering_nodes(views)
+    nodes = responding_servers(views)
     owners = [name for name, view in nodes.items() if view.myself.slots]
     bare = [name for name in targets if name in nodes and not (nodes[name].myself.slots or nodes[name].functions)]
     if not owners or not bare:

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 from valkey_bootstrap.operations.nodes.data_files import inspect_data, read_files
 from valkey_bootstrap.planning.configuration import NODES_FILE
 from valkey_bootstrap.reconcile.rules.rebuild_nodes_conf import is_whole, rebuilt
-from valkey_bootstrap.reconcile.rules.slot_claims import Claim, read_claim
+from valkey_bootstrap.reconcile.rules.slot_claims import SlotClaim, read_claim
 from valkey_bootstrap.runtimes.base import Record, Runtime
 
 
@@ -37,11 +37,11 @@ async def new_nodes_files(runtime: Runtime, record: Record, present: Mapping[str
     return {name: content for name, content in found.items() if content}
 
 
-async def read_claims(runtime: Runtime, cluster: str, names: Iterable[str]) -> dict[str, Claim]:
+async def read_claims(runtime: Runtime, cluster: str, names: Iterable[str]) -> dict[str, SlotClaim]:
     """Return what stopped nodes remember of their slots. Nodes without a readable `nodes.conf` are left out."""
     return parse_claims(await read_files(runtime, cluster, names, NODES_FILE))
 
 
-def parse_claims(files: Mapping[str, bytes]) -> dict[str, Claim]:
+def parse_claims(files: Mapping[str, bytes]) -> dict[str, SlotClaim]:
     claims = {name: read_claim(content) for name, content in files.items()}
     return {name: claim for name, claim in claims.items() if claim is not None}

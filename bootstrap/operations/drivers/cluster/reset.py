@@ -16,12 +16,12 @@ from valkey_bootstrap.operations.drivers.cluster.startup_delay import hide_clust
 from valkey_bootstrap.operations.drivers.cluster.verify import verify_cluster
 from valkey_bootstrap.planning.moves import SlotMove
 from valkey_bootstrap.planning.scaling import moves_between
-from valkey_bootstrap.reconcile.loop import FAILOVER_SECONDS, Loop, run_steps
+from valkey_bootstrap.reconcile.loop import FAILOVER_SECONDS, ReconcileLoop, run_steps
 from valkey_bootstrap.reconcile.rules.commands import CLEAR_PRIMARY
-from valkey_bootstrap.reconcile.rules.convergence import agree
+from valkey_bootstrap.reconcile.rules.convergence import check_converged
 from valkey_bootstrap.reconcile.rules.next_steps import Goal
 from valkey_bootstrap.reconcile.rules.topology import current_layout
-from valkey_bootstrap.reconcile.rules.views import Views, answering_nodes
+from valkey_bootstrap.reconcile.rules.views import Views, responding_servers
 
 AGREE_SECONDS = 0.5
 """How long nodes may disagree before the cluster is formed again. After a failover, gossip is sometimes late."""
@@ -75,7 +75,7 @@ class ClusterRepair:
         await run_steps(clients, self.ctx.reporter, epoch_and_slot_commands(self.ctx.plan.nodes, reset=clients.names))
         # A server may accept a connection while it answers the first poll, and read its MEET only afterwards.
         await clients.poll()
-        return all(view.alone for view in answering_nodes(await clients.poll_patiently()).values())
+        return all(view.alone for view in responding_servers(await clients.poll_patiently()).values())
 
     async def _clear(self, name: str) -> None:
         """Delete all data of a primary. A replica refuses that."""
@@ -94,10 +94,10 @@ class ClusterRepair:
         """
         ctx = self.ctx
         plan = ctx.plan
-        current = current_layout(answering_nodes(views))
+        current = current_layout(responding_servers(views))
         if current.slots < plan.layout.slots or moves_between(current, plan.layout):
             return None
-        if agree(views).of("unknown"):
+        if check_converged(views).of("unknown"):
             # A forgotten node can be met again, but its ban spreads by gossip for a minute and removes it once more.
             # Only a new id is safe from that.
             return None
@@ -109,7 +109,9 @@ class ClusterRepair:
             async def move(_moves: Sequence[SlotMove]) -> None:
                 scope.cancel()
 
-            loop = Loop(ctx.clients, ctx.reporter, _tell_nothing, plan.announced, move=move, progressed=progressed)
+            loop = ReconcileLoop(
+                ctx.clients, ctx.reporter, _tell_nothing, plan.announced, move=move, progressed=progressed
+            )
             return await loop.run(Goal(plan.nodes, plan.layout))
         return None
 

@@ -36,8 +36,8 @@ from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.loop import poll_seconds, run_steps
 from valkey_bootstrap.reconcile.rules.choose_primary import DataFiles, ShardState, choose_primary
 from valkey_bootstrap.reconcile.rules.next_steps import silent_copies, successors
-from valkey_bootstrap.reconcile.rules.slot_claims import Claim, claim_in, cluster_shards, kept_elsewhere
-from valkey_bootstrap.reconcile.rules.views import NodeView, Views, answering_nodes
+from valkey_bootstrap.reconcile.rules.slot_claims import SlotClaim, claim_in, cluster_shards, kept_elsewhere
+from valkey_bootstrap.reconcile.rules.views import NodeView, Views, responding_servers
 from valkey_bootstrap.runtimes.base import Record, Runtime
 
 _Launch = Callable[[Sequence[str]], Awaitable[None]]
@@ -49,8 +49,8 @@ async def start_cluster(ctx: ManagedContext, names: Collection[str], *, disposab
     Paused servers are resumed. `disposable` says that the data will be deleted anyway, so that none has to be kept.
     """
     plan = ctx.plan
-    record = ctx.cluster.record
-    runtime = ctx.cluster.runtime
+    record = ctx.deployment.record
+    runtime = ctx.deployment.runtime
     primaries_first = (*plan.primaries, *plan.replicas)
     idle = [node.name for node in primaries_first if node.name in names and node.name not in record.running]
     if not ctx.fresh:
@@ -106,8 +106,8 @@ class _StartOrder(NamedTuple):
 
 async def _prepare_return(ctx: ManagedContext, idle: Sequence[str]) -> _StartOrder:
     """Inspect the files of servers that have run before, and keep them from overwriting newer data."""
-    runtime = ctx.cluster.runtime
-    record = ctx.cluster.record
+    runtime = ctx.deployment.runtime
+    record = ctx.deployment.record
     nodes_files = await read_files(runtime, record.name, idle, NODES_FILE)
     restored = await restore_identities(runtime, record, nodes_files)
     for name in sorted(restored):
@@ -131,10 +131,10 @@ async def _prepare_return(ctx: ManagedContext, idle: Sequence[str]) -> _StartOrd
 
 
 async def _choose_primaries(
-    ctx: ManagedContext, returning: Sequence[str], claims: Mapping[str, Claim], data: Mapping[str, DataFiles]
+    ctx: ManagedContext, returning: Sequence[str], claims: Mapping[str, SlotClaim], data: Mapping[str, DataFiles]
 ) -> set[str]:
     """Let running replicas with later writes take over. Return the nodes that wait for a stopped one to do so."""
-    views = answering_nodes(await ctx.clients.only(ctx.running).poll_patiently())
+    views = responding_servers(await ctx.clients.only(ctx.running).poll_patiently())
     behind = {name for name, view in views.items() if view.role == "replica" and (not view.synced or view.offset <= 1)}
     views |= {name: replace(views[name], synced=False) for name in behind}
     staying = set()
@@ -153,11 +153,14 @@ async def _choose_primaries(
 
 
 async def _read_shards(
-    ctx: ManagedContext, views: Mapping[str, NodeView], returning: Mapping[str, Claim], data: Mapping[str, DataFiles]
+    ctx: ManagedContext,
+    views: Mapping[str, NodeView],
+    returning: Mapping[str, SlotClaim],
+    data: Mapping[str, DataFiles],
 ) -> list[ShardState]:
     """Describe the shards of the `returning` nodes. `data` has the files that were inspected already."""
-    runtime = ctx.cluster.runtime
-    record = ctx.cluster.record
+    runtime = ctx.deployment.runtime
+    record = ctx.deployment.record
     settings = ctx.plan.spec.settings
     absent = sorted(record.with_files.difference(views, returning))
     claims = {**returning, **await read_claims(runtime, record.name, absent)}
@@ -175,7 +178,7 @@ async def _read_shards(
             # A former primary cannot take over. It becomes a replica when it hears of its successor.
             ineligible=[name for name in members if claims[name].epoch],
         )
-        shards.append(await with_data_files(ctx.cluster, shard, members, returning))
+        shards.append(await with_data_files(ctx.deployment, shard, members, returning))
     return shards
 
 
@@ -183,12 +186,12 @@ async def _start_without_data(
     ctx: ManagedContext, lost: Sequence[str], start: _Launch, damaged: Mapping[str, str]
 ) -> None:
     """Start servers whose data files are gone or damaged, once other nodes have their keys. They become replicas."""
-    record = ctx.cluster.record
+    record = ctx.deployment.record
     plan = ctx.plan
     names = set(lost)
     others = {node.name for node in plan.nodes} - names
-    nodes = answering_nodes(await _keep_last_copies(ctx, lost, others))
-    claims = await read_claims(ctx.cluster.runtime, plan.name, names)
+    nodes = responding_servers(await _keep_last_copies(ctx, lost, others))
+    claims = await read_claims(ctx.deployment.runtime, plan.name, names)
     await outrank(claims.values(), ctx.clients.only(nodes), ctx.reporter)
     for name in sorted(names & claims.keys()):
         if kept_elsewhere(claims[name], nodes):
@@ -226,7 +229,7 @@ async def _keep_last_copies(ctx: ManagedContext, names: Sequence[str], others: C
     silent = silent_copies(lost, [node for node in plan.nodes if node.name in others], views)
     if silent:
         hint = f"start all servers together: `valkey-bootstrap start {plan.name}`"
-        if ctx.cluster.record.running.issuperset(silent):
+        if ctx.deployment.record.running.issuperset(silent):
             hint = f"see why: `valkey-bootstrap doctor {plan.name}`"
         owners = listing(names, 3)
         verb = "does" if len(silent) == 1 else "do"
@@ -259,7 +262,7 @@ async def _launch(ctx: ManagedContext, phase: PhaseReporter, names: Sequence[str
         if disposable:
             files |= first_files(node)
         first = first_files(node) if ctx.fresh else {}
-        await ctx.cluster.runtime.start(ctx.plan.name, node, files, first=first)
+        await ctx.deployment.runtime.start(ctx.plan.name, node, files, first=first)
 
     by_name = {node.name: node for node in ctx.plan.nodes}
     nodes = [by_name[name] for name in names]

@@ -12,7 +12,7 @@ from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.loop import run_steps
 from valkey_bootstrap.reconcile.rules.placeholder_primary import first_nodes_file, hide_state, hides_state, show_state
 from valkey_bootstrap.reconcile.rules.users import ALL_PERMISSIONS
-from valkey_bootstrap.reconcile.rules.views import HIDDEN, Views, answering_nodes
+from valkey_bootstrap.reconcile.rules.views import HIDDEN, Views, responding_servers
 from valkey_bootstrap.reconcile.users import users_of
 
 _NODE_ID_BYTES = 20
@@ -49,7 +49,7 @@ async def _may_do_everything(node: str, clients: Clients, user: str) -> bool:
 
 async def show_cluster_state(ctx: OperationContext[D], views: Views) -> None:
     """Undo `hide_cluster_state` on the servers that had it."""
-    nodes = answering_nodes(views)
+    nodes = responding_servers(views)
     hidden = [node for node in ctx.plan.nodes if nodes[node.name].state == HIDDEN]
     if hidden:
         steps = [step for node in hidden for step in show_state(node, ctx.plan.spec.user)]

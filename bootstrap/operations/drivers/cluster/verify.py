@@ -12,24 +12,24 @@ from valkey_bootstrap.operations.nodes.write_check import check_writes
 from valkey_bootstrap.planning.layout import Layout
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.spec import replica_counts
-from valkey_bootstrap.reconcile.loop import Loop
+from valkey_bootstrap.reconcile.loop import ReconcileLoop
 from valkey_bootstrap.reconcile.readiness import check_modules, dial_inside, write_everywhere
 from valkey_bootstrap.reconcile.rules.commands import Step
 from valkey_bootstrap.reconcile.rules.convergence import (
-    Agreement,
-    DoubtKind,
-    agree,
+    HealthIssueKind,
+    HealthReport,
+    check_converged,
     conforms,
     rearranged,
     same_numbers,
     summarize,
     taken_over,
 )
-from valkey_bootstrap.reconcile.rules.next_steps import Goal, Next
+from valkey_bootstrap.reconcile.rules.next_steps import Goal, NextSteps
 from valkey_bootstrap.reconcile.rules.topology import current_layout
-from valkey_bootstrap.reconcile.rules.views import Views, answering_nodes
+from valkey_bootstrap.reconcile.rules.views import Views, responding_servers
 
-_HARMLESS: tuple[DoubtKind, ...] = ("open", "link")
+_HARMLESS: tuple[HealthIssueKind, ...] = ("open", "link")
 """What the last poll may show.
 
 A slot is still open if `form_cluster` could not finish its move. The status reports that. And `form_cluster` has seen
@@ -44,13 +44,15 @@ async def verify_cluster(ctx: OperationContext[D], formed: FormResult) -> Views:
     async with readiness_deadline(ctx) as stalls:
         with ctx.reporter.phase("proof", "Checking every node", "Checked every node", total=total) as phase:
 
-            def report_progress(agreement: Agreement, _todo: Next, _steps: Sequence[Step]) -> None:
+            def report_progress(agreement: HealthReport, _todo: NextSteps, _steps: Sequence[Step]) -> None:
                 lacking = len({doubt.node for doubt in agreement.doubts})
                 phase.progress(total - min(lacking, total), summarize(agreement, total))
 
             if formed.allows_test_key:
                 await _write_test_keys(ctx, formed.views)
-            loop = Loop(ctx.clients, ctx.reporter, report_progress, plan.announced, may_remain=_HARMLESS, stalls=stalls)
+            loop = ReconcileLoop(
+                ctx.clients, ctx.reporter, report_progress, plan.announced, may_remain=_HARMLESS, stalls=stalls
+            )
             goal = Goal(plan.nodes)
             views = await loop.run(goal)
             if loop.agreement(goal).of("link"):
@@ -66,19 +68,19 @@ async def verify_cluster(ctx: OperationContext[D], formed: FormResult) -> Views:
 
 async def _write_test_keys(ctx: OperationContext[D], views: Views) -> None:
     plan = ctx.plan
-    layout = current_layout(answering_nodes(views))
+    layout = current_layout(responding_servers(views))
     # If the announced addresses are only for clients on other machines, the control addresses are used.
     unrouted = plan.announcement is not None and not plan.announcement.routed
     elsewhere = unrouted or any(node.addresses.outward for node in plan.nodes)
-    witnesses = {} if elsewhere else answering_nodes(views)
-    await write_everywhere(layout, witnesses, ctx.clients, ctx.cluster.access.connect, ctx.reporter)
+    witnesses = {} if elsewhere else responding_servers(views)
+    await write_everywhere(layout, witnesses, ctx.clients, ctx.deployment.access.connect, ctx.reporter)
     if plan.network is not None:
         await dial_inside(plan, layout, ctx.clients)
 
 
 def _agreed(plan: Plan, views: Views, *, exact: bool) -> Layout:
     """Return the layout that all nodes agree on. With `exact`, raise `NodeFailed` if it is not the planned one."""
-    layout = agree(views).layout
+    layout = check_converged(views).layout
     assert layout is not None, "the loop ends when all nodes agree"
     if not exact:
         return layout

@@ -7,18 +7,18 @@ from functools import partial
 
 from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.drivers.replication.roles import unlinked_replicas
-from valkey_bootstrap.operations.observe.polling import Tell
+from valkey_bootstrap.operations.observe.polling import ProgressCallback
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.rules.replication_health import present_primary
 from valkey_bootstrap.reconcile.rules.replication_views import servers_of
-from valkey_bootstrap.reconcile.rules.views import Views, answering_members
+from valkey_bootstrap.reconcile.rules.views import Views, responding_nodes
 
 _CHANNEL = "valkey-bootstrap:ready"
 
 
-async def await_ready(ctx: ManagedContext, names: Collection[str], tell: Tell) -> Views:
+async def await_ready(ctx: ManagedContext, names: Collection[str], tell: ProgressCallback) -> Views:
     """Wait until these nodes agree, and writes reach every replica among them. Return the views in which they agree."""
-    topology = ctx.cluster.topology
+    topology = ctx.deployment.topology
     views = await ctx.wait_until(names, lambda views: topology.summarize(topology.agree(views), len(views)), tell)
     primary = present_primary(views)
     replicas = servers_of(views).keys() - {primary}
@@ -29,7 +29,7 @@ async def await_ready(ctx: ManagedContext, names: Collection[str], tell: Tell) -
     return views
 
 
-async def await_offset(ctx: ManagedContext, primary: str, replicas: Collection[str], tell: Tell) -> None:
+async def await_offset(ctx: ManagedContext, primary: str, replicas: Collection[str], tell: ProgressCallback) -> None:
     """Wait until replicas have all that their primary has now."""
 
     def is_silent(views: Views) -> str:
@@ -45,7 +45,7 @@ async def await_offset(ctx: ManagedContext, primary: str, replicas: Collection[s
     await ctx.wait_until(replicas, behind, tell)
 
 
-async def await_links(ctx: ManagedContext, primary: str, names: Collection[str], tell: Tell) -> None:
+async def await_links(ctx: ManagedContext, primary: str, names: Collection[str], tell: ProgressCallback) -> None:
     """Wait until the replicas among these servers are linked to the primary."""
     await ctx.wait_until(set(names) - {primary}, partial(unlinked_replicas, primary), tell)
 
@@ -56,4 +56,4 @@ async def await_joined(ctx: ManagedContext, names: Collection[str]) -> None:
     with ctx.reporter.phase("join", "Joining", "Joined") as phase:
         views = await ctx.all_clients.only(ctx.running).poll_patiently()
         if present_primary(views) is not None:
-            await await_ready(ctx, {*names, *answering_members(views)}, partial(phase.progress, 0))
+            await await_ready(ctx, {*names, *responding_nodes(views)}, partial(phase.progress, 0))

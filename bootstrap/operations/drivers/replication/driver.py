@@ -16,13 +16,13 @@ from valkey_bootstrap.operations.drivers.replication.sentinels import renew_sent
 from valkey_bootstrap.operations.drivers.replication.start import start_replication
 from valkey_bootstrap.operations.drivers.replication.stop import stop_replication
 from valkey_bootstrap.operations.drivers.replication.unfreeze import frozen_nodes
-from valkey_bootstrap.operations.observe.polling import Tell, tell_nothing
+from valkey_bootstrap.operations.observe.polling import ProgressCallback, tell_nothing
 from valkey_bootstrap.operations.observe.status import Status
-from valkey_bootstrap.operations.state.fault_kinds import FaultKind, Victims
+from valkey_bootstrap.operations.state.fault_kinds import FaultKind, FaultTargets
 from valkey_bootstrap.planning.layout import Layout
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment
-from valkey_bootstrap.reconcile.rules.convergence import DoubtKind
+from valkey_bootstrap.reconcile.rules.convergence import HealthIssueKind
 from valkey_bootstrap.reconcile.rules.views import Views
 
 
@@ -45,7 +45,11 @@ class ReplicationDriver(ModeDriver):
         await stop_replication(ctx, names)
 
     async def converge(
-        self, ctx: ManagedContext, layout: Layout | None, tell: Tell, may_remain: Collection[DoubtKind]
+        self,
+        ctx: ManagedContext,
+        layout: Layout | None,
+        tell: ProgressCallback,
+        may_remain: Collection[HealthIssueKind],
     ) -> Views:
         del may_remain  # a primary may only stop when its successor has complete files
         return await converge(ctx, layout, tell)
@@ -58,7 +62,7 @@ class ReplicationDriver(ModeDriver):
         return await converge(ctx, ctx.plan.layout, tell_nothing)
 
     async def stored_primaries(self, ctx: ManagedContext) -> Collection[str]:
-        return [(await recall(ctx.cluster)).lead.primary]
+        return [(await recall(ctx.deployment)).lead.primary]
 
     def fast_gossip(self, ctx: ManagedContext, clients: Clients) -> AbstractAsyncContextManager[object]:
         """Do nothing: these servers have no gossip, and `give_roles` lets replicas follow at once."""
@@ -68,15 +72,15 @@ class ReplicationDriver(ModeDriver):
     async def update_credentials(self, ctx: ManagedContext) -> None:
         await renew_sentinels(ctx.for_step())
 
-    def require_successor(self, ctx: ManagedContext, victims: Victims) -> None:
-        require_successor(victims, len(ctx.cluster.sentinels))
+    def require_successor(self, ctx: ManagedContext, victims: FaultTargets) -> None:
+        require_successor(victims, len(ctx.deployment.sentinels))
 
     async def persist_roles(self, ctx: ManagedContext) -> None:
-        watched = not ctx.running.isdisjoint(ctx.cluster.sentinels)
-        await note_primary(ctx.cluster, await frozen_nodes(ctx.cluster), watched=watched)
+        watched = not ctx.running.isdisjoint(ctx.deployment.sentinels)
+        await note_primary(ctx.deployment, await frozen_nodes(ctx.deployment), watched=watched)
 
     async def await_failover(
-        self, ctx: ManagedContext, kind: FaultKind, victims: Victims, tell: Tell
+        self, ctx: ManagedContext, kind: FaultKind, victims: FaultTargets, tell: ProgressCallback
     ) -> Mapping[str, str]:
         del kind
         return await await_failover(ctx, victims, tell)

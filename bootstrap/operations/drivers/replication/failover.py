@@ -21,7 +21,7 @@ from valkey_bootstrap.operations.drivers.replication.roles import FOLLOW_NO_SERV
 from valkey_bootstrap.operations.drivers.replication.sentinels import kill_sentinels, start_sentinels
 from valkey_bootstrap.operations.lookup.find import find_node
 from valkey_bootstrap.operations.nodes.wait_progress import finish_anyway
-from valkey_bootstrap.operations.observe.polling import Tell
+from valkey_bootstrap.operations.observe.polling import ProgressCallback
 from valkey_bootstrap.operations.observe.status import Status, make_status, not_healthy, with_stopped
 from valkey_bootstrap.planning.layout import Layout
 from valkey_bootstrap.planning.plan import Node
@@ -30,7 +30,7 @@ from valkey_bootstrap.reconcile.nodes import Unreachable
 from valkey_bootstrap.reconcile.rules.replication_health import present_primary
 from valkey_bootstrap.reconcile.rules.replication_views import sentinels_of, servers_of
 from valkey_bootstrap.reconcile.rules.topology import best_copy
-from valkey_bootstrap.reconcile.rules.views import STOPPED, Silent, Views, answering_members
+from valkey_bootstrap.reconcile.rules.views import STOPPED, PollFailure, Views, responding_nodes
 
 PAUSE_SECONDS = 10.0
 """How long a primary pauses writes at most during a hand-over, also if this process is killed."""
@@ -38,29 +38,29 @@ PAUSE_SECONDS = 10.0
 
 async def fail_over(ctx: ManagedContext, ref: str | int) -> Status:
     """Promote a replica, or the best replica of a primary."""
-    node = await find_node(ctx.cluster, ref)
+    node = await find_node(ctx.deployment, ref)
     await ctx.load_plan()
     asked = ctx.running - ctx.state.lost_nodes
     views = await ctx.all_clients.only(asked).poll_patiently()
     primary = present_primary(views)
     successor = _choose_successor(ctx, node, views, primary)
-    working = answering_members(views)
+    working = responding_nodes(views)
     with ctx.reporter.phase("failover", f"Promoting {successor}", f"Promoted {successor}") as phase:
         tell = partial(phase.progress, 0)
         if primary is None:
             loss = "writes that it had not received are lost"
-            bring_back = f"to bring the other servers back, run {ctx.cluster.command('start')}"
+            bring_back = f"to bring the other servers back, run {ctx.deployment.command('start')}"
             ctx.reporter.warn(f"no primary answers: {successor} takes over, and {loss}; {bring_back}")
             await take_over(ctx, successor, working, tell)
         else:
             await hand_over(ctx, successor, await await_ready(ctx, working, tell), tell)
         views = await await_ready(ctx, working, tell)
-    views = {name: views.get(name, Silent("does not answer", "no-answer")) for name in ctx.cluster.names}
-    return make_status(ctx.cluster, ctx.state, await with_stopped(ctx.cluster, views))
+    views = {name: views.get(name, PollFailure("does not answer", "no-answer")) for name in ctx.deployment.names}
+    return make_status(ctx.deployment, ctx.state, await with_stopped(ctx.deployment, views))
 
 
 def _choose_successor(ctx: ManagedContext, node: Node, views: Views, primary: str | None) -> str:
-    cluster = ctx.cluster
+    cluster = ctx.deployment
     servers = servers_of(views)
     if node.sentinel:
         hint = f"name a server: {listing(list(cluster.addresses))}"
@@ -79,17 +79,17 @@ def _choose_successor(ctx: ManagedContext, node: Node, views: Views, primary: st
     return best_copy(replicas, servers) if is_primary else node.name
 
 
-async def converge(ctx: ManagedContext, layout: Layout | None, tell: Tell) -> Views:
+async def converge(ctx: ManagedContext, layout: Layout | None, tell: ProgressCallback) -> Views:
     """Wait until all nodes agree, and switch over if the layout has another primary. None keeps the present one."""
     ctx = await ctx.refreshed()
-    views = await await_ready(ctx, ctx.cluster.names, tell)
+    views = await await_ready(ctx, ctx.deployment.names, tell)
     if layout is None or layout.shards[0].primary == present_primary(views):
         return views
     await hand_over(ctx, layout.shards[0].primary, views, tell)
-    return await await_ready(ctx, ctx.cluster.names, tell)
+    return await await_ready(ctx, ctx.deployment.names, tell)
 
 
-async def hand_over(ctx: ManagedContext, successor: str, views: Views, tell: Tell) -> None:
+async def hand_over(ctx: ManagedContext, successor: str, views: Views, tell: ProgressCallback) -> None:
     """Let a replica and the primary change roles. The `views` are those of nodes that are ready."""
     primary = present_primary(views)
     assert primary is not None, "the nodes are ready"
@@ -100,13 +100,13 @@ async def hand_over(ctx: ManagedContext, successor: str, views: Views, tell: Tel
     async def change_roles() -> None:
         # The Sentinels would take the pause for a failure.
         await kill_sentinels(ctx, sentinels)
-        memory = await recall(ctx.cluster)
+        memory = await recall(ctx.deployment)
         lead = memory.next_lead(primary)
         try:
             async with _paused(ctx, primary):
                 await _await_last_write(ctx, primary, servers, tell)
                 lead = memory.next_lead(successor)
-                await remember(lead, ctx.cluster, existing_servers(ctx))
+                await remember(lead, ctx.deployment, existing_servers(ctx))
                 # It steps down first. If this command is killed, there is no primary rather than two.
                 await demote(ctx, primary, FOLLOW_NO_SERVER)
                 await give_roles(ctx, lead, await ctx.all_clients.only(servers).poll_patiently())
@@ -129,7 +129,9 @@ async def _paused(ctx: ManagedContext, primary: str) -> AsyncIterator[None]:
             await ctx.all_clients.run(primary, ("CLIENT", "UNPAUSE"))
 
 
-async def _await_last_write(ctx: ManagedContext, primary: str, servers: Collection[str], tell: Tell) -> None:
+async def _await_last_write(
+    ctx: ManagedContext, primary: str, servers: Collection[str], tell: ProgressCallback
+) -> None:
     """Wait until the replicas have every write of the paused primary. That must be well before the pause ends."""
     seconds = PAUSE_SECONDS / 2
     with anyio.move_on_after(seconds):
@@ -141,16 +143,16 @@ async def _await_last_write(ctx: ManagedContext, primary: str, servers: Collecti
     )
 
 
-async def take_over(ctx: ManagedContext, successor: str, working: Collection[str], tell: Tell) -> None:
+async def take_over(ctx: ManagedContext, successor: str, working: Collection[str], tell: ProgressCallback) -> None:
     """Promote a replica whose primary is lost. `working` are the nodes that answer."""
     await ctx.load_secrets()
-    servers = [name for name in ctx.cluster.addresses if name in working]
-    sentinels = [name for name in ctx.cluster.sentinels if name in working]
+    servers = [name for name in ctx.deployment.addresses if name in working]
+    sentinels = [name for name in ctx.deployment.sentinels if name in working]
 
     async def change_roles() -> None:
         await kill_sentinels(ctx, sentinels)
-        lead = (await recall(ctx.cluster)).next_lead(successor)
-        await remember(lead, ctx.cluster, servers)
+        lead = (await recall(ctx.deployment)).next_lead(successor)
+        await remember(lead, ctx.deployment, servers)
         await give_roles(ctx, lead, await ctx.all_clients.only(servers).poll_patiently())
         await await_links(ctx, successor, servers, tell)
         await start_sentinels(ctx, sentinels, lead, tell)

@@ -8,8 +8,8 @@ from valkey_bootstrap.errors import Conflict, NotConverged
 from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.drivers.replication.failover import take_over
 from valkey_bootstrap.operations.drivers.replication.primary_file import recall, remember
-from valkey_bootstrap.operations.observe.polling import Tell
-from valkey_bootstrap.operations.state.fault_kinds import Victims
+from valkey_bootstrap.operations.observe.polling import ProgressCallback
+from valkey_bootstrap.operations.state.fault_kinds import FaultTargets
 from valkey_bootstrap.planning.modes import majority
 from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.reconcile.rules.replication_health import agree_replicated, present_primary
@@ -18,7 +18,7 @@ from valkey_bootstrap.reconcile.rules.topology import best_copy
 from valkey_bootstrap.reconcile.rules.views import Views
 
 
-def require_successor(victims: Victims, planned_sentinels: int) -> None:
+def require_successor(victims: FaultTargets, planned_sentinels: int) -> None:
     """Raise `Conflict` unless a replica can take over from the primary among the victims of a fault."""
     hint = "to have no primary for a while, add --no-wait"
     survivors = {name: view for name, view in victims.all_views.items() if name not in victims.names}
@@ -36,13 +36,13 @@ def require_successor(victims: Victims, planned_sentinels: int) -> None:
         raise Conflict(f"no replica can take over: {votes}", code="no-successor", hint=hint)
 
 
-async def await_failover(ctx: ManagedContext, victims: Victims, tell: Tell) -> dict[str, str]:
+async def await_failover(ctx: ManagedContext, victims: FaultTargets, tell: ProgressCallback) -> dict[str, str]:
     """Wait until the Sentinels have replaced a lost primary. Without Sentinels, promote the best replica."""
     if not victims.primaries:
         return {}
     survivors = [name for name in victims.all_views if name not in victims.names]
     ctx = await ctx.refreshed()
-    cluster = ctx.cluster
+    cluster = ctx.deployment
     await ctx.load_plan()
     if not cluster.sentinels:
         replicas = servers_of(await ctx.all_clients.only(survivors).poll_patiently())

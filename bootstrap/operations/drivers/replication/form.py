@@ -8,10 +8,10 @@ from valkey_bootstrap.operations.drivers.base import FormResult
 from valkey_bootstrap.operations.drivers.replication.convergence import await_ready
 from valkey_bootstrap.operations.drivers.replication.sentinels import STEADY
 from valkey_bootstrap.operations.nodes.write_check import check_writes
-from valkey_bootstrap.reconcile.progress import AGREE, Phases
+from valkey_bootstrap.reconcile.progress import AGREE, PhaseSequence
 from valkey_bootstrap.reconcile.readiness import check_modules, write_everywhere
 from valkey_bootstrap.reconcile.rules.topology import current_layout
-from valkey_bootstrap.reconcile.rules.views import Views, answering_nodes
+from valkey_bootstrap.reconcile.rules.views import Views, responding_servers
 from valkey_bootstrap.reconcile.tuning import restore, sync_window
 
 
@@ -20,10 +20,10 @@ async def form_replication(ctx: ManagedContext) -> FormResult:
 
     The nodes have their roles from the start, so that a replica never accepts a write.
     """
-    names = ctx.cluster.names
+    names = ctx.deployment.names
     # A Sentinel that Docker has restarted has the default periods.
-    await run_per_node(ctx.cluster.sentinels, lambda name: ctx.all_clients.run(name, STEADY))
-    with Phases(ctx.reporter) as phases:
+    await run_per_node(ctx.deployment.sentinels, lambda name: ctx.all_clients.run(name, STEADY))
+    with PhaseSequence(ctx.reporter) as phases:
         views = await await_ready(ctx, names, lambda missing: phases.show(AGREE).progress(0, missing))
     window = sync_window(ctx.plan)
     if window is not None:
@@ -34,10 +34,10 @@ async def form_replication(ctx: ManagedContext) -> FormResult:
 
 async def verify_replication(ctx: ManagedContext, formed: FormResult) -> Views:
     """Check that the primary accepts writes, and that the servers have loaded their modules."""
-    with ctx.reporter.phase("proof", "Checking every node", "Checked every node", total=len(ctx.cluster.names)):
+    with ctx.reporter.phase("proof", "Checking every node", "Checked every node", total=len(ctx.deployment.names)):
         await check_writes(ctx, formed.views)
         if formed.allows_test_key:
-            layout = current_layout(answering_nodes(formed.views))
-            await write_everywhere(layout, {}, ctx.all_clients, ctx.cluster.access.connect, ctx.reporter)
+            layout = current_layout(responding_servers(formed.views))
+            await write_everywhere(layout, {}, ctx.all_clients, ctx.deployment.access.connect, ctx.reporter)
         await check_modules(ctx.plan, ctx.all_clients)
     return formed.views

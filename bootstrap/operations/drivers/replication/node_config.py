@@ -12,15 +12,15 @@ from valkey_bootstrap.operations.nodes.port_conflicts import find_taken_ports, t
 from valkey_bootstrap.operations.security.protection import sentinel_files, server_files
 from valkey_bootstrap.planning.configuration import ConfigLine
 from valkey_bootstrap.planning.plan import PlannedNode
-from valkey_bootstrap.planning.sentinel_file import Lead, primary_address
+from valkey_bootstrap.planning.sentinel_file import PrimaryRecord, primary_address
 
 
 def existing_servers(ctx: ManagedContext) -> list[str]:
     """Return the servers that have a directory or a container."""
-    return [name for name in ctx.cluster.addresses if name in ctx.running or name in ctx.cluster.record.programs]
+    return [name for name in ctx.deployment.addresses if name in ctx.running or name in ctx.deployment.record.programs]
 
 
-async def node_files(ctx: ManagedContext, node: PlannedNode, lead: Lead) -> Mapping[str, bytes]:
+async def node_files(ctx: ManagedContext, node: PlannedNode, lead: PrimaryRecord) -> Mapping[str, bytes]:
     """Return the files with which a node starts under this primary."""
     secrets = await ctx.load_secrets()
     if node.sentinel:
@@ -33,20 +33,20 @@ async def node_files(ctx: ManagedContext, node: PlannedNode, lead: Lead) -> Mapp
 
 
 async def launch_nodes(
-    ctx: ManagedContext, names: Collection[str], lead: Lead, phase: PhaseReporter | None = None
+    ctx: ManagedContext, names: Collection[str], lead: PrimaryRecord, phase: PhaseReporter | None = None
 ) -> None:
     """Start nodes concurrently, and wait until they answer. The `phase` counts those that do."""
     nodes = [node for node in ctx.plan.nodes if node.name in names]
     files = {node.name: await node_files(ctx, node, lead) for node in nodes}
 
     async def spawn(node: PlannedNode) -> None:
-        await ctx.cluster.runtime.start(ctx.plan.name, node, files[node.name])
+        await ctx.deployment.runtime.start(ctx.plan.name, node, files[node.name])
 
     await launch(ctx, nodes, spawn=spawn, progress=phase.progress if phase else None)
 
 
 async def refuse_foreign_targets(ctx: ManagedContext, targets: Collection[str], connecting: str) -> None:
     """Raise `PortTaken` if another process has the port of a node to which the `connecting` ones would connect."""
-    taken = await find_taken_ports(ctx.plan, ctx.cluster.runtime, set(targets) - ctx.running)
+    taken = await find_taken_ports(ctx.plan, ctx.deployment.runtime, set(targets) - ctx.running)
     if taken:
         raise taken_ports_error(taken, connecting)

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Mapping
 from functools import partial
 
-from valkey_bootstrap.concurrency import together
+from valkey_bootstrap.concurrency import run_concurrently
 from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.drivers.replication.node_config import node_files
 from valkey_bootstrap.operations.observe.polling import poll_until
 from valkey_bootstrap.planning.addressing import LOOPBACK, Address
 from valkey_bootstrap.planning.configuration import CONFIG_FILE
 from valkey_bootstrap.planning.plan import PlannedNode
-from valkey_bootstrap.planning.sentinel_file import Lead, primary_address
+from valkey_bootstrap.planning.sentinel_file import PrimaryRecord, primary_address
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.nodes import ServerError
 from valkey_bootstrap.reconcile.rules.commands import Command
@@ -30,7 +30,7 @@ FOLLOW_NO_SERVER: Command = ("REPLICAOF", _NO_SERVER.host, str(_NO_SERVER.port))
 """Makes a server a replica that keeps its keys, and takes no writes."""
 
 
-async def give_roles(ctx: ManagedContext, lead: Lead, views: Views) -> None:
+async def give_roles(ctx: ManagedContext, lead: PrimaryRecord, views: Views) -> None:
     """Make the noted server the primary, and all others of these views its replicas."""
     servers = servers_of(views)
     window = sync_window(ctx.plan)
@@ -52,7 +52,9 @@ def unlinked_replicas(primary: str, views: Views) -> str:
     return f"{listing(late, 3)} not in sync with {primary}" if late else ""
 
 
-async def _send_roles(ctx: ManagedContext, lead: Lead, servers: Mapping[str, ServerView], *, delayed: bool) -> None:
+async def _send_roles(
+    ctx: ManagedContext, lead: PrimaryRecord, servers: Mapping[str, ServerView], *, delayed: bool
+) -> None:
     """`delayed` says that connected replicas may be waiting out a `repl-diskless-sync-delay` that is over now."""
     primary = servers.get(lead.primary)
     promotes = primary is not None and primary.follows is not None
@@ -86,7 +88,7 @@ async def _send_roles(ctx: ManagedContext, lead: Lead, servers: Mapping[str, Ser
     changed = [name for name in (*deposed, *commands) if servers[name].follows != lead.primary]
     if promotes:
         changed.append(lead.primary)
-    await together(partial(_store_role, ctx, node, lead) for node in ctx.plan.servers if node.name in changed)
+    await run_concurrently(partial(_store_role, ctx, node, lead) for node in ctx.plan.servers if node.name in changed)
 
 
 async def demote(ctx: ManagedContext, name: str, follow: Command) -> bool:
@@ -114,7 +116,7 @@ def _waits_to_sync(replica: ServerView, primary: ServerView, *, delayed: bool) -
     return delayed or replica.port not in primary.attached
 
 
-async def _store_role(ctx: ManagedContext, node: PlannedNode, lead: Lead) -> None:
+async def _store_role(ctx: ManagedContext, node: PlannedNode, lead: PrimaryRecord) -> None:
     """Write a server's role into its file, with which Docker's own commands start its container."""
     files = await node_files(ctx, node, lead)
-    await ctx.cluster.runtime.put(ctx.plan.name, node.name, {CONFIG_FILE: files[CONFIG_FILE]})
+    await ctx.deployment.runtime.put(ctx.plan.name, node.name, {CONFIG_FILE: files[CONFIG_FILE]})

@@ -5,16 +5,16 @@ from __future__ import annotations
 from collections.abc import Collection
 from functools import partial
 
-from valkey_bootstrap.concurrency import run_per_node, to_the_end, together
+from valkey_bootstrap.concurrency import run_concurrently, run_per_node, run_shielded
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.drivers.replication.node_config import launch_nodes, refuse_foreign_targets
 from valkey_bootstrap.operations.drivers.replication.primary_file import recall
 from valkey_bootstrap.operations.drivers.replication.unfreeze import frozen_nodes
 from valkey_bootstrap.operations.nodes.wait_progress import finish_anyway
-from valkey_bootstrap.operations.observe.polling import Tell
+from valkey_bootstrap.operations.observe.polling import ProgressCallback
 from valkey_bootstrap.planning.addressing import LOOPBACK
-from valkey_bootstrap.planning.sentinel_file import Lead
+from valkey_bootstrap.planning.sentinel_file import PrimaryRecord
 from valkey_bootstrap.planning.spec import DEFAULT_USER
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.rules.commands import Command
@@ -22,7 +22,7 @@ from valkey_bootstrap.reconcile.rules.replication_views import sentinels_of
 from valkey_bootstrap.reconcile.rules.users import ALL_PERMISSIONS
 from valkey_bootstrap.reconcile.rules.views import Views
 from valkey_bootstrap.reconcile.sentinel_commands import MANAGED_SENTINEL_COMMANDS, forbidden_commands
-from valkey_bootstrap.runtimes.port_probes import LocalVantage
+from valkey_bootstrap.runtimes.port_probes import LocalOrigin
 from valkey_bootstrap.runtimes.servers import OUTCOME_WORDS
 
 _DIAL_SECONDS = 10.0
@@ -45,7 +45,9 @@ EAGER: Command = ("SENTINEL", "DEBUG", "ping-period", "20", "min-link-reconnect-
 """The periods of a Sentinel that has just started. That of pings is also the pause between two attempts to connect."""
 
 
-async def start_sentinels(ctx: ManagedContext, names: Collection[str], lead: Lead, tell: Tell) -> None:
+async def start_sentinels(
+    ctx: ManagedContext, names: Collection[str], lead: PrimaryRecord, tell: ProgressCallback
+) -> None:
     """Start Sentinels, and wait until they have heard from their peers and from the servers.
 
     The replicas should be in sync by then: a Sentinel asks a server again only after a second.
@@ -58,7 +60,7 @@ async def start_sentinels(ctx: ManagedContext, names: Collection[str], lead: Lea
         await ctx.wait_until(names, partial(_unconnected, names), tell)
     finally:
         # Errors do not count here: the caller's next poll shows a Sentinel that does not answer.
-        await to_the_end(partial(run_per_node, names, lambda name: ctx.all_clients.run(name, STEADY)))
+        await run_shielded(partial(run_per_node, names, lambda name: ctx.all_clients.run(name, STEADY)))
 
 
 def _unconnected(names: Collection[str], views: Views) -> str:
@@ -75,23 +77,23 @@ def _unconnected(names: Collection[str], views: Views) -> str:
 async def kill_sentinels(ctx: ManagedContext, names: Collection[str]) -> None:
     """Kill Sentinels that will be started again. Raises `PortTaken` first if they could not."""
     if names:
-        await refuse_foreign_targets(ctx, ctx.cluster.names, "the Sentinels")
-    await together(partial(ctx.cluster.runtime.control, ctx.plan.name, name, "kill") for name in names)
+        await refuse_foreign_targets(ctx, ctx.deployment.names, "the Sentinels")
+    await run_concurrently(partial(ctx.deployment.runtime.control, ctx.plan.name, name, "kill") for name in names)
     ctx.running.difference_update(names)
 
 
 async def renew_sentinels(ctx: ManagedContext) -> None:
     """Restart the Sentinels that work, with the stored credentials."""
-    running = ctx.running.intersection(ctx.cluster.sentinels)
+    running = ctx.running.intersection(ctx.deployment.sentinels)
     if not running:
         return
     with ctx.reporter.phase("sentinels", "Restarting the Sentinels", "Gave the Sentinels the login") as phase:
-        names = running - await frozen_nodes(ctx.cluster)
+        names = running - await frozen_nodes(ctx.deployment)
         await ctx.load_secrets()
 
         async def restart() -> None:
             await kill_sentinels(ctx, names)
-            memory = await recall(ctx.cluster)
+            memory = await recall(ctx.deployment)
             await start_sentinels(ctx, names, memory.next_lead(memory.lead.primary), partial(phase.progress, 0))
 
         await finish_anyway(restart, ctx.reporter, until="the Sentinels run again")
@@ -102,7 +104,7 @@ async def refuse_unreachable_host(ctx: ManagedContext, primary: str) -> None:
     address = next(node.addresses.outward for node in ctx.plan.servers if node.name == primary)
     if address is None:
         return
-    contact = await LocalVantage().dial(address.host, address.port, timeout=_DIAL_SECONDS)
+    contact = await LocalOrigin().dial(address.host, address.port, timeout=_DIAL_SECONDS)
     if contact.outcome == "open":
         return
     hint = "give --announce-host a name or an address that also leads from here to these servers"

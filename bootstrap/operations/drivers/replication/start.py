@@ -7,7 +7,7 @@ from contextlib import ExitStack
 from functools import partial
 from typing import NamedTuple
 
-from valkey_bootstrap.concurrency import together
+from valkey_bootstrap.concurrency import run_concurrently
 from valkey_bootstrap.doctor.aof_repair import file_repair_command
 from valkey_bootstrap.errors import Conflict
 from valkey_bootstrap.operations.context import ManagedContext
@@ -17,7 +17,7 @@ from valkey_bootstrap.operations.drivers.replication.node_config import (
     launch_nodes,
     refuse_foreign_targets,
 )
-from valkey_bootstrap.operations.drivers.replication.primary_file import Memory, read_shard, recall, remember
+from valkey_bootstrap.operations.drivers.replication.primary_file import StoredPrimaries, read_shard, recall, remember
 from valkey_bootstrap.operations.drivers.replication.roles import give_roles
 from valkey_bootstrap.operations.drivers.replication.sentinels import (
     kill_sentinels,
@@ -30,12 +30,12 @@ from valkey_bootstrap.operations.nodes.binary_compat import check_program, refus
 from valkey_bootstrap.operations.nodes.file_recovery import give_empty_files, keep_endangered_files, start_readable
 from valkey_bootstrap.operations.nodes.launch import await_listening
 from valkey_bootstrap.operations.observe.polling import still_loading
-from valkey_bootstrap.planning.sentinel_file import Lead
+from valkey_bootstrap.planning.sentinel_file import PrimaryRecord
 from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.rules.choose_primary import ShardState, choose_primary
 from valkey_bootstrap.reconcile.rules.replication_views import servers_of
 from valkey_bootstrap.reconcile.rules.sentinel_state import sentinels_are_calm, unproven_replicas
-from valkey_bootstrap.reconcile.rules.views import Silent, Views
+from valkey_bootstrap.reconcile.rules.views import PollFailure, Views
 
 
 async def start_replication(ctx: ManagedContext, names: Collection[str], *, disposable: bool) -> int:
@@ -47,17 +47,17 @@ async def start_replication(ctx: ManagedContext, names: Collection[str], *, disp
     Returns:
         The number of nodes that were started, restarted, thawed or given another role.
     """
-    cluster = ctx.cluster
+    cluster = ctx.deployment
     frozen = await frozen_nodes(cluster)
     idle = [node for node in ctx.plan.nodes if node.name in names and node.name not in ctx.running]
     if any(node.sentinel for node in idle):
         await refuse_foreign_targets(ctx, cluster.names, "the Sentinels")
     if not ctx.fresh:
         await _check_before_start(ctx, names, frozen)
-    await together(partial(cluster.runtime.provide, cluster.name, node) for node in idle)
+    await run_concurrently(partial(cluster.runtime.provide, cluster.name, node) for node in idle)
 
     # 1. Decide who leads, and note it before any server starts: an empty one makes new files at once.
-    decision = _Decision(Lead(ctx.plan.primaries[0].name, 1))
+    decision = _Decision(PrimaryRecord(ctx.plan.primaries[0].name, 1))
     if not ctx.fresh:
         decision = await _decide(ctx, names, frozen)
     lead = decision.lead
@@ -97,7 +97,7 @@ async def start_replication(ctx: ManagedContext, names: Collection[str], *, disp
 
 
 async def _check_before_start(ctx: ManagedContext, names: Collection[str], frozen: Collection[str]) -> None:
-    cluster = ctx.cluster
+    cluster = ctx.deployment
     starting = ctx.running.intersection(names).difference(frozen)
     await await_listening(ctx, starting)
     idle = [name for name in cluster.addresses if name in names and name not in ctx.running]
@@ -109,7 +109,7 @@ async def _check_before_start(ctx: ManagedContext, names: Collection[str], froze
 async def _poll_loaded(ctx: ManagedContext, names: Collection[str]) -> Views:
     """Poll some nodes. If servers still load their data, wait for that: only then do they tell their roles."""
     views = await ctx.all_clients.only(names).poll_patiently()
-    loading = [name for name, view in views.items() if isinstance(view, Silent) and view.loading]
+    loading = [name for name, view in views.items() if isinstance(view, PollFailure) and view.loading]
     if not loading:
         return views
 
@@ -120,7 +120,7 @@ async def _poll_loaded(ctx: ManagedContext, names: Collection[str]) -> Views:
 class _Decision(NamedTuple):
     """Who leads, and the Sentinels that were ended to decide that. `shard` is None for new servers."""
 
-    lead: Lead
+    lead: PrimaryRecord
     shard: ShardState | None = None
     needs_note: bool = False
     ended: Collection[str] = ()
@@ -128,9 +128,9 @@ class _Decision(NamedTuple):
 
 async def _decide(ctx: ManagedContext, names: Collection[str], frozen: Collection[str]) -> _Decision:
     """Choose the primary. If the Sentinels might choose another one meanwhile, end them first."""
-    cluster = ctx.cluster
+    cluster = ctx.deployment
 
-    async def look() -> tuple[Memory, ShardState, Views]:
+    async def look() -> tuple[StoredPrimaries, ShardState, Views]:
         views = await _poll_loaded(ctx, ctx.running.difference(frozen))
         memory = await recall(cluster)
         return memory, await read_shard(cluster, memory.lead.primary, views, ctx.running, names), views
@@ -161,7 +161,7 @@ def _refuse_unproven(ctx: ManagedContext, replicas: Sequence[str], primary: str)
     raise Conflict(
         f"{primary} does not answer, so the Sentinels would promote {listing(replicas, 3)}, which may lack its writes",
         code="data-loss",
-        hint=f"start all nodes together: {ctx.cluster.command('start')}; or leave all Sentinels stopped",
+        hint=f"start all nodes together: {ctx.deployment.command('start')}; or leave all Sentinels stopped",
     )
 
 
@@ -172,7 +172,7 @@ def _refuse_outdated(ctx: ManagedContext, shard: ShardState, primary: str, start
         raise Conflict(
             f"{primary} may have the last copy of the keys of {last}, but does not answer",
             code="data-loss",
-            hint=f"start all servers together: {ctx.cluster.command('start')}",
+            hint=f"start all servers together: {ctx.deployment.command('start')}",
         )
 
 
@@ -184,13 +184,13 @@ def _warn_of_lost_writes(ctx: ManagedContext, shard: ShardState, primary: str) -
     if primary != last:
         reason = "whose snapshot may lack writes" if has_files else "which has no data files"
         ctx.reporter.warn(f"{primary} takes over from {last}, {reason}")
-    elif shard.aof_enabled and not has_files and not ctx.cluster.record.blank:
+    elif shard.aof_enabled and not has_files and not ctx.deployment.record.blank:
         ctx.reporter.warn(
             f"the data files of {last} were deleted or emptied, and no other server has any: these keys are gone"
         )
 
 
-async def _start_servers(ctx: ManagedContext, names: Sequence[str], lead: Lead, *, disposable: bool) -> None:
+async def _start_servers(ctx: ManagedContext, names: Sequence[str], lead: PrimaryRecord, *, disposable: bool) -> None:
     if not names:
         return
     servers = plural(len(names), "container" if ctx.plan.network else "server")
@@ -200,7 +200,7 @@ async def _start_servers(ctx: ManagedContext, names: Sequence[str], lead: Lead, 
         if not corrupt:
             return
         if not disposable:
-            await refuse_intact_files(ctx.plan, corrupt, ctx.cluster.record, ctx.cluster.runtime)
+            await refuse_intact_files(ctx.plan, corrupt, ctx.deployment.record, ctx.deployment.runtime)
             if lead.primary in corrupt:
                 error = corrupt[lead.primary]
                 error.hint = _advice_for_damaged_primary(ctx, lead.primary, error.nodes[lead.primary])
@@ -212,7 +212,7 @@ async def _start_servers(ctx: ManagedContext, names: Sequence[str], lead: Lead, 
 
 
 def _advice_for_damaged_primary(ctx: ManagedContext, name: str, log: str) -> str:
-    record = ctx.cluster.record
+    record = ctx.deployment.record
     advice = f"give up all keys: `valkey-bootstrap reset {record.name}`"
     for replica in ctx.plan.servers:
         if replica.name != name and replica.name in ctx.running:
@@ -223,7 +223,7 @@ def _advice_for_damaged_primary(ctx: ManagedContext, name: str, log: str) -> str
     return advice
 
 
-async def _start_watching(ctx: ManagedContext, names: Sequence[str], lead: Lead, views: Views) -> None:
+async def _start_watching(ctx: ManagedContext, names: Sequence[str], lead: PrimaryRecord, views: Views) -> None:
     if not names:
         return
     sentinels = plural(len(names), "Sentinel")

@@ -5,21 +5,21 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import partial
 
-from valkey_bootstrap.concurrency import together
+from valkey_bootstrap.concurrency import run_concurrently
 from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.drivers.replication.primary_file import note_primary
 from valkey_bootstrap.operations.drivers.replication.unfreeze import end_freezes, frozen_nodes
 from valkey_bootstrap.operations.nodes.shutdown import stop_servers
-from valkey_bootstrap.reconcile.deployment import Managed
+from valkey_bootstrap.reconcile.deployment import ManagedDeployment
 
 
 async def stop_replication(ctx: ManagedContext, running: Sequence[str]) -> None:
     """Stop running nodes of a deployment whose record was just read."""
-    cluster = ctx.cluster
+    cluster = ctx.deployment
     frozen = await frozen_nodes(cluster)
     # A Sentinel has nothing to save, and a frozen one must not act on what it knew before.
     sentinels = [name for name in running if name in cluster.sentinels]
-    await together(partial(cluster.runtime.control, cluster.name, name, "kill") for name in sentinels)
+    await run_concurrently(partial(cluster.runtime.control, cluster.name, name, "kill") for name in sentinels)
 
     servers = [name for name in running if name in cluster.addresses]
     if servers:
@@ -30,5 +30,5 @@ async def stop_replication(ctx: ManagedContext, running: Sequence[str]) -> None:
         await stop_servers(cluster, [name for name in servers if name != primary and name not in killed], ctx.reporter)
 
 
-def _running_sentinels(cluster: Managed) -> frozenset[str]:
+def _running_sentinels(cluster: ManagedDeployment) -> frozenset[str]:
     return cluster.record.running.intersection(cluster.sentinels)

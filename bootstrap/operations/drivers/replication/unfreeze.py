@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from valkey_bootstrap.planning.configuration import CONFIG_FILE, role_lines
-from valkey_bootstrap.reconcile.deployment import Managed
+from valkey_bootstrap.reconcile.deployment import ManagedDeployment
 
 
-async def end_freezes(cluster: Managed, frozen: Iterable[str], primary: str) -> list[str]:
+async def end_freezes(cluster: ManagedDeployment, frozen: Iterable[str], primary: str) -> list[str]:
     """Let frozen servers go on, and return those that had to be killed instead.
 
     A deposed primary would run the writes that wait in its connections, and lose them. Its file says that it is one,
@@ -25,7 +25,7 @@ async def end_freezes(cluster: Managed, frozen: Iterable[str], primary: str) -> 
     return killed
 
 
-async def frozen_nodes(cluster: Managed) -> set[str]:
+async def frozen_nodes(cluster: ManagedDeployment) -> set[str]:
     if not cluster.record.running:
         return set()
     servers = await cluster.runtime.inspect(cluster.name)
