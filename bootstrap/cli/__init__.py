@@ -8,10 +8,10 @@ from collections.abc import Sequence
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Run the command line and return its exit code. Without `argv`, it takes over this process and its arguments."""
+    """Run the CLI and return its exit code. Without `argv`, use `sys.argv` and apply process-wide settings."""
     if argv is None:
-        # Imports create many objects, and no garbage. By default Python looks for garbage after every 700 objects, and
-        # once more at exit, which takes a sixth of the time of `status`.
+        # Imports create many objects but no garbage. By default the garbage collector runs after every 700 objects and
+        # once more at exit, which takes a sixth of the run time of `status`.
         gc.set_threshold(50_000)
         atexit.register(gc.freeze)
     from valkey_bootstrap.cli.app import run_program

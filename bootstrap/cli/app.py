@@ -1,4 +1,4 @@
-"""The program `valkey-bootstrap`: finds the command to run, and turns every outcome into an exit code."""
+"""The `valkey-bootstrap` entry point: dispatches to a subcommand and maps every outcome to an exit code."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ HEADINGS: Mapping[str, Mapping[str, str]] = {
 }
 COMMANDS: Mapping[str, str] = {verb: place for verbs in HEADINGS.values() for verb, place in verbs.items()}
 ALIASES = {"ls": "list", "rm": "delete", "top": "status"}
-"""Other words for commands. The list of commands in `--help` leaves them out."""
+"""Command aliases. They are omitted from the command list in `--help`."""
 COMMAND_NAMES = frozenset({*COMMANDS, *ALIASES})
 
 _EXAMPLES = (
@@ -105,7 +105,7 @@ interrupted.
 
 
 class LazyGroup(click.Group):
-    """Loads each command when it is called. Flags without a command mean `create`; no arguments mean `--help`."""
+    """Imports each command on demand. Flags without a command imply `create`; no arguments imply `--help`."""
 
     context_class: type[click.Context] = HelpContext
 
@@ -152,7 +152,7 @@ class LazyGroup(click.Group):
         return super().shell_complete(ctx, incomplete)
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Add the command if it was left out. `verb.typed` returns the words as they were typed."""
+        """Insert the command if it was omitted. `context.raw_args` still returns the original arguments."""
         ctx.obj = tuple(args)
         if not args:
             args = ["--help"]
@@ -180,10 +180,10 @@ def cli() -> None:
 
 
 def run_program(argv: Sequence[str] | None) -> int:
-    """Run a command line, print its errors, and return its exit code.
+    """Run a command line, print any error, and return the exit code.
 
     Args:
-        argv: the arguments. None takes those of this process, and also prepares its standard streams.
+        argv: the arguments. If None, `sys.argv` is used and the standard streams are wrapped.
     """
     if argv is None:
         streams.prepare()
@@ -212,13 +212,13 @@ def run_program(argv: Sequence[str] | None) -> int:
 
 def _report(error: BootstrapError, argv: Sequence[str]) -> int:
     if isinstance(error, UsageError):
-        # Only a line that was refused may be meant for valkey-cli. So a wrong guess takes no valid line away.
+        # Look for valkey-cli syntax only after a usage error, so that a wrong guess never rejects a valid command line.
         error = suggestions.from_valkey_cli(argv, COMMANDS) or error
     return signals.report(error, _early_output(argv))
 
 
 def _early_output(argv: Sequence[str]) -> OutputOptions:
-    """Return how to show errors. This reads the raw arguments, since the error may be that click cannot parse them."""
+    """Return the output options for errors. They come from the raw arguments, which click may fail to parse."""
     own = _own_arguments(argv)
     return OutputOptions(
         progress=_flag_value(own, "--progress") or os.environ.get(options.environment("progress")) or "auto",
@@ -229,7 +229,7 @@ def _early_output(argv: Sequence[str]) -> OutputOptions:
 
 
 def _flag_value(words: Sequence[str], flag: str) -> str | None:
-    """Return the first value of a flag, which is written as ``--flag=VALUE`` or ``--flag VALUE``."""
+    """Return the first value of a flag, written as ``--flag=VALUE`` or ``--flag VALUE``."""
     for word, following in pairwise([*words, ""]):
         name, _, value = word.partition("=")
         if name == flag:
@@ -238,9 +238,9 @@ def _flag_value(words: Sequence[str], flag: str) -> str | None:
 
 
 def _own_arguments(argv: Sequence[str]) -> Sequence[str]:
-    """Return the arguments that are meant for this program: those before `--`.
+    """Return the arguments that belong to this tool: those before `--`.
 
-    For `run` and `call` these are the ones before the command, since that command may have flags of its own.
+    For `run` and `call` they end at the forwarded command, which may have flags of its own.
     """
     own = list(takewhile(lambda word: word != "--", argv))
     if own[:1] not in (["run"], ["call"]):

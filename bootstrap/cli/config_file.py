@@ -17,11 +17,11 @@ from valkey_bootstrap.planning.text import listing
 
 @dataclass(frozen=True, slots=True)
 class ConfigFile:
-    """What a configuration file says.
+    """The contents of a configuration file.
 
     Args:
-        fields: the fields of a specification. They are not checked yet, since flags may replace them.
-        sources: the data of the cluster, as a command in this folder has to name it. None if the file names none.
+        fields: the spec fields. They are not validated yet, since flags may override them.
+        sources: the seed data, with paths that are valid in the working directory. None if the file lists none.
         warnings: one for each line that has no effect.
     """
 
@@ -45,7 +45,7 @@ class ConfigFile:
         return cls(path, fields, sources, warnings)
 
     def only(self, names: Collection[str]) -> ConfigFile:
-        """Return the file without the other fields, of which a warning tells. Unknown ones stay, and are refused."""
+        """Return a copy that drops other fields with a warning. Unknown fields are kept, to be rejected later."""
         others = [name for name in self.fields if name in SPEC_FLAGS and name not in names]
         fields = {name: value for name, value in self.fields.items() if name not in others}
         if self.sources:
@@ -56,14 +56,14 @@ class ConfigFile:
         return ConfigFile(self.path, fields, None, warnings)
 
     def allows_eviction(self) -> bool:
-        """Return the field `allow_eviction`. Raises `SpecError` if it is no boolean."""
+        """Return the `allow_eviction` field. Raises `SpecError` if it is not a boolean."""
         return parse_spec({"allow_eviction": self.fields.get("allow_eviction", False)}).allow_eviction
 
     def whereabouts(self) -> ClusterSpec:
-        """Return a specification with only the name and the runtime of the file.
+        """Return a spec with only the name and the runtime from the file.
 
         Raises:
-            SpecError: the file has unknown fields. One of them may be a mistyped `name`.
+            SpecError: the file has unknown fields. One of them may be a misspelled `name`.
         """
         others = SPEC_FLAGS.keys() - {"name", "runtime"}
         return parse_spec({name: value for name, value in self.fields.items() if name not in others})
@@ -74,13 +74,13 @@ def _sources(file: Path, value: Any) -> tuple[str, ...]:
     if not all(isinstance(place, str) and place and "\0" not in place for place in places):
         hint = 'write from = "seed.txt", or from = ["dump.rdb", "seed.txt"]'
         raise UsageError(f"`from` in `{file}` is neither a path nor a list of paths", code="bad-config", hint=hint)
-    # A pipe is in no folder.
+    # A pipe has no parent directory.
     folder = Path(os.path.realpath(file)).parent if file.is_file() else Path.cwd()
     return tuple(_seen_from_here(place, folder) for place in places)
 
 
 def _seen_from_here(place: str, folder: Path) -> str:
-    """Return a source with the path that it has outside of the file's folder. Other sources stay as they are."""
+    """Resolve a source path against the configuration file's directory. Other sources are returned unchanged."""
     path = folder / os.path.expanduser(place)  # noqa: PTH111 - `Path` raises an error for an unknown user
     is_server_or_input = ":" in place or place == "-"
     if is_server_or_input and not os.path.lexists(path):

@@ -1,4 +1,4 @@
-"""Writes the commands that are printed below a new cluster. They work as they are printed."""
+"""Builds the ready-to-paste commands that are printed below a new cluster."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from valkey_bootstrap.reconcile.nodes import Credentials
 
 
 def _python_client(status: Status, server: NodeAddresses) -> str:
-    """Return the expression that creates the client of redis-py. `server` is the node that it begins with."""
+    """Return the expression that creates a redis-py client. `server` is its startup node."""
     login = status.credentials
     discovery = status.discovery
     if discovery.mode == "sentinel":
@@ -66,10 +66,10 @@ def _python_tls(login: Credentials) -> list[str]:
 
 
 def command_lines(status: Status, plan: Plan, *, program: str, where: str) -> Iterable[str]:
-    """Return a table of commands for a cluster that is ready.
+    """Yield a table of commands for a cluster that is ready.
 
     Args:
-        where: the flags that this program needs to find the cluster again; "" if it needs none.
+        lookup_flags: the flags that this tool needs to find the cluster again, or "" if it needs none.
     """
     leader = status.primary or status.nodes[0]
     first = leader.addresses
@@ -96,12 +96,12 @@ def command_lines(status: Status, plan: Plan, *, program: str, where: str) -> It
 
 
 def _following(plan: Plan) -> str:
-    """Return the flag with which the shell client follows redirections, if the servers send any."""
+    """Return the flag that makes the command-line client follow redirections, if the servers send any."""
     return "-c " if plan.spec.discovery.has_slots else ""
 
 
 def _ask_sentinel(status: Status, plan: Plan) -> str:
-    """Return the command that asks a Sentinel for the address of the primary."""
+    """Return the command that queries a Sentinel for the primary's address."""
     discovery = status.discovery
     login = replace(status.credentials, user=DEFAULT_USER if discovery.sentinel_auth else None)
     first = contacts_of(status.nodes)[0].addresses.host
@@ -125,7 +125,7 @@ def _container_commands(plan: Plan, node: PlannedNode, login: Credentials) -> di
         options.append(f"-v {shlex.quote(login.ca_file)}:/{CA_FILE}:ro")
     login_flags = login.cli_flags(f"/{CA_FILE}")
     if login.user:
-        # The client asks for the password, since `docker inspect` would show it as a variable of the container.
+        # Prompt for the password, since `docker inspect` would reveal it in the container's environment.
         login_flags += "--askpass "
     docker_run = " ".join(["docker run --rm -it", *options])
     cli = f"{plan.server.cli} {login_flags}{_following(plan)}-h {inside.host} -p {inside.port}"
@@ -143,7 +143,7 @@ def _docker_exec(plan: Plan, node: PlannedNode, login: Credentials) -> str:
 
 
 def _replica_with(key: str, status: Status) -> Address | None:
-    """Return the address of a replica that can read a key. Replicas of other primaries would only answer MOVED."""
+    """Return the address of a replica that serves a key. Replicas of other primaries would reply with MOVED."""
     slot = key_slot(key)
     owners = [node.name for node in status.nodes if any(first <= slot <= last for first, last in node.slots)]
     if not owners:

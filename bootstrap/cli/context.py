@@ -1,13 +1,13 @@
-"""The frame of every command: it takes the common flags, finds the cluster, runs the work and shows the result.
+"""The context of every command: consumes the common flags, finds the cluster, runs the work and prints the result.
 
-A simple command is its options, its help and one call::
+A simple command consists of its options, its help and one call::
 
     def start(nodes, timeout, **flags):
-        frame = ClusterFrame(flags, *nodes)
-        status = frame.on_cluster(lambda cluster: cluster.start(*nodes, timeout=timeout, observer=frame.progress))
-        frame.show_status(status)
+        ctx = ClusterCliContext(flags, *nodes)
+        status = ctx.run_on_cluster(lambda cluster: cluster.start(*nodes, timeout=timeout, observer=ctx.progress))
+        ctx.show_status(status)
 
-Operations are imported where they run, since `--help` loads all commands.
+Operations are imported lazily, since `--help` loads all commands.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ EXIT_NOT_HEALTHY = 7
 
 
 class Exit(Exception):
-    """Ends the program with this exit code, without an error message."""
+    """Exits with the given code, without an error message."""
 
     def __init__(self, code: int) -> None:
         super().__init__(code)
@@ -61,10 +61,10 @@ class Exit(Exception):
 
 
 class CliContext:
-    """One run of a command. It removes the flags of `options.output_options` from `flags`."""
+    """One invocation of a command. It pops the flags of `options.output_options` from `flags`."""
 
     def __init__(self, flags: dict[str, Any]) -> None:
-        # Printed commands repeat --state-root, unless they find the folder in the environment, too.
+        # Printed commands repeat --state-root, unless it comes from the environment.
         root = None
         if not from_environment("state_root"):
             root = click.get_current_context().params.get("state_root")
@@ -81,7 +81,7 @@ class CliContext:
             log_events(sys.stderr)
 
     def run(self, work: Callable[[], Awaitable[T]], *, leave_hint: str = "") -> T:
-        """Run the work, and restore the terminal afterwards. A second Ctrl-C prints `leave_hint`."""
+        """Run `work`, and restore the terminal afterwards. A second Ctrl-C prints `abort_hint`."""
         self.interruption.leave_hint = leave_hint
         try:
             return signals.run_async(work, self.interruption)
@@ -96,13 +96,13 @@ class CliContext:
         quiet: Iterable[str] | None = None,
         told: Iterable[str] = (),
     ) -> None:
-        """Print the result in the form that the flags ask for.
+        """Print the result in the requested format.
 
         Args:
             document: the result with ``--output json``.
-            text: the result for people.
+            text: the human-readable result.
             quiet: the result with ``--quiet``, if it differs from `text`.
-            told: lines for people on stderr, of commands whose result is only that they are done.
+            messages: status messages for stderr, from commands that only report completion.
         """
         if self.output.format == "json":
             print_json(document)
@@ -115,7 +115,7 @@ class CliContext:
             self.output.tell(line)
 
     def show_verbatim(self, document: object, text: Iterable[str]) -> None:
-        """Print a result that the guard would falsify: the replies of servers, or a file."""
+        """Print a result that redaction would corrupt: server replies, or a file."""
         if self.output.format == "json":
             print_verbatim([render.as_json(document)])
         else:
@@ -126,19 +126,19 @@ class CliContext:
         self.show(document or status.as_dict(), text, quiet=[hosts_line(status.nodes)])
 
     def reporter(self, deployment: Deployment) -> Reporter:
-        """Return what shows the progress of an operation that is called directly."""
+        """Return the progress reporter for an operation that is called directly."""
         return Reporter(deployment.name, self.progress)
 
     def with_own_commands(self, lines: Iterable[str]) -> Iterable[str]:
-        """Adapt the commands in some lines to how this program was started."""
+        """Adapt the commands in `lines` to how this tool was invoked."""
         return (style.in_this_program(line, self.output.state_root) for line in lines)
 
 
 class ClusterCliContext(CliContext):
-    """One run of a command on an existing cluster. It also removes the flags that choose the cluster and log in.
+    """One invocation of a command on an existing cluster. It also pops the cluster selection and credential flags.
 
     Args:
-        nodes: every NODE that the command line names. Its full name or address says which cluster is meant.
+        nodes: every NODE on the command line. A node's full name or address identifies its cluster.
         for_one_node: see `ClusterQuery`.
     """
 
@@ -149,7 +149,7 @@ class ClusterCliContext(CliContext):
         if not all(map(is_address, given)):
             refuse_several(given)
         self.query = ClusterQuery(given, nodes, default, typed(), for_one_node)
-        # A command without flags for a login refuses external servers, and does not connect to them.
+        # A command without credential flags rejects external servers without connecting to them.
         self._only_managed = "password_file" not in flags
         self._credentials = options.take_credentials(flags)
         self._runtime, self._state_root = take_place(flags, self.query)
@@ -157,14 +157,14 @@ class ClusterCliContext(CliContext):
         self._warns_of_other_cluster = not (given or default)
 
     def on_cluster_to_break(self, work: Callable[[Cluster], Awaitable[T]]) -> T:
-        """Do what `on_cluster` does. Under `run`, warn of another cluster than its own, even if it is named."""
+        """Call `run_on_cluster`. Under `run`, warn about any cluster but its own, even an explicitly named one."""
         self._warns_of_other_cluster = True
         return self.on_cluster(work)
 
     def on_cluster(
         self, work: Callable[[Cluster], Awaitable[T]], *, every_seed: bool = False, leave_hint: str = ""
     ) -> T:
-        """Find the cluster, and run the work with its handle. `discover` explains `every_seed`."""
+        """Find the cluster, and run `work` with its handle. See `discover` for `every_seed`."""
         from valkey_bootstrap.api import Cluster
 
         async def find_and_work() -> T:
@@ -173,7 +173,7 @@ class ClusterCliContext(CliContext):
         return self.run(find_and_work, leave_hint=leave_hint)
 
     def dry_run(self, title: str, work: Callable[[Deployment, Preview], Awaitable[object]]) -> None:
-        """Do the dry run of an operation, and print its steps. The cluster's name follows the `title`."""
+        """Dry-run an operation and print its steps. The heading is `title` followed by the cluster name."""
         from valkey_bootstrap.operations.state.preview import Preview
 
         async def collect_steps(deployment: Deployment) -> Preview:
@@ -197,7 +197,7 @@ class ClusterCliContext(CliContext):
         return self.run(find_and_work)
 
     async def find(self, *, every_seed: bool = False) -> Deployment:
-        """Look up the cluster and its nodes, anew at each call."""
+        """Look up the cluster and its nodes again on every call."""
         from valkey_bootstrap.api import access_with
         from valkey_bootstrap.operations.lookup.find import find_any, open_found
         from valkey_bootstrap.reconcile.deployment import deployment_of_others
@@ -207,13 +207,13 @@ class ClusterCliContext(CliContext):
         if self._only_managed and isinstance(found, tuple):
             return deployment_of_others(found[0], access, ())
         deployment = await open_found(found, access, every_seed=every_seed)
-        # Now that external servers answer at these addresses, no managed cluster can get them.
+        # External servers respond at these addresses, so no managed cluster can acquire them.
         self._external = found if isinstance(found, tuple) else ()
         self._warn_unless_of_run(deployment)
         return deployment
 
     def _warn_unless_of_run(self, deployment: Deployment) -> None:
-        """The tests that `run` has started would not notice that they work on another cluster."""
+        """Warn if this is not the cluster of the enclosing `run`, since the tests it started would not notice."""
         of_run = run_cluster()
         if self._warns_of_other_cluster and of_run is not None and not of_run.is_same(deployment):
             self._warns_of_other_cluster = False
@@ -222,9 +222,9 @@ class ClusterCliContext(CliContext):
 
 
 def take_place(flags: dict[str, Any], query: ClusterQuery) -> tuple[RuntimeKind, str | None]:
-    """Remove the runtime and the state folder from a command's flags, and return where to look for a cluster.
+    """Pop the runtime and the state root from `flags`, and return where to look for the cluster.
 
-    The command of `run` finds its cluster without the flags that `run` was given.
+    A child of `run` finds its cluster without repeating the flags that were passed to `run`.
     """
     runtime = flags.pop("runtime")
     state_root = flags.pop("state_root")
@@ -240,11 +240,11 @@ def take_place(flags: dict[str, Any], query: ClusterQuery) -> tuple[RuntimeKind,
 
 
 def take_clusters(flags: dict[str, Any]) -> tuple[tuple[str, ...], str]:
-    """Remove the clusters that are given as plain words, by ``--cluster`` or by ``--config`` from a command's flags.
+    """Pop the clusters named by positional arguments, ``--cluster`` or ``--config`` from `flags`.
 
     Returns:
-        The given clusters, and the one that the environment names. The latter counts if the command line names none.
-        If the file of ``--config`` names the cluster, its runtime becomes the default in `flags`.
+        The named clusters, and the default from the environment, which applies if the command line names none.
+        If the ``--config`` file names the cluster, its runtime becomes the default in `flags`.
     """
     words = flags.pop("words", ())
     named = flags.pop("cluster")
@@ -266,7 +266,7 @@ def take_clusters(flags: dict[str, Any]) -> tuple[tuple[str, ...], str]:
 
 
 def _cluster_of(config: ConfigFile, of_variable: str) -> str:
-    """Return the name of the cluster that `create` or `run` has made of a configuration file."""
+    """Return the name of the cluster that `create` or `run` created from a configuration file."""
     of_file = config.whereabouts().name
     of_run = run_cluster()
     if "name" not in config.fields:
@@ -290,7 +290,7 @@ def refuse_several(given: Sequence[str]) -> None:
 
 
 def refuse_count(words: Sequence[str], nodes: object) -> None:
-    """Raise `UsageError` if a number stands in the place of a cluster, and ``--nodes`` is missing."""
+    """Raise `UsageError` if a number is passed as the cluster and ``--nodes`` is missing."""
     number = next((word for word in words if word.isdecimal()), "")
     if number and nodes is None:
         right = corrected(typed(), number, "--nodes", number)
@@ -298,17 +298,17 @@ def refuse_count(words: Sequence[str], nodes: object) -> None:
 
 
 def no_node(nodes: Sequence[Node], flag: str = "") -> UsageError:
-    """Return the error for a command that needs a NODE and got none. It lists the nodes.
+    """Return the error for a missing NODE. Its hint lists the nodes.
 
     Args:
-        flag: the flag that takes the node, "" for a plain word.
+        flag: the flag that takes the node, or "" for a positional argument.
     """
     message = f"{flag} is missing" if flag else "no node is given"
     return UsageError(message, hint=f"nodes: {listing([node.name for node in nodes], most=12)}")
 
 
 def typed() -> tuple[str, ...]:
-    """Return the words of the command line, without the program's name."""
+    """Return the command-line arguments as typed, without the program name."""
     words: tuple[str, ...] = click.get_current_context().obj
     return words
 
@@ -332,7 +332,7 @@ def print_json(document: object) -> None:
 
 
 def _without_logins(value: object) -> object:
-    """Return a JSON value without the logins in URLs. JSON escapes control characters by itself."""
+    """Return a JSON value with the credentials in URLs redacted. JSON encoding already escapes control characters."""
     if isinstance(value, Mapping):
         return {key: _without_logins(each) for key, each in value.items()}
     if isinstance(value, list | tuple):
@@ -343,7 +343,7 @@ def _without_logins(value: object) -> object:
 
 
 def print_verbatim(lines: Iterable[str]) -> None:
-    """Print lines without a guard."""
+    """Print lines without redaction or escaping."""
     for line in lines:
         sys.stdout.write(f"{line}\n")
     sys.stdout.flush()

@@ -1,4 +1,4 @@
-"""Shows a cluster that was created or formed, to people and to programs."""
+"""Prints a newly created or formed cluster, in human-readable and machine-readable formats."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def creation_of(cluster: Cluster) -> CreateResult:
 
 
 def tell_ready(cluster: Cluster, output: OutputOptions, ending: str = "") -> None:
-    """Write on stderr that a cluster is ready, and with -v how long each phase took."""
+    """Report on stderr that a cluster is ready and, with -v, how long each phase took."""
     made = creation_of(cluster)
     if not made.proven:
         state = "started"
@@ -88,9 +88,9 @@ def show_created(cluster: Cluster, output: OutputOptions) -> None:
 
 
 def _state_root_flag(made: CreateResult, state_root: str | None) -> str:
-    """Return ``--state-root`` with a blank before it, or "" if later commands do not need it for this cluster."""
+    """Return ``--state-root`` with a leading space, or "" if later commands do not need it for this cluster."""
     login = made.status.credentials
-    # The engine knows the clusters in containers. Only their passwords and certificates are in the state root.
+    # The engine tracks container clusters. Only their passwords and certificates are in the state root.
     uses_root = made.plan.network is None or login.user is not None or login.tls
     if state_root and uses_root:
         return f" --state-root {shlex.quote(state_root)}"

@@ -24,7 +24,7 @@ class _NodeCommand(NamedTuple):
 
 def show_plan(plan: Plan, output: OutputOptions) -> None:
     commands = []
-    # If nothing is created, the cluster exists, unless it is formed of external servers.
+    # A plan that creates nothing means that the cluster exists, unless it is formed from external servers.
     if output.verbose and (plan.creations or plan.runtime == "none"):
         commands = all_commands(plan) if plan.spec.discovery.has_slots else _replicated_commands(plan)
     if output.format == "json":
@@ -33,7 +33,7 @@ def show_plan(plan: Plan, output: OutputOptions) -> None:
             document["commands"] = commands
         print_json(document)
     elif output.format == "env":
-        # The files with password and certificates are created together with the cluster.
+        # The password and certificate files do not exist until the cluster is created.
         login = Credentials(user=plan.spec.user, tls=plan.spec.tls)
         print_lines(environment_text(environment(plan.name, plan.nodes, login, plan.spec.discovery)))
     elif output.quiet:
@@ -66,7 +66,7 @@ def all_commands(plan: Plan) -> list[dict[str, str]]:
     commands: list[_NodeCommand] = []
     if ours:
         commands += [_start_command(plan, node) for node in plan.nodes]
-        # Servers that this tool starts get epoch and slots as soon as they answer, before the settings are changed.
+        # Managed servers get their epoch and slots as soon as they respond, before the settings are changed.
         primaries = [node.name for node in plan.primaries]
         commands += map(_step_command, epoch_and_slot_commands(plan.nodes, reset=primaries))
         commands += speed_up
@@ -82,7 +82,7 @@ def all_commands(plan: Plan) -> list[dict[str, str]]:
 
 
 def _replicated_commands(plan: Plan) -> list[dict[str, str]]:
-    """Do what `all_commands` does, without cluster mode. The primary is named in the files of the nodes."""
+    """Return the equivalent of `cluster_commands` without cluster mode. The nodes' files name the primary."""
     from valkey_bootstrap.operations.drivers.replication.sentinels import EAGER, STEADY
     from valkey_bootstrap.reconcile.readiness import proof_commands
 

@@ -1,4 +1,4 @@
-"""Finds environment variables whose names are mistyped. They do nothing, which only a warning shows."""
+"""Detects misspelled environment variables, which would otherwise be ignored without notice."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ VARIABLES = (
     "SENTINEL_PORT", "SENTINEL_SET", "SERVER", "SET", "STATE_ROOT", "TIMEOUT", "TLS", "TLS_CA", "TLS_CERT", "TLS_KEY",
     "TLS_KEY_PASSWORD_FILE", "USER", "ZONES",
 )  # fmt: skip
-"""The variables of all commands, without their prefix. Collecting them from the commands would take too long."""
+"""The environment variables of all commands, without the prefix. Collecting them from the commands would be slow."""
 
 _SET_BY_USERS = [name for name in VARIABLES if name != "RUN"]
 _MEANT = {**{name: name for name in _SET_BY_USERS}, "CLUSTER": "NAME", "PORT": "BASE_PORT", "SETTINGS": "SET"}
-"""What people write -> the variable."""
+"""Likely spelling -> the variable to suggest."""
 
 _LEAST_SIMILARITY = 0.68
 
 
 def mistyped(names: Iterable[str]) -> Iterator[str]:
-    """Return a warning for each variable that has no effect, but resembles one that has.
+    """Yield a warning for each unknown environment variable that resembles a known one.
 
     Other names may belong to a newer version, or to Kubernetes, which sets variables for each service.
     """

@@ -1,4 +1,4 @@
-"""Tells programs where a cluster is: in environment variables, and in one line of addresses."""
+"""Formats a cluster's connection details for applications: as environment variables, or as one line of addresses."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from valkey_bootstrap.planning.modes import ModeInfo, contacts_of
 from valkey_bootstrap.reconcile.nodes import Credentials
 
 WITHOUT_CLUSTER_MODE = ("VALKEY_REPLICAS", "VALKEY_SENTINELS", "VALKEY_PRIMARY_NAME", "VALKEY_SENTINEL_PASSWORD_FILE")
-"""The variables that never have a value for a cluster."""
+"""The environment variables that are always empty in cluster mode."""
 
 
 class Addressed(Protocol):
@@ -30,10 +30,10 @@ class Addressed(Protocol):
 def environment(
     name: str, nodes: Sequence[Addressed], login: Credentials, discovery: ModeInfo, primary: str = ""
 ) -> dict[str, str]:
-    """Return the environment variables with which clients find a cluster. Variables that do not apply are empty.
+    """Return the environment variables that clients use to find a cluster. Variables that do not apply are empty.
 
-    They name the file with the password, and never contain the password itself. `primary` is the server that leads
-    now, if there is no cluster mode. By default it is the first one.
+    They name the password file, and never contain the password itself. Without cluster mode, `primary` names the
+    current primary. It defaults to the first server.
     """
     first = next((node for node in nodes if node.name == primary), nodes[0])
     address = first.addresses.host
@@ -78,5 +78,5 @@ def environment_text(variables: Mapping[str, str]) -> Iterable[str]:
 
 
 def hosts_line(nodes: Sequence[Addressed]) -> str:
-    """Return the addresses that clients begin with, as ``host:port,host:port``."""
+    """Return the seed addresses for clients, as ``host:port,host:port``."""
     return _joined(contacts_of(nodes))

@@ -1,4 +1,4 @@
-"""Lays out the texts of `--help`."""
+"""Formats the `--help` output."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ import click
 _JOINER = "\N{NON-BREAKING HYPHEN}"
 
 _RANGE = re.compile(r"(  \[|; )(?:[\d.]+<=)?x[<>]=[\d.]+\]")
-"""How click describes the numbers that a flag takes. The error for a wrong one says the same."""
+"""Matches click's note on the numeric range of a flag. The error for an invalid value states the range anyway."""
 
 
 class _Formatter(click.HelpFormatter):
-    """Breaks no line at a hyphen, since flags and commands are copied from the text."""
+    """Never wraps at a hyphen, since users copy flags and commands from the help."""
 
     def write_text(self, text: str) -> None:
         super().write_text(_joined(text))

@@ -1,4 +1,4 @@
-"""Reads the files that users give: passwords, certificates, ACL files and configurations."""
+"""Reads user-supplied files: passwords, certificates, ACL files and configuration files."""
 
 from __future__ import annotations
 
@@ -16,19 +16,19 @@ from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.planning.reserved_settings import RESERVED_SETTINGS
 
 MOST_MEGABYTES = 4
-"""The size of the largest file that is read. The certificates of all public authorities take about one megabyte."""
+"""The size limit for input files. A bundle of all public CA certificates is about one megabyte."""
 
 _MOST_BYTES = MOST_MEGABYTES * 10**6
 
 REPEATED_SETTINGS = frozenset({"save", "client-output-buffer-limit"})
-"""Settings that a server's configuration file may have on several lines, which all count."""
+"""Settings that may appear on several lines of a server's configuration file, and accumulate."""
 
 _SERVER_SETTING = re.compile(r"[A-Za-z][\w.-]*\s+[^\s=]")
-"""How a line in a server's configuration file begins. In TOML, an equals sign follows the name."""
+"""Matches the start of a line in a server's configuration file. In TOML, an equals sign follows the name."""
 
 
 class _Setting(NamedTuple):
-    """A line of a server's configuration file. `where` names the file and the line, for messages."""
+    """A line of a server's configuration file. `location` is the file and line number, for messages."""
 
     where: str
     name: str
@@ -36,10 +36,10 @@ class _Setting(NamedTuple):
 
 
 def read_text(file: Path, *, code: str) -> str:
-    """Return the text of a file, as Unix and Windows write it.
+    """Read a text file, accepting the encodings and line endings of Unix and Windows.
 
     Raises:
-        UsageError: the file cannot be read, is too large or not text. The error has the given code.
+        UsageError: the file is unreadable, too large or not text. The error has the given `code`.
     """
     try:
         with file.open("rb") as opened:
@@ -61,7 +61,7 @@ def read_text(file: Path, *, code: str) -> str:
 def read_first_line(file: Path) -> str:
     """Return the password on the first line of a file."""
     if len(file.parts) == 1 and not os.path.lexists(file):
-        # The word may be the password itself.
+        # Do not echo the argument: it may be the password itself.
         hint = "give the path of a file that has the password on its first line, not the password"
         raise UsageError("the file with the password does not exist", code="bad-password-file", hint=hint)
     lines = read_text(file, code="bad-password-file").splitlines()
@@ -71,10 +71,10 @@ def read_first_line(file: Path) -> str:
 
 
 def read_config(file: Path) -> tuple[dict[str, Any], tuple[str, ...]]:
-    """Read a TOML file with the fields of a specification, or the configuration file of a server.
+    """Read a TOML file of spec fields, or a server's configuration file.
 
     Returns:
-        The fields, and a warning for each server setting that is left out.
+        The fields, and a warning for each ignored server setting.
     """
     text = read_text(file, code="bad-config")
     import tomllib
@@ -91,7 +91,7 @@ def read_config(file: Path) -> tuple[dict[str, Any], tuple[str, ...]]:
 
 
 def _lines(text: str) -> Iterator[tuple[int, str]]:
-    """Return the lines of a configuration with their numbers, without empty ones and comments."""
+    """Return the numbered lines of a configuration file, skipping blank lines and comments."""
     lines = enumerate(map(str.strip, text.splitlines()), 1)
     return ((number, line) for number, line in lines if line and not line.startswith("#"))
 
@@ -136,8 +136,8 @@ def _settings(file: Path, text: str, including: tuple[str, ...] = ()) -> Iterato
 
 
 def _included_files(folder: Path, pattern: str) -> list[Path]:
-    """Return the files that `include` means. As for a server, a wildcard may match none."""
+    """Expand the pattern of an `include` directive. As in the server, a wildcard may match nothing."""
     if not any(wildcard in pattern for wildcard in "*?["):
         return [folder / pattern]
-    # `Path.glob` takes no absolute pattern, and finds hidden files.
+    # `Path.glob` rejects absolute patterns, and matches hidden files.
     return [folder / name for name in sorted(glob.glob(pattern, root_dir=folder))]  # noqa: PTH207

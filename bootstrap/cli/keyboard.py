@@ -1,4 +1,4 @@
-"""Reads the keys that are pressed while a screen is open."""
+"""Reads key presses while a screen is open."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from typing import Any
 _INPUT_MODES = 0
 _LOCAL_MODES = 3
 _CHARACTERS = 6
-"""Places in the list of a terminal's attributes."""
+"""Indexes into the attribute list of `termios.tcgetattr`."""
 
 _MOST_BYTES = 1024
 
 
 class Keyboard:
-    """The terminal of the standard input. Without one, or in the background, no key arrives."""
+    """Reads keys from the terminal on stdin. Without a terminal, or in the background, it reads nothing."""
 
     def __init__(self) -> None:
         self._before: list[Any] | None = None
@@ -28,9 +28,9 @@ class Keyboard:
         return self._before is not None
 
     def take(self) -> None:
-        """Let keys arrive at once, and not be shown. Ctrl-C and Ctrl-Z stay signals.
+        """Disable line buffering and echo. Ctrl-C and Ctrl-Z still send signals.
 
-        If this process has had the terminal before and is in the background now, the system stops it until `fg`.
+        If this process captured the terminal earlier and is now in the background, it is suspended until `fg`.
         """
         if self._before is None and _is_in_foreground():
             self._before = termios.tcgetattr(sys.stdin)
@@ -40,18 +40,18 @@ class Keyboard:
         attributes[_LOCAL_MODES] &= ~(termios.ECHO | termios.ICANON)
         attributes[_CHARACTERS][termios.VMIN] = 0
         attributes[_CHARACTERS][termios.VTIME] = 0
-        # Ctrl-S would freeze the screen, and Ctrl-\ end the program before it has restored the terminal.
+        # Ctrl-S would freeze the screen, and Ctrl-\ would kill the process before it restores the terminal.
         attributes[_INPUT_MODES] &= ~termios.IXON
         attributes[_CHARACTERS][termios.VQUIT] = os.fpathconf(sys.stdin.fileno(), "PC_VDISABLE")
         _set_attributes(attributes)
 
     def give_back(self) -> None:
-        """Restore the terminal. Keys that were not read are dropped, so that the shell does not run them."""
+        """Restore the terminal. Unread input is discarded, so that the shell does not run it."""
         if self._before is not None and _is_in_foreground():
             _set_attributes(self._before)
 
     def pressed(self) -> bytes:
-        """Return the keys since the last call, without waiting."""
+        """Return the keys pressed since the last call, without blocking."""
         if not (self.is_taken and _is_in_foreground()):
             return b""
         try:
@@ -61,13 +61,13 @@ class Keyboard:
 
 
 def _set_attributes(attributes: list[Any]) -> None:
-    # The terminal may have been closed, or a signal ends this process while it waits in the background.
+    # The terminal may have been closed, or a signal may terminate this process while it waits in the background.
     with suppress(termios.error):
         termios.tcsetattr(sys.stdin, termios.TCSAFLUSH, attributes)
 
 
 def _is_in_foreground() -> bool:
-    """A process in the background is stopped if it changes its terminal."""
+    """Return whether this process is in the foreground. In the background, changing the terminal suspends it."""
     try:
         return sys.stdin is not None and os.tcgetpgrp(sys.stdin.fileno()) == os.getpgrp()
     except (OSError, ValueError):

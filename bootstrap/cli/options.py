@@ -40,7 +40,7 @@ def _option(*names: str, field: str = "", **kwargs: Any) -> Callable[[F], F]:
 
 
 class _Listed(click.types.StringParamType):
-    """The type of a repeatable flag. In its environment variable, commas separate the values: these may have blanks."""
+    """The type of a repeatable flag. Its environment variable is split at commas, since values may contain spaces."""
 
     def split_envvar_value(self, rv: str) -> Sequence[str]:
         return [each.strip() for each in rv.split(",")]
@@ -62,12 +62,12 @@ def spec_options(
 ) -> Callable[[F], F]:
     """Add the flags of a cluster specification.
 
-    The values stay text here. `read_spec` checks all of them at once, so that one error lists every problem.
+    The values remain strings here. `read_spec` validates them together, so that one error lists every problem.
 
     Args:
-        spellings: the flags that name the new cluster.
-        name: the default of the name, as the help describes it.
-        base_port: the default of ``--base-port``, as the help describes it.
+        name_flags: the flags that name the new cluster.
+        name: the default name, as shown in the help.
+        base_port: the default of ``--base-port``, as shown in the help.
     """
     return apply(
         _option(
@@ -210,7 +210,7 @@ def mode_option(function: F) -> F:
 
 
 def sentinel_options(function: F) -> F:
-    """Add the flags that only ``--mode sentinel`` has."""
+    """Add the flags that apply only to ``--mode sentinel``."""
     return apply(
         _option(
             "--sentinels", field="sentinels", metavar="N",
@@ -241,7 +241,7 @@ def sentinel_options(function: F) -> F:
 
 
 def _read_config_file(_context: click.Context, _parameter: click.Parameter, path: Path | None) -> ConfigFile | None:
-    """The file may be a pipe, so it is read only once."""
+    """Read the file while parsing the flags. It may be a pipe, so it can be read only once."""
     return ConfigFile.read(path) if path else None
 
 
@@ -266,7 +266,7 @@ def runtime_option(function: F) -> F:
 
 
 def where_options(function: F) -> F:
-    """Add the flags that say where to look for managed clusters."""
+    """Add the flags that select where to look for managed clusters."""
     return apply(
         click.option(
             "--runtime", type=click.Choice(get_args(RuntimeKind)), default="auto", envvar=environment("runtime"),
@@ -293,7 +293,7 @@ def complete_nodes(context: click.Context, _: click.Parameter, begun: str) -> li
 
 
 def _records(context: click.Context) -> Sequence[Record]:
-    """Return the clusters for a shell's completion, which has no place for errors."""
+    """Return the cluster records for shell completion, which cannot display errors."""
     from valkey_bootstrap.blocking import clusters
 
     with suppress(BootstrapError):
@@ -305,12 +305,12 @@ _NAME_OR_ADDRESS = "Name of the cluster, or HOST:PORT of one of its nodes.  [def
 
 
 def cluster_option(function: F, text: str = _NAME_OR_ADDRESS) -> F:
-    """Add the flags that select a cluster. `ClusterCliContext` reads them. `text` is the help of ``--cluster``."""
+    """Add the flags that select a cluster, which `ClusterCliContext` reads. `help_text` is for ``--cluster``."""
     return apply(
         _option(
             *CLUSTER_FLAGS, "cluster", field="name", metavar="CLUSTER", help=text, shell_complete=complete_clusters
         ),
-        # Its variable does not count here. Scripts that set it for `create` must not get another cluster.
+        # The environment variable is ignored here: scripts that set it for `create` must not get a different cluster.
         click.option(
             "--config", type=click.Path(dir_okay=False, path_type=Path), metavar="FILE", callback=_read_config_file,
             help="Take the cluster that this configuration file describes.",
@@ -319,13 +319,13 @@ def cluster_option(function: F, text: str = _NAME_OR_ADDRESS) -> F:
 
 
 def cluster_argument(metavar: str = "[CLUSTER]", text: str = _NAME_OR_ADDRESS) -> Callable[[F], F]:
-    """Add `cluster_option`, and take the cluster as a plain word, too."""
+    """Add `cluster_option`, and also accept the cluster as a positional argument."""
     words = click.argument("words", nargs=-1, metavar=metavar, shell_complete=complete_clusters)
     return apply(words, partial(cluster_option, text=text))
 
 
 def node_arguments(metavar: str) -> Callable[[F], F]:
-    """Take nodes as plain words, and by ``--node``. `take_nodes` reads both."""
+    """Accept nodes as positional arguments and through ``--node``. `pop_nodes` reads both."""
     return apply(
         click.argument("node_words", nargs=-1, metavar=metavar, shell_complete=complete_nodes),
         node_option("Name a NODE by this flag instead."),
@@ -333,12 +333,12 @@ def node_arguments(metavar: str) -> Callable[[F], F]:
 
 
 def take_nodes(flags: dict[str, Any]) -> tuple[str, ...]:
-    """Remove the nodes of `node_arguments` from a command's flags, and return them."""
+    """Pop the nodes of `node_arguments` from `flags`."""
     return (*flags.pop("node_words"), *flags.pop("nodes"))
 
 
 def node_option(text: str) -> Callable[[F], F]:
-    """Add ``--node``, which can be repeated, as the parameter `nodes`. `text` is its help."""
+    """Add the repeatable ``--node`` flag as the parameter `nodes`."""
     return click.option("--node", "nodes", multiple=True, metavar="NODE", help=text, shell_complete=complete_nodes)
 
 
@@ -352,7 +352,7 @@ def password_option(function: F) -> F:
 
 
 def _certificate_options(ca: str, certificate: str, key: str) -> Iterator[Callable[[F], F]]:
-    """Return the flags for the files with certificates. Each argument says what is in the file."""
+    """Yield the certificate file flags. Each argument describes a file's contents for the help."""
     for flag, what in (("--tls-ca", ca), ("--tls-cert", certificate), ("--tls-key", key)):
         yield click.option(
             flag, type=click.Path(dir_okay=False, path_type=Path), metavar="FILE",
@@ -366,7 +366,7 @@ def _certificate_options(ca: str, certificate: str, key: str) -> Iterator[Callab
 
 
 def login_options(function: F) -> F:
-    """Add the flags for the login and TLS of running servers. For managed clusters, both are known without flags."""
+    """Add the authentication and TLS flags for running servers. Managed clusters do not need them."""
     return apply(
         password_option,
         _option("--user", field="user", metavar="NAME", help="User name for the password.  [default: default]"),
@@ -381,7 +381,7 @@ def login_options(function: F) -> F:
 
 
 def source_login_options(function: F) -> F:
-    """Add the flags for the login of servers whose data is loaded."""
+    """Add the authentication and TLS flags for servers that data is loaded from."""
     file: dict[str, Any] = {"type": click.Path(dir_okay=False, path_type=Path), "metavar": "FILE"}
     return apply(
         _option("--from-user", field="from_user", metavar="NAME", help="User name for a source that is a server."),
@@ -393,12 +393,12 @@ def source_login_options(function: F) -> F:
 
 
 def eviction_option(text: str = "Let the servers evict keys if the data exceeds maxmemory.") -> Callable[[F], F]:
-    """Add ``--allow-eviction`` to a command that loads data. `text` is its help."""
+    """Add ``--allow-eviction`` to a command that loads data."""
     return _option("--allow-eviction", field="allow_eviction", is_flag=True, default=None, help=text)
 
 
 def timeout_option(text: str = "Give up after this many seconds.") -> Callable[[F], F]:
-    """Add ``--timeout``. `text` is its help."""
+    """Add ``--timeout``."""
     return click.option(
         "--timeout", type=click.FloatRange(min=0.1), default=60.0, envvar=f"{PREFIX}_TIMEOUT", metavar="SECONDS",
         help=f"{text}  [default: 60]",
@@ -443,16 +443,16 @@ def output_options(*outputs: str, quiet: str = "Print only the addresses of the 
 def read_spec(
     flags: Mapping[str, Any], output: OutputOptions, defaults: Mapping[str, Any] | None = None
 ) -> tuple[ClusterSpec, frozenset[str]]:
-    """Build a specification from flags, environment variables and a file, and check all of it at once.
+    """Build a spec from flags, environment variables and a file, and report all its problems together.
 
     Args:
         flags: field -> value of its flag or environment variable. Fields that are missing or None are taken from the
-            `ConfigFile` that is the value of `config`.
-        output: how to show a warning for each line of the file that has no effect.
-        defaults: values for fields that are set nowhere, instead of the defaults of `ClusterSpec`.
+            `ConfigFile` under the key `config`.
+        output: the output options for warnings about lines of the file that have no effect.
+        defaults: values for unset fields, overriding the defaults of `ClusterSpec`.
 
     Returns:
-        The specification, and the names of the fields that the user gave.
+        The spec, and the names of the fields that the user set explicitly.
     """
     given: dict[str, Any] = {}
     config: ConfigFile | None = flags.get("config")
@@ -502,7 +502,7 @@ def read_password(file: Path | None) -> str | None:
 
 
 def take_login(flags: dict[str, Any]) -> Login:
-    """Remove the login of a new cluster from a command's flags, and return it."""
+    """Pop the authentication settings of a new cluster from `flags`."""
     from valkey_bootstrap.operations.security.protection import Login
 
     password_file = flags.pop("password_file")
@@ -513,7 +513,7 @@ def take_login(flags: dict[str, Any]) -> Login:
 
 
 def take_certificates(flags: dict[str, Any]) -> Certificates | None:
-    """Remove the certificates for a new cluster from a command's flags, and return them; None if there are none."""
+    """Pop the certificates of a new cluster from `flags`. Return None if there are none."""
     from valkey_bootstrap.operations.security.protection import Certificates
 
     files = {name: flags.pop(name) for name in ("tls_ca", "tls_cert", "tls_key")}
@@ -530,7 +530,7 @@ def take_certificates(flags: dict[str, Any]) -> Certificates | None:
 
 
 def take_credentials(flags: dict[str, Any]) -> Credentials:
-    """Remove the login and the TLS settings for running servers from a command's flags, and return them."""
+    """Pop the credentials and TLS settings for running servers from `flags`."""
     from valkey_bootstrap.reconcile.nodes import Credentials
 
     password_file = flags.pop("password_file", None)
@@ -552,7 +552,7 @@ def take_credentials(flags: dict[str, Any]) -> Credentials:
 
 
 def take_source_login(flags: dict[str, Any]) -> Credentials:
-    """Remove the flags of `source_login_options` from a command's flags, and return them."""
+    """Pop the credentials of `source_auth_options` from `flags`."""
     from valkey_bootstrap.reconcile.nodes import Credentials
 
     password_file = flags.pop("from_password_file")
@@ -571,10 +571,10 @@ def take_source_login(flags: dict[str, Any]) -> Credentials:
 
 
 def take_sources(flags: dict[str, Any]) -> dict[str, Any]:
-    """Remove the data of a new cluster from a command's flags, and return it as arguments of the API."""
+    """Pop the seed data of a new cluster from `flags`, and return it as keyword arguments for the API."""
     places: Sequence[str] = flags.pop("from_")
     if click.get_current_context().get_parameter_source("from_") is click.core.ParameterSource.ENVIRONMENT:
-        # The image names a folder that is empty unless the user mounts one.
+        # The image sets this to a directory that is empty unless the user mounts one.
         places = [place for place in places if not _is_empty_folder(place)]
     config: ConfigFile | None = flags["config"]
     if not places and config is not None:
@@ -586,7 +586,7 @@ def _is_empty_folder(place: str) -> bool:
     try:
         return not any(Path(place).iterdir())
     except OSError:
-        # It is a file or a server, or the loading says why it cannot be read.
+        # It is a file or a server, or else loading will report why it is unreadable.
         return False
 
 
@@ -599,5 +599,5 @@ def _passphrase(file: Path | None) -> str | None:
 
 
 def _path(file: Path | None) -> str:
-    """Return the absolute path of a file, since printed commands may be run in another folder."""
+    """Return the absolute path of a file, since printed commands may be run from another directory."""
     return str(file.absolute()) if file else ""

@@ -23,15 +23,15 @@ class OutputOptions:
 
     @property
     def talks(self) -> bool:
-        """Whether to write on stderr what was done, as text for people."""
+        """Whether to write human-readable status messages to stderr."""
         return not self.quiet and self.progress not in ("json", "quiet")
 
     @property
     def details(self) -> bool:
-        """Whether to show also the notes and warnings that need no decision by the user."""
+        """Whether to also show notes and warnings that need no decision from the user."""
         return self.verbose > 0 or self.format == "json"
 
     def tell(self, text: str) -> None:
-        """Write a line for people on stderr, if the flags allow it."""
+        """Write a status message to stderr, unless the flags suppress it."""
         if self.talks:
             style.stderr(self.color).write(style.in_this_program(text, self.state_root))

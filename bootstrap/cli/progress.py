@@ -1,4 +1,4 @@
-"""Observers that show progress on stderr: for terminals, for logs and for programs."""
+"""Observers that show progress on stderr: live for terminals, plain for logs, and as JSON."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class Progress:
 
 
 def choose(output: OutputOptions) -> Progress:
-    """Return the observer that the flags ask for. ``auto`` shows live progress if stderr is a terminal with colours."""
+    """Return the observer that the flags select. ``auto`` shows live progress if stderr is a colour terminal."""
     style = stderr(output.color)
     remarks = NoticeFormatter(style, details=output.details, state_root=output.state_root)
     observers = {"json": JsonProgress, "quiet": Progress, "tty": LiveProgress}
@@ -68,13 +68,13 @@ class JsonProgress(Progress):
 
 
 class NoticeFormatter:
-    """Formats notes, warnings and rollbacks. Leaves out what needs no decision by the user, unless `details` is set.
+    """Formats notes, warnings and rollbacks. Omits those that need no decision from the user, unless `details` is set.
 
-    - A note says what was chosen for the user. It is left out, unless it is important or follows a rollback:
-      then it says why the cluster is created again.
-    - Warnings about a plan are left out if the cluster exists. They were shown when it was created.
+    - A note reports a choice made on the user's behalf. It is omitted unless it is important or follows a rollback,
+      where it explains why the cluster is being created again.
+    - Plan warnings are omitted if the cluster exists. They were shown when it was created.
 
-    `state_root` is explained in `OutputOptions`.
+    See `OutputOptions` for `state_root`.
     """
 
     def __init__(self, style: Style, *, details: bool, state_root: str | None) -> None:
@@ -85,7 +85,7 @@ class NoticeFormatter:
         self._removed = False
 
     def line(self, event: Event) -> str:
-        """Return the line to show for an event, "" for none. This must be called for every event, in order."""
+        """Return the line to show for an event, or "". This must be called for every event, in order."""
         fields = event.fields
         warning = self._style.paint("warning:", fg="yellow")
         match event.name:
@@ -179,7 +179,7 @@ class LiveProgress(PlainProgress):
                 redirect_stdout=False,
                 redirect_stderr=False,
             )
-        # Cut the text to the width of the terminal: a wrapped live line would leave its first half behind.
+        # Truncate to the terminal width: a wrapped live line would leave its first half behind.
         room = max(_NARROWEST_LIVE_TEXT, self._live.console.width - _SPINNER_AND_MARGIN_WIDTH)
         if len(text) > room:
             text = text[: room - 1] + "…"
@@ -224,7 +224,7 @@ def _finished(event: Event, style: Style) -> str:
 
 
 def log_events(stream: TextIO) -> None:
-    """Write every event of the library as a line on a stream, for -vv."""
+    """Log every library event to a stream, one per line, for -vv."""
     import structlog
 
     handler = logging.StreamHandler(stream)

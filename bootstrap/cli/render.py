@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 _MOST_SLOT_RANGES = 2
-"""How many ranges of a primary the table of `status` shows without ``-v``."""
+"""The maximum number of slot ranges per primary that `status` shows without ``-v``."""
 
 
 class _TimelineRow(NamedTuple):
@@ -38,7 +38,7 @@ def as_json(document: Any) -> str:
 
 
 def plan_text(plan: Plan, style: Style, commands: Sequence[str] = ()) -> Iterable[str]:
-    """Describe a plan for people: what would be created, where each node is placed, and what was assumed."""
+    """Yield a human-readable plan: what would be created, where each node is placed, and what was assumed."""
     yield _plan_headline(plan)
     yield ""
     plus = style.paint("+", fg="green")
@@ -139,7 +139,7 @@ def _creation_lines(plan: Plan) -> Iterable[str]:
 
 
 def _published(plan: Plan) -> Iterable[str]:
-    """Describe which ports of the engine's machine lead to the servers."""
+    """Describe the ports that are published on the engine's host."""
     bus_ports = {node.addresses.bus_port for node in plan.nodes}
     ports: dict[str, set[str]] = {}
     for node in plan.nodes:
@@ -189,7 +189,7 @@ def _announced_cell(node: Addressed) -> str:
 
 
 def status_text(status: Status, style: Style, verbose: int = 0) -> Iterable[str]:
-    """Describe a status for people: a table of the nodes, then what is wrong.
+    """Yield a human-readable status: a table of the nodes, followed by any problems.
 
     The table fits in 80 columns if names are not too long. With `verbose` it also has every slot range, the announced
     addresses and the node ids.
@@ -225,7 +225,7 @@ def status_text(status: Status, style: Style, verbose: int = 0) -> Iterable[str]
 
 
 def _nodes_by_server(status: Status) -> dict[str, list[str]]:
-    """Return software -> the nodes that answer with it."""
+    """Group the node names by the server version that they report."""
     found: dict[str, list[str]] = {}
     for node in status.nodes:
         if node.server:
@@ -234,7 +234,7 @@ def _nodes_by_server(status: Status) -> dict[str, list[str]]:
 
 
 def _paragraph(lines: Iterable[str]) -> list[str]:
-    """Return the lines after an empty line, or nothing if there are none."""
+    """Return the lines preceded by a blank line, or nothing if there are none."""
     found = list(lines)
     return ["", *found] if found else []
 
@@ -263,14 +263,14 @@ def _health_table(status: Status, style: Style, verbose: int) -> list[str]:
 def _role_cell(node: NodeStatus, status: Status, *, silent: bool) -> str:
     if not status.discovery.has_slots:
         return node.role or "-"
-    # If a primary is down and has no slots, a replica has taken over from it. It will return as a replica.
+    # A primary that is down and has no slots has been replaced by a promoted replica. It will rejoin as a replica.
     if silent and node.role == "primary" and not node.slots:
         return "-"
     return node.role or "?"
 
 
 def _advice(status: Status) -> Iterable[str]:
-    """Name the command that undoes the faults, or else the one that starts the stopped nodes."""
+    """Suggest the command that undoes the faults, or else the one that starts the stopped nodes."""
     if status.faults:
         yield from status.faults
         yield f"Undo it: `valkey-bootstrap heal {status.name}`"
@@ -286,7 +286,7 @@ def stopped_text(status: Status) -> str:
 
 
 def _serving(status: Status) -> str:
-    """Return whether clients can work, in one line."""
+    """Describe in one line whether the cluster is available to clients."""
     if status.unserved:
         lacking = "use all slots" if status.discovery.has_slots else "write"
         return f"Clients cannot {lacking}: {status.unserved}"
@@ -301,7 +301,7 @@ def _serving(status: Status) -> str:
 
 
 def _health_marks(status: Status) -> dict[str, str]:
-    """Return a short text for each node that has a problem: node name -> what is wrong."""
+    """Return node name -> a short label, for each node that has a problem."""
     doubts = status.agreement.doubts
     # A node that reports another one as failing has no problem itself.
     found = {doubt.about if doubt.kind == "flag" else doubt.node: "not ok" for doubt in doubts}
@@ -310,7 +310,7 @@ def _health_marks(status: Status) -> dict[str, str]:
 
 
 def _problems(status: Status, style: Style) -> Iterable[str]:
-    """Describe what is wrong. Nodes with the same problem share a line."""
+    """Describe the health issues. Nodes with the same issue share a line."""
     alike: dict[str, list[str]] = {}
     for doubt in status.agreement.doubts:
         # The table and the first line name the stopped nodes.
@@ -327,7 +327,8 @@ def _problems(status: Status, style: Style) -> Iterable[str]:
 def records_text(records: Sequence[Record]) -> list[str]:
     """Return a table of clusters. It fits in 80 columns if names are not too long.
 
-    The mode is only shown if there is more than clusters. It comes last, so that no column moves for a script.
+    The mode is shown only if a deployment is not in cluster mode. It comes last, so that column positions stay stable
+    for scripts.
     """
     rows: list[Sequence[str]] = [("NAME", "RUNTIME", "RUNNING", "PORTS", "SERVER", "CREATED", "MODE")]
     only_clusters = all(record.discovery.has_slots for record in records)
@@ -341,7 +342,7 @@ def records_text(records: Sequence[Record]) -> list[str]:
 
 
 def _servers_of(record: Record) -> str:
-    """Return what the nodes run, or ran last. That may be another server than the recorded one, or several."""
+    """Return the server versions that the nodes run, or last ran. They may differ from the recorded one."""
     return ", ".join(dict.fromkeys(str(record.program_of(node.name)) for node in record.nodes)) or record.server
 
 
@@ -376,7 +377,7 @@ def _slots_or_primary(slots: Sequence[SlotRange], primary: str | None, *, most: 
     """Return the primary of a replica, or the slots of a primary.
 
     Args:
-        most: how many ranges to show. If there are more, only their number is shown. 0 shows all.
+        max_ranges: how many ranges to list. If there are more, only counts are shown. 0 lists all.
     """
     if primary:
         return f"of {primary}"

@@ -1,4 +1,4 @@
-"""Shows the samples of `status --watch`, and follows the user's keys. `screen_layout` decides on the lines."""
+"""Displays the samples of `status --watch`, and handles key presses. `screen_layout` computes the lines."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ if TYPE_CHECKING:
     from valkey_bootstrap.reconcile.rules.history import Incident
 
 _PAGE = Canvas(width=120, height=10_000)
-"""The room in a file or a pipe."""
+"""The canvas for output to a file or a pipe."""
 
 _KEY_SECONDS = 0.05
-"""The time between two looks at the keyboard."""
+"""The keyboard polling interval."""
 
 _CTRL_L = b"\x0c"
 
@@ -38,7 +38,7 @@ _ERASE_REST_OF_ROW = "\x1b[K"
 
 
 class Screen:
-    """Shows samples: on a terminal as a screen, elsewhere as one table and then a line for each change."""
+    """Displays samples: full-screen on a terminal, otherwise as one table followed by a line for each change."""
 
     def __init__(self, style: Style, *, terminal: bool) -> None:
         self._style = style
@@ -51,7 +51,7 @@ class Screen:
 
     @contextmanager
     def opened(self) -> Iterator[None]:
-        """Use the terminal's second screen, without a cursor. Afterwards the incidents stay on the first one."""
+        """Switch to the alternate screen and hide the cursor. On exit, print the incidents to the main screen."""
         if not self._terminal:
             yield
             return
@@ -65,7 +65,7 @@ class Screen:
             self._send("".join(f"{incident_line(incident)}\n" for incident in self._incidents))
 
     async def until_quit(self, watch: Callable[[], Coroutine[Any, Any, object]]) -> None:
-        """Run what reports the samples, until the user presses `q`."""
+        """Run `watch`, which reports the samples, until the user presses `q`."""
         async with background_task(watch):
             while b"q" not in (keys := self._keyboard.pressed()).lower():
                 if _CTRL_L in keys:
@@ -91,11 +91,11 @@ class Screen:
         self._send(_SHOW_CURSOR + _FIRST_SCREEN)
 
     def _ask_to_pause(self, _signum: int, _frame: object) -> None:
-        """The signal may have interrupted a write, so its handler writes nothing."""
+        """Only set a flag: the signal may have interrupted a write, so the handler must not write."""
         self._asked_to_pause = True
 
     def _pause(self) -> None:
-        """Do what Ctrl-Z does, and give the terminal to the shell meanwhile."""
+        """Suspend the process as Ctrl-Z does, restoring the terminal for the shell until it resumes."""
         self._asked_to_pause = False
         self._leave()
         signal.signal(signal.SIGTSTP, signal.SIG_DFL)

@@ -1,4 +1,4 @@
-"""Decides what the screen of `status --watch` shows in a terminal of some size. All functions are pure."""
+"""Lays out the `status --watch` screen for a given terminal size. All functions are pure."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ _EMPTY_LINES = 2
 
 _HEADINGS = ("NODE", "ROLE", "SLOTS", "CMD/S", "KEYS", "LAG", "MEMORY")
 _FIGURE_WIDTHS = (5, 4, 4, 6)
-"""The least widths of the columns from CMD/S to MEMORY. They keep the columns still while the figures change."""
+"""The minimum widths of the columns from CMD/S to MEMORY. They keep the columns from shifting as values change."""
 
 _DISPENSABLE = ("ROLE", "LAG", "SLOTS")
-"""The columns that are left out in this order, until long names fit."""
+"""The columns that are dropped, in this order, until long names fit."""
 
 _GAP = "  "
 _SHORTEST_BAR = 5
@@ -39,14 +39,14 @@ _BOLD = {"bold": True}
 
 
 class StyledLine(NamedTuple):
-    """A text, and its style for `Style.paint`."""
+    """A line of text, and its style for `Style.paint`."""
 
     text: str
     styles: Mapping[str, object] = {}
 
 
 class Canvas(NamedTuple):
-    """The room for the lines, and the character that bars are drawn with."""
+    """The available screen area, and the character that bars are drawn with."""
 
     width: int
     height: int
@@ -54,7 +54,7 @@ class Canvas(NamedTuple):
 
 
 def screen_lines(sample: Sample, canvas: Canvas) -> list[StyledLine]:
-    """Return the lines of the screen. Sentences are wrapped. If the nodes do not fit, shards with a problem stay."""
+    """Return the screen's lines, with messages wrapped. If not all nodes fit, unhealthy shards take priority."""
     head = _wrapped([verdict_line(sample.status), _servers_line(sample)], canvas.width)
     notes = _wrapped(_note_lines(sample), canvas.width)
     room_for_table = canvas.height - len(head) - len(notes) - _EMPTY_LINES - _FEWEST_INCIDENT_LINES
@@ -97,7 +97,7 @@ def _note_lines(sample: Sample) -> list[StyledLine]:
 
 
 def _incident_lines(incidents: Sequence[Incident], canvas: Canvas) -> list[StyledLine]:
-    """Return the newest incidents that fit as a whole."""
+    """Return the newest incidents that fit completely."""
     lines: list[StyledLine] = []
     for incident in reversed(incidents):
         wrapped = _wrapped([StyledLine(incident_line(incident))], canvas.width)
@@ -145,7 +145,7 @@ def _table_lines(sample: Sample, canvas: Canvas) -> list[StyledLine]:
 
 
 def _aligned(table: Sequence[Sequence[str]], width: int) -> list[str]:
-    """Return the rows of a table, with as many of the dispensable columns as fit."""
+    """Return the aligned rows of a table, with as many optional columns as fit."""
     kept = list(range(len(_HEADINGS)))
     rows = columns(table, headed=False)
     slots = _HEADINGS.index("SLOTS")
@@ -160,7 +160,7 @@ def _aligned(table: Sequence[Sequence[str]], width: int) -> list[str]:
 
 
 def _node_lines(figures: str, health: str, width: int) -> list[StyledLine]:
-    """Return the row of a node. A diagnosis that does not fit beside the figures stands below them."""
+    """Return the row of a node. A diagnosis that does not fit beside the metrics goes below them."""
     styles = {} if health == "ok" else _RED
     if len(figures + health) <= width or health == "ok":
         return [StyledLine(figures + health, styles)]
@@ -170,7 +170,7 @@ def _node_lines(figures: str, health: str, width: int) -> list[StyledLine]:
 def _lines_that_fit(
     shards: Sequence[Sequence[NodeStatus]], lines_of: Mapping[str, Sequence[StyledLine]], room: int
 ) -> list[StyledLine]:
-    """Return the lines of as many nodes as fit. Then the last line counts the other ones."""
+    """Return the lines of as many nodes as fit. If any are omitted, the last line counts them."""
     if sum(map(len, lines_of.values())) <= room:
         return [line for lines in lines_of.values() for line in lines]
     with_problems_first = sorted(shards, key=lambda shard: all(node.health == "ok" for node in shard))
@@ -182,7 +182,7 @@ def _lines_that_fit(
 
 
 def _shards(nodes: Sequence[NodeStatus]) -> list[list[NodeStatus]]:
-    """Return each primary with its replicas, in the order of their slots. So a shard stays in place at a failover."""
+    """Group each primary with its replicas, in slot order, so that a shard keeps its position after a failover."""
     after_all_slots = ((SLOTS, SLOTS),)
     primaries = [node for node in nodes if node.primary is None]
     primaries.sort(key=lambda node: node.slots or after_all_slots)
@@ -196,7 +196,7 @@ def _shards(nodes: Sequence[NodeStatus]) -> list[list[NodeStatus]]:
 def _memory_bars(
     shards: Sequence[Sequence[NodeStatus]], loads: Mapping[str, NodeLoad], width: int, block: str
 ) -> dict[str, str]:
-    """Return primary -> the bar of its shard. The largest shard fills the width. A replica stands in for a lost one."""
+    """Return primary -> memory bar, scaled to the largest shard. A replica stands in for an unresponsive primary."""
     memories = {}
     for shard in shards:
         answering = [loads[node.name] for node in shard if node.name in loads]
@@ -212,7 +212,7 @@ def _node_cells(node: NodeStatus, load: NodeLoad | None) -> tuple[str, ...]:
 
 
 def _total_cells(sample: Sample) -> tuple[str, ...]:
-    """Return the sums of the primaries that answer. Their replicas repeat their keys and writes."""
+    """Return the totals of the responding primaries. Replicas only duplicate their keys and writes."""
     leader = sample.status.primary
     primaries = [node for node in sample.status.nodes if (node.slots or node is leader) and node.name in sample.loads]
     loads = [sample.loads[node.name] for node in primaries]

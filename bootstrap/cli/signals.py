@@ -1,4 +1,4 @@
-"""Runs the work of a command in an event loop, lets signals interrupt it, and prints errors."""
+"""Runs a command in an event loop, cancels it on signals, and prints errors."""
 
 from __future__ import annotations
 
@@ -23,18 +23,18 @@ T = TypeVar("T")
 CARRY_ON = "run the same command again to continue"
 
 _FLAGS = {**SPEC_FLAGS, "password": "--password-file", "generate": "--generate-password", "acl": "--acl-file"}
-"""Field of a specification or of a login -> its flag. Errors name the flag."""
+"""Field of `ClusterSpec` or `Login` -> its flag, for error messages."""
 
 _STDERR_DESCRIPTOR = 2
 
 
 def exit_code_of(signum: int) -> int:
-    """Return the exit code that a shell gives for a process that this signal ended."""
+    """Return the exit code that a shell reports for a process killed by this signal."""
     return 128 + signum
 
 
 class Interrupted(BaseException):
-    """A signal ended the work, which has cleaned up. The exit code is 128 plus the number of the signal."""
+    """A signal cancelled the work, and cleanup has finished. The exit code is 128 plus the signal number."""
 
     def __init__(self, signum: int) -> None:
         super().__init__(signum)
@@ -43,7 +43,7 @@ class Interrupted(BaseException):
 
 @contextmanager
 def until_ctrl_c() -> Iterator[None]:
-    """Let Ctrl-C end the block without an error, for commands that have no other end."""
+    """Treat Ctrl-C as a normal exit from the block, for commands that run until interrupted."""
     try:
         yield
     except Interrupted as interrupted:
@@ -52,10 +52,10 @@ def until_ctrl_c() -> Iterator[None]:
 
 
 def run_async(work: Callable[[], Awaitable[T]], interruption: SignalHandler) -> T:
-    """Run the work in an event loop. The first signal cancels it, and lets it clean up.
+    """Run `work` in an event loop. The first signal cancels it, and lets it clean up.
 
     Raises:
-        Interrupted: a signal came.
+        Interrupted: a signal was received.
     """
     import anyio
 
@@ -65,8 +65,8 @@ def run_async(work: Callable[[], Awaitable[T]], interruption: SignalHandler) -> 
             return await work()
         raise Interrupted(interruption.signum)
 
-    # These are handlers of the process, not of the event loop. The loop removes its own handlers before it has closed,
-    # so a second signal at that moment would end in a traceback.
+    # Install process-level handlers, not event loop handlers. The loop removes its own before it has closed, so a
+    # second signal at that moment would cause a traceback.
     before = {signum: signal.signal(signum, interruption) for signum in interruption.signals}
     try:
         return anyio.run(main)
@@ -77,9 +77,9 @@ def run_async(work: Callable[[], Awaitable[T]], interruption: SignalHandler) -> 
 
 @contextmanager
 def _signals_wake_the_loop() -> Iterator[None]:
-    """Let every signal of the block wake the running event loop.
+    """Wake the running event loop on every signal received during the block.
 
-    Python runs a handler when the main thread next executes code. If a signal reaches another thread, or comes just
+    Python runs a handler when the main thread next executes code. If a signal reaches another thread, or arrives just
     before the loop goes to sleep, its handler would wait for the loop's next event. Under `run`, there may be none.
     """
     import asyncio
@@ -99,10 +99,10 @@ def _signals_wake_the_loop() -> Iterator[None]:
 
 
 class SignalHandler:
-    """Handles signals: the first one cancels the work, the second one ends the process at once.
+    """Handles signals: the first one cancels the work, the second one exits the process immediately.
 
-    At the second signal, `progress` is closed, so that the terminal is restored. Then `leave_hint` says what to do with
-    what is left; it may change during the work.
+    The second signal closes `progress` to restore the terminal, and prints `abort_hint`, which explains what to do
+    about leftovers. The hint may change while the command runs.
     """
 
     def __init__(self, progress: Progress) -> None:
@@ -114,13 +114,13 @@ class SignalHandler:
         self._receiver: Callable[[int], object] | None = None
 
     def first_calls(self, function: Callable[[], object]) -> None:
-        """Set the function that the first signal calls in the event loop. If the signal has come, call it at once."""
+        """Set the callback that the first signal runs in the event loop. Call it now if the signal already arrived."""
         import asyncio
 
         loop = asyncio.get_running_loop()
 
         def call_in_loop() -> None:
-            # A signal may come after the loop has closed. Then there is nothing left to cancel.
+            # A signal may arrive after the loop has closed, when there is nothing left to cancel.
             if not loop.is_closed():
                 loop.call_soon_threadsafe(function)
 
@@ -130,7 +130,7 @@ class SignalHandler:
 
     @contextmanager
     def given_to(self, receiver: Callable[[int], object]) -> Iterator[None]:
-        """Pass all signals of the block to another function, which runs in the signal handler. They cancel nothing."""
+        """Forward signals to `receiver` during the block, instead of cancelling. It runs in the signal handler."""
         self._receiver = receiver
         try:
             yield
@@ -150,7 +150,7 @@ class SignalHandler:
         message = "\nStopped\n"
         if self.leave_hint:
             message = f"\nStopped without cleaning up; {guarded(self.leave_hint)}\n"
-        # The signal may have interrupted a write to stderr. Python then refuses a second one with a RuntimeError.
+        # The signal may have interrupted a write to stderr. Python rejects a reentrant write with a RuntimeError.
         with suppress(RuntimeError, OSError):
             self._progress.close()
         with suppress(OSError):
@@ -173,7 +173,7 @@ def report(error: BootstrapError, output: OutputOptions) -> int:
 
 
 def error_lines(error: BootstrapError, style: Style, state_root: str | None = None) -> list[str]:
-    """Return the lines that describe an error: what happened, what was seen on each node, and what to do next."""
+    """Return the lines that describe an error: the message, the details for each node, and the hints."""
     problems = error.problems if isinstance(error, SpecError) else ()
     message = error.message
     if len(problems) == 1:
@@ -196,13 +196,13 @@ def error_lines(error: BootstrapError, style: Style, state_root: str | None = No
 
 
 def _repeats_message(nodes: Mapping[str, str], message: str) -> bool:
-    """Return whether there is only one node, and the message already says what was seen on it."""
+    """Return whether there is only one node, and the message already contains its details."""
     texts = list(nodes.values())
     return len(texts) == 1 and texts[0] in message
 
 
 def _node_lines(nodes: Mapping[str, str]) -> Iterator[str]:
-    """Describe what was seen on each node. Nodes with equal texts share a line; a log is written below its node."""
+    """Yield the details for each node. Nodes with identical details share a line; a log goes below its node."""
     alike: dict[str, list[str]] = {}
     for node, text in nodes.items():
         alike.setdefault(text, []).append(node)

@@ -1,4 +1,4 @@
-"""Decides what happens if this program cannot write to stdout or stderr."""
+"""Handles failures to write to stdout or stderr."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ if TYPE_CHECKING:
 
 
 def prepare() -> None:
-    """Replace `sys.stdout` and `sys.stderr` by streams that never end a command in the middle of its work.
+    """Replace `sys.stdout` and `sys.stderr` with streams that never abort a command midway.
 
-    - stderr only informs. If it cannot be written, its text is lost, and the work goes on.
-    - stdout gets the result when the work is done. If it cannot be written, the command ends with an error.
-    - Characters that the encoding of a stream lacks are escaped.
+    - stderr is informational. If a write fails, the output is dropped and the command continues.
+    - stdout receives the result after the work is done. If a write fails, the command exits with an error.
+    - Characters that a stream cannot encode are escaped.
     """
     # The order matters, since a new file gets the lowest free descriptor.
     _occupy_descriptor(sys.stdin)
@@ -36,19 +36,19 @@ def _occupy_descriptor(stream: TextIO | None) -> int:
     """Return the descriptor of a standard stream, and open it if it is closed."""
     if stream is not None:
         return stream.fileno()
-    # A stream is None if its descriptor was closed before the start. Opening a file occupies that descriptor. Otherwise
-    # the next socket to a server would get it, and would receive what this program prints. The file is opened for
-    # reading only, so that writing to it fails.
+    # A stream is None if its descriptor was closed at startup. Opening a file reserves that descriptor. Otherwise the
+    # next server socket would get it, and would receive this process's output. The file is read-only, so that writes to
+    # it fail.
     return os.open(os.devnull, os.O_RDONLY)
 
 
 class _Output(io.FileIO):
-    """A file that drops everything after a write has failed.
+    """A file that discards all output after a write has failed.
 
-    Python flushes both streams again at exit. If that failed, too, it would change the exit code.
+    Python flushes both streams again at exit. If that failed too, it would change the exit code.
 
     Args:
-        failed: called with the error of the write that failed. An exception that it raises ends the command.
+        on_error: called with the error of the failed write. It may raise an exception to abort the command.
     """
 
     def __init__(self, descriptor: int, failed: Callable[[OSError], None]) -> None:
@@ -67,7 +67,7 @@ class _Output(io.FileIO):
 
 
 def _text_stream(before: TextIO | None, output: _Output) -> TextIO:
-    """Return a stream for text, with the encoding and the buffering of the one that it replaces."""
+    """Return a text stream with the encoding and buffering of the one that it replaces."""
     return io.TextIOWrapper(
         io.BufferedWriter(output),
         encoding=getattr(before, "encoding", None),

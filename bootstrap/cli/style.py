@@ -1,4 +1,4 @@
-"""Colours, marks and columns for one stream."""
+"""Colours, symbols and column layout for an output stream."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ import click
 from valkey_bootstrap.redaction import guarded, guarded_result
 
 _PAINT = r"\x1b\[(?:[012]|3[1-6])m"
-"""The codes for plain, bold and dim text, and for the colours that show on every background."""
+"""The ANSI codes for plain, bold and dim text, and for the colours that are legible on every background."""
 
 
 class Style:
-    """Writes to one stream with the colours and marks that the stream can show.
+    """Writes to a stream, using the colours and symbols that it supports.
 
-    `wants_color` decides about colours. Marks outside ASCII are used if the encoding of the stream is a Unicode one.
+    `should_use_color` decides on colours. Non-ASCII symbols are used if the stream has a Unicode encoding.
     """
 
     def __init__(self, stream: TextIO, choice: str = "auto") -> None:
@@ -44,7 +44,7 @@ class Style:
         self.stream.flush()
 
     def folded(self, text: str) -> list[str]:
-        """Return a text as one line or, for a terminal, as lines that end between words.
+        """Word-wrap text to the terminal width. If the stream is not a terminal, return it as one line.
 
         A command in backticks stays on one line, so that it can be copied.
         """
@@ -57,7 +57,7 @@ class Style:
 
 
 def for_terminal(text: str, *, color: bool, guard: Callable[[str], str] = guarded_result) -> str:
-    """Return a text after its guard. With `color`, it keeps the colours of `Style.paint`."""
+    """Pass text through `sanitizer`. With `color`, the colour codes of `Style.paint` are preserved."""
     if not color:
         return guard(text)
     pieces = re.split(f"({_PAINT})", text)
@@ -84,10 +84,10 @@ def stderr(choice: str = "auto") -> Style:
 
 
 def program(*, ended: bool = False) -> str:
-    """Return the command that starts this program, for commands that are printed for copying.
+    """Return the command that invokes this tool, for use in commands that users copy.
 
     Args:
-        ended: whether this process will have ended when the command is used.
+        after_exit: whether this process will have exited by the time the command is used.
     """
     named = os.environ.get("VALKEY_BOOTSTRAP_PROGRAM")
     if named:
@@ -104,7 +104,7 @@ def program(*, ended: bool = False) -> str:
 
 
 def _own_container_id() -> str:
-    """Return the id of the container whose first process this is, "" if there is none or its id is not known."""
+    """Return the id of the container in which this process is PID 1, or "" if there is none or the id is unknown."""
     if os.getpid() != 1:
         return ""
     # The host name is the container's id, unless the user chose another one.
@@ -113,14 +113,14 @@ def _own_container_id() -> str:
 
 
 def in_this_program(hint: str, state_root: str | None = None, *, ended: bool = False) -> str:
-    """Adapt the commands in a hint to how this program was started, and add ``--state-root`` if it was given.
+    """Adapt the commands in a hint to how this tool was invoked, and add ``--state-root`` if it was passed.
 
-    `ended` is explained in `program`.
+    See `program_name` for `after_exit`.
     """
 
     def adapted(match: re.Match[str]) -> str:
         verb, rest = match.groups()
-        # The flag goes right after the verb, since `run` and `call` end with words that are passed on. `form` does not
+        # The flag goes right after the subcommand, since `run` and `call` end with forwarded arguments. `form` does not
         # have this flag.
         if state_root and verb != " form" and "--state-root" not in rest:
             rest = f" --state-root {shlex.quote(state_root)}{rest}"
@@ -130,7 +130,7 @@ def in_this_program(hint: str, state_root: str | None = None, *, ended: bool = F
 
 
 def columns(rows: Sequence[Sequence[str]], *, indent: str = "", headed: bool = True) -> list[str]:
-    """Return rows with aligned columns, two blanks apart. Columns that are empty below their heading are left out.
+    """Return rows with aligned columns, two spaces apart. Columns that are empty below their heading are omitted.
 
     Lines are never wrapped, since they may be copied from a terminal or piped to a program.
     """

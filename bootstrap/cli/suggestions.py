@@ -1,4 +1,4 @@
-"""Answers typing mistakes with the command that was probably meant. All functions are pure."""
+"""Suggests the intended command for a mistyped command line. All functions are pure."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.operations.lookup.cluster_query import is_address, quoted
 
 _LEAST_SIMILARITY = 0.8
-"""How much a word must resemble a command. It may be the name of a cluster: "shop" is not meant as `stop`."""
+"""How closely an argument must match a command. It may be a cluster name: "shop" is not a typo for `stop`."""
 
 
 def explain(error: click.ClickException, typed: Sequence[str], verbs: Collection[str]) -> UsageError:
-    """Return the error for words that click refuses."""
+    """Convert a click parsing error into a `UsageError` with a hint."""
     late = late_verb(typed, verbs)
     if late:
         return late
@@ -30,7 +30,7 @@ def explain(error: click.ClickException, typed: Sequence[str], verbs: Collection
 
 
 def _changing_command(typed: Sequence[str], flag: str) -> str:
-    """Return the command that changes what `start` or `restart` were asked to, "" if there is none."""
+    """Return the command that makes a change wrongly requested from `start`, `restart` or `set`, or ""."""
     if typed[0] not in ("start", "restart", "set"):
         return ""
     if flag in ("--image", "--server"):
@@ -42,7 +42,7 @@ def _changing_command(typed: Sequence[str], flag: str) -> str:
 
 
 def late_verb(typed: Sequence[str], verbs: Collection[str]) -> UsageError | None:
-    """Return the error for a command line whose verb comes after its flags, such as ``--replicas 1 create``."""
+    """Return the error for a subcommand that follows its flags, such as ``--replicas 1 create``."""
     verb = next((word for word in typed if word in verbs), "")
     if not verb or typed[0] == verb or not typed[0].startswith("-"):
         return None
@@ -52,7 +52,7 @@ def late_verb(typed: Sequence[str], verbs: Collection[str]) -> UsageError | None
 
 
 def unknown_verb(typed: Sequence[str], verbs: Collection[str]) -> UsageError:
-    """Return the error for a first word that is no command."""
+    """Return the error for a first argument that is not a command."""
     word, *rest = typed
     alike = get_close_matches(word, verbs, n=1, cutoff=_LEAST_SIMILARITY)
     if rest and rest[0] in verbs:
@@ -68,7 +68,7 @@ def late_options(sent: Sequence[str], typed: Sequence[str], flags: Collection[st
     """Return the error for options after the command that `call` sends, such as ``call PING --name shop``.
 
     Args:
-        sent: the words that would be sent to the nodes, which end the command line.
+        server_args: the trailing arguments, which would be sent to the nodes.
     """
     at = next((index for index, word in enumerate(sent) if word.partition("=")[0] in flags), None)
     if at is None or "--" in typed:
@@ -79,7 +79,7 @@ def late_options(sent: Sequence[str], typed: Sequence[str], flags: Collection[st
 
 
 _COMMANDS_HERE: Mapping[str, tuple[str, ...]] = {
-    # Command of `valkey-cli --cluster` -> the words that do the same here, before the address.
+    # `valkey-cli --cluster` subcommand -> this tool's equivalent arguments, up to the address.
     "create": ("form",),
     "check": ("doctor",),
     "info": ("status",),
@@ -95,7 +95,7 @@ _COMMANDS_HERE: Mapping[str, tuple[str, ...]] = {
     "backup": (),
 }
 _FLAGS_HERE: Mapping[str, str] = {
-    # Option of `valkey-cli` -> the flag here. All other options that begin with --cluster- are not needed.
+    # `valkey-cli` option -> this tool's flag. No other option that begins with --cluster- is needed.
     "--cluster-replicas": "--replicas",
     "--cluster-from": "--from",
     "--cluster-to": "--to",
@@ -117,10 +117,10 @@ _PASSWORDS = {"-a", "--pass", "--cluster-from-pass"}
 
 
 def from_valkey_cli(typed: Sequence[str], verbs: Collection[str]) -> UsageError | None:
-    """Return the error for a command line as `valkey-cli --cluster` takes it. It names the one that does the same here.
+    """Return the error for a command line in `valkey-cli --cluster` syntax. Its hint is this tool's equivalent.
 
     Args:
-        verbs: all commands of this program. If the line may be meant for one of them, the result is None.
+        commands: all commands of this tool. If the line may be meant for one of them, the result is None.
     """
     named = typed[:1] == ["--cluster"]
     line = typed[1:] if named else typed
@@ -139,7 +139,7 @@ def from_valkey_cli(typed: Sequence[str], verbs: Collection[str]) -> UsageError 
 
 
 def _arguments_here(verb: str, typed: Sequence[str]) -> list[str]:
-    """Translate the words after a command of `valkey-cli --cluster`."""
+    """Translate the arguments of a `valkey-cli --cluster` subcommand."""
     words = list(_flags_here(typed))
     if verb == "add-node":
         while len(words) < 2:
@@ -160,22 +160,22 @@ def _arguments_here(verb: str, typed: Sequence[str]) -> list[str]:
 
 
 def _has_words_of_valkey_cli(verb: str, words: Sequence[str], *, named: bool) -> bool:
-    """Return whether the words after a command are those of valkey-cli. `named`: the line began with ``--cluster``."""
+    """Return whether the arguments use valkey-cli syntax. `has_prefix` is whether the line began with ``--cluster``."""
     own = list(takewhile(lambda word: word != "--", words))
     addresses = [word for word in own if is_address(word) and not word.startswith("-")]
     if named and addresses:
         return True
-    # Later on, the value of a flag may look like an address: `create --image redis:8`.
+    # Further on, a flag value may look like an address: `create --image redis:8`.
     begins_with_address = bool(addresses) and addresses[0] == own[0]
     if verb == "create":
         return begins_with_address
     if verb == "call" and not (named or begins_with_address):
-        return False  # the other words are for the servers
+        return False  # the remaining arguments are for the servers
     return any(word.startswith("--cluster-") for word in own)
 
 
 def _data_command(verb: str, words: Sequence[str]) -> list[str]:
-    """Translate ``backup CLUSTER FOLDER`` and ``import CLUSTER --cluster-from SOURCE``, and the shorter forms."""
+    """Translate ``backup CLUSTER DIR`` and ``import CLUSTER --cluster-from SOURCE``, and their shorter forms."""
     plain = [word for word in words if not word.startswith("--cluster-")]
     cluster = []
     if len(plain) >= 2 and is_address(plain[0]):
@@ -192,7 +192,7 @@ def _data_command(verb: str, words: Sequence[str]) -> list[str]:
 
 
 def _flags_here(words: Sequence[str]) -> Iterator[str]:
-    """Translate options of `valkey-cli --cluster`, and leave out those that are not needed, with their numbers."""
+    """Translate `valkey-cli --cluster` options, dropping unneeded ones along with their numeric values."""
     for before, word in pairwise(["", *words]):
         of_valkey_cli = "--cluster-" in before or "--cluster-" in word
         if word in _FLAGS_HERE:

@@ -1,4 +1,4 @@
-"""Writes example programs for client libraries, and compose files.
+"""Generates client snippets, Compose files and Kubernetes manifests.
 
-This package only formats text: it asks no server and reads no file.
+This package only formats text: it queries no server, and reads no file other than its own template.
 """

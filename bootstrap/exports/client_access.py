@@ -1,4 +1,4 @@
-"""Collects what a client needs to use a cluster: addresses, an address map, the login and trusted certificates."""
+"""Collects what a client needs to use a cluster: addresses, an address map, credentials and CA certificates."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ Remap = Mapping[Address, Address]
 """Address that a node announces -> address at which the client reaches this node."""
 
 FIRST_NODES = 3
-"""How many nodes an example program names. The client learns the others from any of these, and one may be down."""
+"""How many seed nodes a snippet lists. The client discovers the rest from any of them, and one may be down."""
 
 
 class Addressed(Protocol):
@@ -42,7 +42,7 @@ class Reachable(Protocol):
 
 
 class _Member(Addressed, Protocol):
-    """A node of a deployment that knows its mode."""
+    """A node of a deployment whose mode is known."""
 
     @property
     def name(self) -> str: ...
@@ -53,7 +53,7 @@ class _Member(Addressed, Protocol):
 
 @runtime_checkable
 class _Observed(Protocol):
-    """What a `Status` has beyond `Reachable`. Other objects that are `Reachable` stand for clusters."""
+    """The members that `Status` adds to `Reachable`. Any other `Reachable` is assumed to be in cluster mode."""
 
     @property
     def nodes(self) -> Sequence[_Member]: ...
@@ -68,18 +68,18 @@ class _Observed(Protocol):
 @takes_login_fields
 @dataclass(frozen=True, slots=True)
 class ClientAccess(LegacyCredentialFields):
-    """What an example program for a client needs to know.
+    """The connection details that a client snippet needs.
 
     Args:
-        addresses: the addresses of some nodes, at least one. With Sentinels, these are theirs. In the mode
-            ``standalone``, the first one is the primary's.
+        addresses: the seed addresses, at least one. With Sentinels, these are the Sentinels' addresses. In
+            ``standalone`` mode, the first one is the primary's.
         remap: announced address -> the address to connect to instead. Empty if clients reach the announced addresses.
-        credentials: the user, TLS, and the files with the password and the certificates. No program contains the
-            password itself. Without `password_file`, it is read from the variable VALKEY_PASSWORD.
-        planned: whether the cluster does not exist yet. Then programs read the path of the file with its certificates
-            from the variable VALKEY_CA_FILE.
-        elsewhere: whether the program runs in a place without the files of this machine, such as a container.
-        discovery: the mode of the servers, and how clients ask the Sentinels.
+        credentials: the user, TLS, and the password and certificate files. Snippets never contain the password itself.
+            Without `password_file`, it is read from the environment variable VALKEY_PASSWORD.
+        planned: whether the cluster does not exist yet. If so, snippets read the path of its CA file from the
+            environment variable VALKEY_CA_FILE.
+        elsewhere: whether the snippet runs without access to this machine's files, for example in a container.
+        discovery: the mode of the servers, and how clients query the Sentinels.
     """
 
     addresses: tuple[Address, ...]
@@ -91,13 +91,13 @@ class ClientAccess(LegacyCredentialFields):
 
     @property
     def own_authority(self) -> bool:
-        """Whether clients have to trust other authorities than those of the system."""
+        """Whether clients must trust a custom CA rather than the system's CAs."""
         login = self.credentials
         return login.tls and (self.planned or bool(login.ca or login.ca_file))
 
     @property
     def files(self) -> tuple[str, ...]:
-        """The paths of the files on this machine that the program reads."""
+        """The paths of the local files that the snippet reads."""
         login = self.credentials
         files = []
         if login.user and login.password_file:
@@ -112,10 +112,11 @@ def make_client_access(
 ) -> ClientAccess:
     """Return what a client needs to use a cluster, planned or running.
 
-    `remap` leads from announced addresses to those that were tried and work. None derives it from the nodes' addresses.
+    `remap` maps announced addresses to ones that were probed successfully. If None, it is derived from the nodes'
+    addresses.
 
-    `primary` names the server that leads in the mode ``standalone``. By default, that is the primary of a `Status`, or
-    else the first server.
+    `primary` names the primary in ``standalone`` mode. It defaults to the primary of a `Status`, or else the first
+    server.
     """
     discovery, contacts = _contacts_of(source, primary)
     found = [node.addresses.of(audience) for node in contacts]
@@ -127,7 +128,7 @@ def make_client_access(
         )
     addresses = [address for address in found if address is not None]
     if discovery.mode == "standalone":
-        # A plain server sends its clients nowhere else.
+        # A standalone server never redirects clients.
         remap = {}
     elif remap is None:
         remap = address_map(source.nodes) if audience == "host" else {}
@@ -144,7 +145,7 @@ def make_client_access(
 
 
 def _contacts_of(source: Plan | Reachable | Deployment, primary: str) -> tuple[ModeInfo, Sequence[Addressed]]:
-    """Return how clients find the server that has a key, and the nodes with which they begin."""
+    """Return the deployment's mode, and the seed nodes for clients."""
     if isinstance(source, Plan):
         return source.spec.discovery, _first_nodes(source.spec.discovery, source.nodes, primary)
     if isinstance(source, Deployment):
@@ -171,7 +172,7 @@ def _credentials_of(source: Plan | Reachable | Deployment) -> Credentials:
 
 
 def login_arguments(login: Credentials) -> dict[str, Any]:
-    """Return the keyword arguments of redis-py and valkey-py for a login and for TLS."""
+    """Return the authentication and TLS keyword arguments for redis-py and valkey-py."""
     found: dict[str, Any] = {}
     if login.tls:
         found["ssl"] = True

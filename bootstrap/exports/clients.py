@@ -1,4 +1,4 @@
-"""Writes an example program for a client library, which connects to a cluster, writes a key and reads it."""
+"""Generates a snippet for a client library that connects to a cluster, writes a key and reads it back."""
 
 from __future__ import annotations
 
@@ -17,20 +17,19 @@ CLIENTS: tuple[Client, ...] = get_args(Client)
 
 
 def snippet(client: Client, source: ClientAccess | Plan | Reachable, audience: Audience = "host") -> str:
-    """Return an example program that uses a cluster through a client library.
+    """Return a runnable snippet that uses a cluster through a client library.
 
-    In the mode ``sentinel``, the program asks the Sentinels for the primary. In the mode ``standalone``, it connects to
-    the primary of a `Status`, or else to the first server.
+    In ``sentinel`` mode, the snippet queries the Sentinels for the primary. In ``standalone`` mode, it connects to the
+    primary of a `Status`, or else to the first server.
 
     Args:
         client: the library.
-        source: the cluster, planned or running; or a `ClientAccess`, which has all that the program needs.
-        audience: where the program runs: on this machine (``host``), or on the servers' network (``network``). This has
+        source: the cluster, planned or running; or a `ClientAccess` with its connection details.
+        audience: where the snippet runs: on this machine (``host``), or on the servers' network (``network``). This has
             no effect on a `ClientAccess`, whose addresses are for one audience.
 
     Raises:
-        UsageError: the library is not known or cannot ask Sentinels, or programs of this audience cannot reach the
-            nodes.
+        UsageError: the library is unknown or does not support Sentinel, or this audience cannot reach the nodes.
     """
     access = source if isinstance(source, ClientAccess) else make_client_access(source, audience)
     return "\n".join([*snippet_lines(client, access), ""])

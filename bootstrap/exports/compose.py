@@ -1,4 +1,4 @@
-"""Writes compose files: a deployment in one container, or one container for each node of a cluster."""
+"""Generates Compose files: a deployment in one container, or one container for each node of a cluster."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.spec import DEFAULT_IMAGE, DEFAULT_USER, TOOL_IMAGE, ClusterSpec
 
 OF_IMAGES = {"bind", "dir", "logfile", "daemonize", "cluster-config-file"}
-"""Settings that compose files leave out, because the defaults of official images are right."""
+"""Settings that Compose files omit, because the official images have suitable defaults."""
 
 
 def compose_file(spec: ClusterSpec, audience: Audience = "host", *, per_node: bool = False) -> str:
-    """Return a compose file for a new cluster.
+    """Return a Compose file for a new cluster.
 
-    Of the specification, only name, mode, counts, ports and the fields for Sentinels matter. The audience ``network``
-    stands for the other services of the file.
+    Only the spec's name, mode, counts, ports and Sentinel fields are used. The ``network`` audience means the other
+    services in the file.
     """
     if per_node and not spec.discovery.has_slots:
         raise UsageError(f"--per-node is only for clusters, not for --mode {spec.mode}", code="only-for-clusters")
@@ -53,21 +53,21 @@ def _one_container(spec: ClusterSpec, audience: Audience) -> Iterator[str]:
     if audience == "host":
         yield from indented(_published(plan.servers, plan.sentinels))
     yield "    volumes:"
-    # The name alone would not do: Compose takes a single letter for a drive of Windows.
+    # The bare name is not enough: Compose reads a single letter as a Windows drive.
     yield f"      - {spec.name}-data:/data"
     yield "volumes:"
     yield f"  {yaml_scalar(f'{spec.name}-data')}:"
 
 
 def _connecting(plan: Plan, host: str) -> str:
-    """Return the words that say where clients begin."""
+    """Return the phrase that tells clients where to connect."""
     if plan.sentinels:
         return f"ask {host}:{plan.sentinels[0].port} for {plan.spec.discovery.primary_name}"
     return f"connect to {host}:{plan.servers[0].port}"
 
 
 def _variables(spec: ClusterSpec, plan: Plan, audience: Audience) -> dict[str, int | str]:
-    """Return the variables for a deployment in one container, without their prefix."""
+    """Return the environment variables of a single-container deployment, without their prefix."""
     variables: dict[str, int | str] = {}
     if not spec.discovery.has_slots:
         variables["MODE"] = spec.mode
@@ -103,7 +103,7 @@ def _sentinel_variables(spec: ClusterSpec, first_port: int) -> dict[str, int | s
 
 
 def _sentinel_settings(spec: ClusterSpec) -> Iterator[str]:
-    """Yield the settings as flags of `serve`. In a variable, a comma would end a value."""
+    """Yield the settings as flags of `serve`. In an environment variable, a comma would split a value."""
     if spec.sentinel_settings:
         yield "command:"
     for key, value in spec.sentinel_settings.items():
@@ -113,10 +113,10 @@ def _sentinel_settings(spec: ClusterSpec) -> Iterator[str]:
 
 
 def _container_per_node(spec: ClusterSpec, audience: Audience) -> Iterator[str]:
-    """Return the lines of a file with one service for each node, and one that forms the cluster and ends.
+    """Yield the lines of a file with one service per node, plus one that forms the cluster and exits.
 
-    Behind the address translation of containers, a node has two addresses. The other nodes get the name of its service,
-    which stays the same when the container gets another address. Clients on this machine get 127.0.0.1.
+    Behind container NAT, a node has two addresses. Other nodes use its service name, which is stable when the
+    container's address changes. Clients on this machine use 127.0.0.1.
     """
     nodes = build_plan(spec, Site.assumed(spec)).nodes
     yield "# docker compose run --rm form"
@@ -150,7 +150,7 @@ def _form_service(spec: ClusterSpec, nodes: Sequence[PlannedNode]) -> Iterator[s
     yield f"    image: {TOOL_IMAGE}"
     yield f"    entrypoint: valkey-bootstrap form --quiet --replicas {spec.replicas_each}"
     yield f"    command: {_command(nodes)}"
-    # If it is killed, the next one finds here which settings it has to restore.
+    # If `form` is killed, the next run finds the settings that it has to restore in this volume.
     yield "    volumes:"
     yield "      - form:/data"
     yield "    healthcheck:"
@@ -179,7 +179,7 @@ def _settings(node: PlannedNode, audience: Audience) -> dict[str, str]:
 
 
 def _published(*blocks: Sequence[PlannedNode]) -> Iterator[str]:
-    """Yield the lines that publish the ports of some nodes. The ports of each block follow each other."""
+    """Yield the lines that publish the nodes' ports. The ports within each block are consecutive."""
     yield "ports:"
     for nodes in filter(None, blocks):
         first, last = nodes[0].port, nodes[-1].port

@@ -1,4 +1,4 @@
-"""Writes example programs for go-redis, version 9."""
+"""Generates snippets for go-redis v9."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def go_redis(access: ClientAccess) -> list[str]:
     ]
     comment = about_files(access, "//")
     if comment:
-        # Without an empty line, Go takes the comment for the documentation of the package.
+        # Without a blank line, Go treats the comment as package documentation.
         comment.append("")
     return [
         *comment,
@@ -52,7 +52,7 @@ def go_redis(access: ClientAccess) -> list[str]:
 
 
 def _contacts(access: ClientAccess) -> dict[str, str]:
-    """Return the fields of the options that say how the client finds the server that has a key."""
+    """Return the option fields that tell the client how to find the servers."""
     discovery = access.discovery
     addresses = [quoted(str(each)) for each in access.addresses]
     if discovery.mode == "standalone":
@@ -84,7 +84,7 @@ def _options(access: ClientAccess) -> list[str]:
 
 
 def _imports(access: ClientAccess) -> list[str]:
-    """Return only the imports that the program uses, since Go refuses all others."""
+    """Return only the imports that the snippet uses, since Go rejects unused ones."""
     login = access.credentials
     reads_ca = access.own_authority
     used = {
@@ -144,7 +144,7 @@ def _address_map(access: ClientAccess) -> list[str]:
 
 
 def _dialer(access: ClientAccess) -> list[str]:
-    """Return the option that maps addresses. It replaces the dialer of go-redis, and so has to encrypt as well."""
+    """Return the option that remaps addresses. It replaces the go-redis dialer, so it must also handle TLS."""
     dialer = "&tls.Dialer{Config: encryption}" if access.credentials.tls else "&net.Dialer{}"
     return [
         "Dialer: func(ctx context.Context, network, addr string) (net.Conn, error) {",

@@ -1,4 +1,4 @@
-"""Writes example programs for clients in Java: Jedis and Lettuce."""
+"""Generates snippets for the Java clients Jedis and Lettuce."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _JEDIS_CLIENTS = {"cluster": "RedisClusterClient", "standalone": "RedisClient", 
 
 
 def jedis(access: ClientAccess) -> list[str]:
-    """Return a program for Jedis 7."""
+    """Return a snippet for Jedis 7."""
     login = access.credentials
     options = []
     if login.username:
@@ -45,7 +45,7 @@ def _jedis_config(variable: str, login_options: Sequence[str], access: ClientAcc
 
 
 def _jedis_client(access: ClientAccess) -> list[str]:
-    """Return the lines up to the beginning of the block that has the client."""
+    """Return the lines up to the opening of the `try` block that creates the client."""
     discovery = access.discovery
     nodes = [f"new HostAndPort({quoted(each.host)}, {each.port})" for each in access.addresses]
     opening = f"try (var client = {_JEDIS_CLIENTS[discovery.mode]}.builder()"
@@ -88,7 +88,7 @@ def _jedis_encryption(access: ClientAccess) -> list[str]:
         return []
     if not access.own_authority:
         return ["var encryption = SslOptions.builder().build();"]
-    # Jedis reads no PEM files, only Java's key stores.
+    # Jedis cannot read PEM files, only Java key stores.
     return [
         'var authorities = KeyStore.getInstance("PKCS12");',
         "authorities.load(null, null);",
@@ -105,7 +105,7 @@ def _jedis_encryption(access: ClientAccess) -> list[str]:
 
 
 def lettuce(access: ClientAccess) -> list[str]:
-    """Return a program for Lettuce 6 and 7."""
+    """Return a snippet for Lettuce 6 and 7."""
     return _program(access, "Lettuce, 6 or 7", _lettuce_imports(access), _lettuce_body(access))
 
 
@@ -140,7 +140,7 @@ def _lettuce_body(access: ClientAccess) -> Iterator[str]:
 
 
 def _lettuce_primary(access: ClientAccess) -> Iterator[str]:
-    """Yield the statement that says where the primary is, or which Sentinels know that."""
+    """Yield the statement that builds the primary's URI, from its address or from the Sentinels."""
     discovery = access.discovery
     if discovery.mode == "standalone":
         yield f"var primary = {_lettuce_uri(access, access.addresses[0])};"
@@ -187,7 +187,7 @@ def _lettuce_uri(access: ClientAccess, where: Address) -> str:
 
 
 def _lettuce_security(access: ClientAccess) -> str:
-    """Return the calls that give the builder of a URI the TLS and the login of the servers."""
+    """Return the URI builder calls that configure TLS and authentication for the servers."""
     login = access.credentials
     parts = ""
     if login.tls:

@@ -1,4 +1,4 @@
-"""Writes example programs for clients in JavaScript: node-redis, ioredis and iovalkey."""
+"""Generates snippets for the JavaScript clients node-redis, ioredis and iovalkey."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from valkey_bootstrap.planning.addressing import Address
 
 
 class _Client(NamedTuple):
-    """What a program imports from its library, and the statements that create `client` with it."""
+    """The name that a snippet imports from its library, and the statements that create `client` with it."""
 
     imported: str
     lines: list[str]
 
 
 def node_redis(access: ClientAccess) -> list[str]:
-    """Return a program for node-redis, whose package is called redis."""
+    """Return a snippet for node-redis, whose package is called redis."""
     writers = {"cluster": _node_redis_cluster, "standalone": _node_redis_plain, "sentinel": _node_redis_sentinel}
     client = writers[access.discovery.mode](access)
     return [
@@ -35,7 +35,7 @@ def _node_redis_cluster(access: ClientAccess) -> _Client:
     nodes = [f"{{ socket: {_host_and_port(each)} }}," for each in access.addresses]
     options = [
         *_array("rootNodes", nodes),
-        # The options of a root node apply only while the client asks for the slots. These apply to all connections.
+        # Root node options apply only to slot discovery. These apply to all connections.
         *_object("defaults", [*_login(access), *_node_redis_socket(access)]),
         *_object("nodeAddressMap", _address_map(access)),
     ]
@@ -62,7 +62,7 @@ def _node_redis_sentinel(access: ClientAccess) -> _Client:
 
 
 def _node_redis_socket(access: ClientAccess, *address: str) -> list[str]:
-    """Return the option with the members of an address and those for TLS, or nothing if that would be empty."""
+    """Return the `socket` option with the address and TLS properties, or nothing if it would be empty."""
     members = list(address)
     if access.credentials.tls:
         members.append("tls: true")
@@ -74,7 +74,7 @@ def _node_redis_socket(access: ClientAccess, *address: str) -> list[str]:
 
 
 def ioredis(module: str, access: ClientAccess) -> list[str]:
-    """Return a program for ioredis or iovalkey. Both libraries have the same interface."""
+    """Return a snippet for ioredis or iovalkey. Both libraries have the same interface."""
     writers = {"cluster": _ioredis_cluster, "standalone": _ioredis_plain, "sentinel": _ioredis_sentinel}
     client = writers[access.discovery.mode](access)
     return [
@@ -106,7 +106,7 @@ def _ioredis_sentinel(access: ClientAccess) -> _Client:
     options = [
         f"name: {quoted(access.discovery.primary_name)},",
         *_array("sentinels", [f"{_host_and_port(each)}," for each in access.addresses]),
-        # Without a timeout, one frozen Sentinel would keep the client from asking the others.
+        # Without a timeout, one frozen Sentinel would keep the client from querying the others.
         "sentinelCommandTimeout: 1000,",
         *_login(access),
     ]
@@ -138,7 +138,7 @@ def _beginning(access: ClientAccess) -> list[str]:
 
 
 def _main(*, first: list[str], last: str) -> list[str]:
-    """Return the function that writes and reads a key, and its call. `last` closes the client."""
+    """Return the function that writes and reads a key, and its call. `teardown` closes the client."""
     return [
         "",
         "async function main() {",

@@ -1,6 +1,6 @@
-"""Writes the manifests of a cluster in Kubernetes, which runs the servers. A Job forms and proves the cluster.
+"""Generates the Kubernetes manifests of a cluster. Kubernetes runs the servers; a Job forms and verifies the cluster.
 
-`kubernetes.yaml.j2` is the file, with the reasons for its choices. This module checks and computes its values.
+The template `kubernetes.yaml.j2` documents the design choices. This module validates and computes its values.
 """
 
 from __future__ import annotations
@@ -30,17 +30,17 @@ _SETTINGS = {
     "dir": "/data",
     "cluster-enabled": "yes",
     **DEFAULT_SETTINGS,
-    # A replica that changed its shard might share a machine with its new primary.
+    # A replica that migrated to another shard might share a machine with its new primary.
     "cluster-allow-replica-migration": "no",
     "repl-diskless-sync-delay": "0",
-    # Otherwise a replica that has just synced may refuse to end, and Kubernetes asks only once.
+    # Otherwise a replica that has just synced may refuse to exit, and Kubernetes sends SIGTERM only once.
     "shutdown-on-sigterm": "force",
 }
 _TLS = {
     "port": "0", "tls-port": "6379", "tls-cluster": "yes", "tls-replication": "yes", "tls-auth-clients": "no",
     "tls-ca-cert-file": "/tls/ca.crt", "tls-cert-file": "/tls/tls.crt", "tls-key-file": "/tls/tls.key",
-    # Certificates cannot be made for addresses that Kubernetes will choose. Otherwise addresses are better: for some
-    # seconds after the restart of a node, the others lack its name, and send clients to "?".
+    # Certificates cannot be issued for addresses that Kubernetes assigns later. Without TLS, addresses are better: for
+    # a few seconds after a node restarts, the others do not know its hostname, and redirect clients to "?".
     "cluster-preferred-endpoint-type": "hostname",
 }  # fmt: skip
 _MEBIBYTE = 2**20
@@ -48,7 +48,7 @@ _MEBIBYTE = 2**20
 
 @dataclass(frozen=True, slots=True)
 class KubernetesOptions:
-    """What only Kubernetes needs to know. `flags` print the same file again, together with ``--nodes``."""
+    """Kubernetes-specific options. `flags`, together with ``--nodes``, regenerate the same manifests."""
 
     flags: tuple[str, ...] = ()
     storage: str = "1Gi"
@@ -66,7 +66,7 @@ def kubernetes_file(spec: ClusterSpec, hosting: KubernetesOptions) -> str:
         for number, replicas in enumerate(replica_counts(spec))
     ]
     image = spec.image or DEFAULT_IMAGE
-    # YAML needs no escaping of HTML.
+    # YAML needs no HTML escaping.
     templates = Environment(  # noqa: S701
         undefined=StrictUndefined, trim_blocks=True, lstrip_blocks=True, keep_trailing_newline=True
     )

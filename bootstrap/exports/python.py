@@ -1,4 +1,4 @@
-"""Writes example programs for clients in Python: redis-py, valkey-py and GLIDE."""
+"""Generates snippets for the Python clients redis-py, valkey-py and GLIDE."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from valkey_bootstrap.exports.text import CA_VARIABLE, PASSWORD_VARIABLE, about_
 
 
 class Library(NamedTuple):
-    """redis-py or its fork: the module, its class for one server, and further arguments for encryption."""
+    """redis-py or its fork: the module, its standalone client class, and extra TLS arguments."""
 
     module: str
     client: str
@@ -20,13 +20,13 @@ class Library(NamedTuple):
 
 REDIS_PY = Library("redis", "Redis")
 VALKEY_PY = Library("valkey", "Valkey", ("ssl_check_hostname=True,",))
-"""Unlike redis-py, valkey-py compares the certificate's names with the address only if it is told to."""
+"""Unlike redis-py, valkey-py does not verify the certificate's hostname by default."""
 
 _WRITE_AND_READ = ('client.set("key", "value")', 'print(client.get("key"))')
 
 
 def redis_py(library: Library, access: ClientAccess) -> list[str]:
-    """Return a program for redis-py or valkey-py."""
+    """Return a snippet for redis-py or valkey-py."""
     writers = {"cluster": _cluster_client, "standalone": _plain_client, "sentinel": _sentinel_client}
     standard_imports = _standard_imports(access, reads_ca=False)
     if standard_imports:
@@ -76,12 +76,12 @@ _MAPPED_SENTINEL = (
     "",
     "",
 )
-"""These libraries have no option that maps the addresses which Sentinels hand out."""
+"""These libraries have no option to remap the addresses that Sentinels return."""
 
 
 def _sentinel_client(library: Library, access: ClientAccess) -> list[str]:
     sentinels = ", ".join(f"({quoted(each.host)}, {each.port})" for each in access.addresses)
-    # Without a timeout, one frozen Sentinel would keep the client from asking the others.
+    # Without a timeout, one frozen Sentinel would keep the client from querying the others.
     for_sentinels = ["socket_timeout=1,"]
     if access.discovery.sentinel_auth:
         for_sentinels.append(f"password={_password(access)},")
@@ -126,7 +126,7 @@ def _tls_arguments(library: Library, access: ClientAccess) -> list[str]:
 
 
 def glide(access: ClientAccess) -> list[str]:
-    """Return a program for GLIDE, whose client is asynchronous."""
+    """Return a snippet for GLIDE, whose client is asynchronous."""
     if access.discovery.mode == "sentinel":
         hint = "use another library, such as valkey-py or iovalkey"
         raise UsageError("GLIDE cannot ask Sentinels for the primary", code="no-such-client", hint=hint)
@@ -178,7 +178,7 @@ def glide(access: ClientAccess) -> list[str]:
 
 
 def _standard_imports(access: ClientAccess, *, reads_ca: bool) -> list[str]:
-    """Return the imports that the program needs to read the password and the certificates."""
+    """Return the imports that the snippet needs to read the password and the certificates."""
     login = access.credentials
     by_variable = bool(login.user and not login.password_file) or (access.own_authority and not login.ca_file)
     by_path = bool(login.user and login.password_file) or (access.own_authority and reads_ca)

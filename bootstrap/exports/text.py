@@ -1,4 +1,4 @@
-"""Helpers for the modules that write example programs."""
+"""Helpers for the modules that generate snippets."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ CA_VARIABLE = "VALKEY_CA_FILE"
 def quoted(text: str) -> str:
     """Return a literal in double quotes. JSON's escapes are valid in Python, JavaScript, Go and Java as well."""
     literal = json.dumps(text, ensure_ascii=False)
-    # JSON leaves some characters as they are that control a terminal, or end a line in these languages.
+    # JSON does not escape some characters that control a terminal, or end a line in these languages.
     return re.sub(r"[\x7f-\x9f\u2028\u2029\ufeff\ud800-\udfff]", lambda match: f"\\u{ord(match[0]):04x}", literal)
 
 
 def yaml_scalar(text: str) -> str:
-    """Return a text for YAML, in quotes only if it would be read as something else without them."""
+    """Return a YAML scalar, quoted only if it would otherwise be parsed as something else."""
     is_word = re.fullmatch(r"[a-z]([\w./:@-]*\w)?", text)
     is_keyword = re.fullmatch("y|yes|no?|on|off|true|false|null", text)
     if is_word and not is_keyword:
@@ -29,7 +29,7 @@ def yaml_scalar(text: str) -> str:
 
 
 def _in_comment(text: str) -> str:
-    """Return a text that cannot end a comment. Java reads escapes even there, so a backslash needs quotes, too."""
+    """Escape text so that it cannot end a comment. Java parses escapes even there, so backslashes are quoted too."""
     if text.isprintable() and "\\" not in text:
         return text
     return ascii(text)
@@ -41,7 +41,7 @@ def indented(lines: Iterable[str], by: str = "    ") -> Iterator[str]:
 
 
 def about_files(access: ClientAccess, mark: str) -> list[str]:
-    """Return a comment that lists the files to copy, for a program that runs in a place without these files."""
+    """Return a comment that lists the files to copy, for a snippet that runs without access to them."""
     if not (access.elsewhere and access.files):
         return []
     if len(access.files) == 1:

@@ -1,1 +1,1 @@
-"""The commands. Related ones share a file; `COMMANDS` in `cli.app` says which."""
+"""The subcommands. Related ones share a module; `COMMANDS` in `cli.app` maps each name to its module."""

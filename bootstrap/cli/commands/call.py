@@ -111,7 +111,7 @@ def _answer_lines(answer: Answer, stdout: style.Style) -> list[str]:
 
 
 def reply_lines(reply: object) -> Iterator[str]:
-    """Return the lines that show a reply to people. The elements of lists are numbered."""
+    """Yield the human-readable lines of a reply. List elements are numbered."""
     if reply is None:
         yield "(nil)"
     elif isinstance(reply, list):

@@ -65,7 +65,7 @@ def _install(shell: str, script: str) -> Path:
 
 
 def _source_at_start(script: Path, start_file: Path) -> None:
-    """Add a line that reads the script to a shell's start file, unless it has this line."""
+    """Append a line that sources the script to a shell's rc file, unless it is already there."""
     path = shlex.quote(str(script))
     line = f"[ ! -f {path} ] || . {path}\n".encode()
     with start_file.open("a+b") as opened:

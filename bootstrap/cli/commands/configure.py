@@ -1,4 +1,4 @@
-"""The commands that change what the servers of a cluster are: set and upgrade."""
+"""The commands that change the configuration or version of the servers: set and upgrade."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ def set_values(dry_run: bool, timeout: float, **flags: Any) -> None:
 
 @dataclass(frozen=True, slots=True)
 class _SetRequest:
-    """What the words and flags of `set` ask for."""
+    """The parsed arguments and flags of `set`."""
 
     settings: Mapping[str, str]
     unset: tuple[str, ...]
@@ -96,7 +96,7 @@ class _SetRequest:
 
     @classmethod
     def take(cls, flags: dict[str, Any]) -> _SetRequest:
-        """Remove the request from a command's flags."""
+        """Pop the request's fields from `flags`, and build the request."""
         pairs = [word.partition("=") for word in flags["words"] if "=" in word]
         flags["settings"] = {key.strip().lower(): value for key, _, value in pairs}
         flags["unset"] = tuple(key.lower() for key in flags["unset"])

@@ -1,4 +1,4 @@
-"""The commands that end with a cluster that is ready for clients: create, form and announce."""
+"""The commands that produce a cluster that is ready for clients: create, form and announce."""
 
 from __future__ import annotations
 
@@ -148,7 +148,7 @@ def announce(ports: tuple[int, ...], host: str | None, timeout: float, **flags: 
 
 
 def take_name(flags: dict[str, Any]) -> str | None:
-    """Remove the plain words from the command's flags, and return the new cluster's name, which they or a flag give."""
+    """Pop the positional arguments from `flags`, and return the new cluster's name, taken from them or from a flag."""
     words = flags.pop("words")
     named = flags["name"]
     line = typed()
@@ -159,7 +159,7 @@ def take_name(flags: dict[str, Any]) -> str | None:
         right = f"for a new cluster use {quoted('create', *line)}"
         raise late_verb(line, COMMAND_NAMES) or UsageError(f"there is no command {words[0]!r}", hint=right)
     refuse_count(words, flags["nodes"])
-    # A plain word overrides a name that comes from the environment.
+    # A positional argument overrides a name from the environment.
     overridden = words and from_environment("name")
     given = list(words)
     if named is not None and not overridden:

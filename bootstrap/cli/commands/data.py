@@ -1,4 +1,4 @@
-"""The commands that take data out of a cluster, and bring data in: save and load."""
+"""The commands that export and import a cluster's data: save and load."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def save(same_moment: bool, timeout: float, **flags: Any) -> None:
 
 
 def _take_folder(flags: dict[str, Any]) -> str:
-    """Remove the last plain word from the flags of `save`, and return it. A word before it names the cluster."""
+    """Pop and return the last positional argument of `save`. An argument before it names the cluster."""
     if not flags["words"]:
         raise UsageError("the folder is missing", hint=f"name a new or empty one: {quoted(*typed(), 'FOLDER')}")
     *flags["words"], folder = flags["words"]
@@ -114,7 +114,7 @@ def load(sources: Sequence[str], replace: bool, keep_going: bool, dry_run: bool,
 
 
 def _is_cluster(word: str, flags: Mapping[str, Any]) -> bool:
-    """Return whether a word of `load` is the name of a cluster. A file of that name is a source."""
+    """Return whether an argument of `load` is a cluster name. A file of the same name takes precedence."""
     from valkey_bootstrap import blocking
 
     if os.path.lexists(word) or is_address(word) or word == "-":

@@ -38,7 +38,7 @@ def delete(all_: bool, orphans: bool, dry_run: bool, **flags: Any) -> None:
     given, default = take_clusters(flags)
     if sum((bool(given), all_, orphans)) > 1:
         raise UsageError("the name of a cluster, --all and --orphans cannot be combined", hint="give only one of them")
-    # With several names, all are looked for in the usual place.
+    # Several names are all looked up in the regular runtime and state root, even under `run`.
     runtime, state_root = take_place(flags, ClusterQuery(given if len(given) == 1 else ()))
     deletion = _Deletion(runtime, state_root, dry_run=dry_run)
     if all_ or orphans:
@@ -77,9 +77,9 @@ def _described(record: Record) -> str:
 
 
 class _Deletion:
-    """Deletes clusters, and collects what happened. After an error with one cluster, the others are still deleted.
+    """Deletes clusters and collects the results. An error with one cluster does not stop the others.
 
-    A dry run only collects the records of the clusters in `doomed`.
+    A dry run only collects the clusters' records in `would_delete`.
     """
 
     def __init__(self, runtime: RuntimeKind, state_root: str | None, *, dry_run: bool) -> None:
@@ -142,7 +142,7 @@ class _Deletion:
             self._missing.append(name)
 
     async def _explain_missing(self, query: ClusterQuery) -> None:
-        """A name without a cluster gets a note. It is an error only if it looks like a typing mistake."""
+        """Add a note for each name that matches no cluster, or an error if it looks like a typo."""
         from valkey_bootstrap.operations.lookup.find import known_cluster
 
         inventory = await list_clusters(self._runtime, state_root=self._state_root)
@@ -160,7 +160,7 @@ class _Deletion:
             self.notes.append(note)
 
     async def _name_of(self, query: ClusterQuery) -> str:
-        """Return the name of the cluster that is meant. If a name is given, the cluster need not exist."""
+        """Resolve a query to a cluster name. An explicitly named cluster need not exist."""
         from valkey_bootstrap.operations.lookup.find import find_any
 
         if query.name:

@@ -51,7 +51,7 @@ def doctor(quick: bool, client: Client | None, primary_name: str | None, **flags
     frame = ClusterCliContext(flags)
     found = frame.run(lambda: _examine(frame, primary_name, quick=quick))
     document: object = found.as_dict()
-    # Programs get the same commands however this one was started, unless they say what it is called.
+    # Commands in the JSON output do not depend on how this tool was invoked, unless the caller sets its name.
     if os.environ.get(options.environment("program")):
         document = _with_own_commands(document)
     frame.show(
@@ -96,7 +96,7 @@ def _diagnosis_text(found: Diagnosis, client: Client | None, stdout: style.Style
             yield from _finding_lines(finding, stdout)
         yield from (_row("repair", text) for text in block.steps)
         yield ""
-    # Nodes that moved announce their new addresses once they are introduced again.
+    # Nodes that moved announce their new addresses once they meet again.
     if found.remap and "stale-address" not in causes:
         library = client or "redis-py"
         access = make_client_access(found.status, remap=found.remap)
@@ -113,14 +113,14 @@ def _diagnosis_text(found: Diagnosis, client: Client | None, stdout: style.Style
 
 
 class _Block(NamedTuple):
-    """Some findings, and the steps that are printed below them."""
+    """A group of findings, and the repair steps printed below them."""
 
     findings: list[Finding]
     steps: list[str]
 
 
 def _blocks(found: Diagnosis) -> list[_Block]:
-    """Return the report in the order of the plan. Each finding stands above the first step that is for it."""
+    """Group the findings in repair plan order. Each finding appears above the first step that addresses it."""
     served = {position for step in found.steps for position in step.findings}
     blocks = [_Block([finding], []) for position, finding in enumerate(found.findings) if position not in served]
     shown: set[int] = set()
@@ -146,7 +146,7 @@ def _summary_line(found: Diagnosis) -> str:
 
 
 def _joined(findings: Iterable[Finding]) -> Iterator[Finding]:
-    """Yield one finding for equal ones about several nodes. It has the evidence of the first one."""
+    """Merge identical findings about several nodes into one, which keeps the evidence of the first."""
     alike: dict[Finding, list[Finding]] = {}
     for finding in findings:
         alike.setdefault(replace(finding, node="", evidence=(), repair=""), []).append(finding)

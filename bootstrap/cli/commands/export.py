@@ -30,7 +30,7 @@ _OF_FILES = ("nodes", "replicas", "mode", *SENTINEL_FIELDS)
 _OF_SERVERS = ("image", "memory", "settings", "modules", "insecure")
 _OF_HOSTING = ("storage", "storage_class", "single_machine", "openshift", "tool_image")
 OF_FORMAT = {"compose": (*_OF_FILES, "per_node", "base_port"), "kubernetes": (*_OF_FILES, *_OF_SERVERS, *_OF_HOSTING)}
-"""The parameters that only some formats have."""
+"""Format -> the parameters that apply to it but not to every format."""
 
 _ALSO_KUBERNETES = (
     "words", "cluster", "config", "kind", "tls", "format", "as_json", "quiet", "progress", "color", "verbose",
@@ -157,9 +157,9 @@ async def _find_with_primary(frame: ClusterCliContext) -> tuple[Deployment, str]
 
 
 async def _named_primary(deployment: Deployment) -> str:
-    """Return the server that a program has to name: the one that leads, or else the one that led last.
+    """Return the server that a snippet must connect to: the current primary, or else the last known one.
 
-    It is "" in the modes in which clients find the primary themselves.
+    Return "" in modes where clients discover the primary themselves.
     """
     if deployment.discovery.mode != "standalone" or len(deployment.nodes) == 1:
         return ""
@@ -180,7 +180,7 @@ class _TypedOption(NamedTuple):
 
 
 def _typed_options() -> Iterator[_TypedOption]:
-    """Yield the parameters that the command line gives."""
+    """Yield the parameters that were passed on the command line."""
     context = click.get_current_context()
     for each in context.command.params:
         if each.name and context.get_parameter_source(each.name) is click.core.ParameterSource.COMMANDLINE:
@@ -199,11 +199,11 @@ def _refuse_other_formats(kind: str) -> None:
 
 
 def _new_cluster(flags: dict[str, Any], frame: CliContext, *fields: str) -> ClusterSpec:
-    """Return the cluster of a file. Only these `fields` of the flags and of ``--config`` count."""
+    """Build the spec of the exported cluster. Only `fields` are read from the flags and ``--config``."""
     config: ConfigFile | None = flags["config"]
     names, default = take_clusters({**flags, "config": None})
     refuse_several(names)
-    # A switch that is not given must not override the configuration file.
+    # An omitted boolean flag must not override the configuration file.
     given = {name: flags[name] for name in fields if flags[name] is not False}
     given["name"] = next(iter(names), default or None)
     if config is not None:
@@ -215,7 +215,7 @@ def _new_cluster(flags: dict[str, Any], frame: CliContext, *fields: str) -> Clus
 
 
 async def _refuse_other_mode(name: str, runtime: str, state_root: str | None) -> None:
-    """A user who names a deployment without cluster mode hardly wants the file of a cluster."""
+    """Reject the name of an existing non-cluster deployment: the user is unlikely to want a cluster-mode file."""
     from valkey_bootstrap.runtimes import list_clusters
 
     try:
@@ -247,7 +247,7 @@ def _kubernetes_file(flags: dict[str, Any], frame: CliContext) -> tuple[str, str
 
 
 def _same_flags(spec: ClusterSpec) -> Iterator[str]:
-    """Yield the flags that print the same file for Kubernetes again, except for ``--nodes``."""
+    """Yield the flags that regenerate the same Kubernetes manifests, except for ``--nodes``."""
     yield from ("--replicas", str(spec.replicas_each))
     if spec.name != ClusterSpec().name:
         yield from ("--name", spec.name)

@@ -1,4 +1,4 @@
-"""The commands that break a cluster on purpose, and the one that heals it."""
+"""The commands that inject faults into a cluster, and `heal`, which undoes them."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _KEY_OR_NODES = options.apply(
     click.option("--key", metavar="KEY", help="Take the primary that has this key, instead of a NODE."),
 )
 _ONLY_KEY = options.apply(
-    # These are not offered. The operation explains why it refuses them.
+    # Nodes are parsed but not documented, so that the operation can explain why it rejects them.
     click.argument("node_words", nargs=-1, metavar="--key KEY"),
     click.option("--node", "nodes", multiple=True, hidden=True),
     click.option("--key", metavar="KEY", help="A key of the slot.  [required]"),
@@ -34,7 +34,7 @@ _ONLY_KEY = options.apply(
 def _command(
     name: str, summary: str, details: str = "", *, target: Callable[[Any], Any] = _KEY_OR_NODES, waits: bool = True
 ) -> click.Command:
-    """Return the command for a fault. `target` adds the flags that say where. `waits`: a replica may take over."""
+    """Build a fault command. `target` adds the flags that select nodes; `waits` is whether a failover may follow."""
     paragraphs = (summary, details, _WAITS if waits else "", "`valkey-bootstrap heal` undoes it.")
     no_wait = "Do not wait for a takeover, and go on if no replica can take over."
 

@@ -1,4 +1,4 @@
-"""The commands that stop, start and exchange servers: stop, start, restart and failover."""
+"""The server lifecycle commands: stop, start, restart and failover."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`valkey-bootstrap logs`: prints the log of one node, or of all nodes with their names before each line."""
+"""`valkey-bootstrap logs`: prints the log of one node, or of all nodes with each line prefixed by the node name."""
 
 from __future__ import annotations
 
@@ -71,14 +71,14 @@ async def show_logs(deployment: Deployment, refs: Sequence[str], *, follow: bool
 
 
 async def follow_log(runtime: Runtime, cluster: str, node: Node, tail: int | None, width: int) -> None:
-    """Print the last lines of a node's log, and then new lines until the node is removed.
+    """Print the tail of a node's log, and follow it until the node is removed.
 
     Args:
-        width: the width of the node's name in front of each line, 0 to leave it out.
+        width: the width of the node name that prefixes each line, or 0 for no prefix.
     """
     rest = ""
     async for text in runtime.follow(cluster, node.name, tail=tail):
-        # Only whole lines are written. Otherwise lines of several nodes would mix.
+        # Write only complete lines, so that output from several nodes does not interleave mid-line.
         *lines, rest = (rest + text).split("\n")
         _write("".join(f"{line}\n" for line in lines), node, width)
 
@@ -91,10 +91,10 @@ def _write(text: str, node: Node, width: int) -> None:
 
 
 async def _export(deployment: Deployment, folder: str) -> str:
-    """Write the logs to a folder, and return it, "" if there are none.
+    """Write the logs to a directory and return its path, or "" if there are no logs.
 
     Raises:
-        UsageError: the servers are external, or the folder cannot be written.
+        UsageError: the servers are external, or the directory is not writable.
     """
     from valkey_bootstrap.operations.lifecycle.rollback import save_logs
     from valkey_bootstrap.operations.lookup.logs import runtime_with_logs

@@ -1,4 +1,4 @@
-"""`valkey-bootstrap reset`: gives a cluster the data that it was created from, for example between two tests."""
+"""`valkey-bootstrap reset`: restores a cluster's seed data, for example between two tests."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ def reset(given: tuple[str, ...], empty: bool, dry_run: bool, timeout: float, **
 
 
 def _require_name(clusters: Sequence[str], name: str) -> None:
-    """A variable, an address or the only cluster may lead to other keys than the user has in mind."""
+    """Require an explicit name: an environment variable, an address or the default may select the wrong cluster."""
     if not (clusters and name):
         raise UsageError(
             "`reset` deletes all keys, so it needs the name of the cluster",
@@ -101,7 +101,7 @@ def _require_name(clusters: Sequence[str], name: str) -> None:
 
 
 def _usual_sources(deployment: Deployment, config: ConfigFile | None) -> Sequence[str]:
-    """Return the data that a reset loads if no flag says otherwise."""
+    """Return the sources that a reset loads unless a flag overrides them."""
     from valkey_bootstrap.operations.lifecycle.seed_data import recorded_sources
     from valkey_bootstrap.reconcile.deployment import managed
 
@@ -111,7 +111,7 @@ def _usual_sources(deployment: Deployment, config: ConfigFile | None) -> Sequenc
 
 
 def _ask_for_data(error: BootstrapError) -> str:
-    """Return the hint for usual sources that cannot be read. What helps with a server comes first."""
+    """Return the hint for unreadable default sources. A hint about a source server comes first."""
     other = with_option(typed(), "--from", "SOURCE")
     question = f"name the data: {other}; or load none: {with_option(typed(), '--empty')}"
     if error.hint and not isinstance(error, UsageError):

@@ -1,4 +1,4 @@
-"""The commands that change the shape of a running cluster: scale, add-node, remove-node, rebalance and reshard."""
+"""The commands that change the topology of a running cluster: scale, add-node, remove-node, rebalance and reshard."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 
 def _verb_options(cluster: Callable[[F], F]) -> Callable[[F], F]:
-    """Add the flags that all commands in this file have. `cluster` adds what names the cluster."""
+    """Add the flags shared by all commands in this module. `cluster` adds the parameters that select the cluster."""
     return options.apply(
         click.option("--dry-run", is_flag=True, help="Only print what would change."),
         cluster,
@@ -71,7 +71,7 @@ def add_node(new: tuple[str, ...], count: int | None, primary: bool, replica_of:
         hint = f"if you mean the cluster, use {corrected(typed(), no_address, '-c', no_address)}"
         raise UsageError(f"{no_address!r} is not HOST:PORT", code="bad-address", hint=hint)
     if len(new) == 2 and not (flags["cluster"] or flags["config"] or replica_of):
-        # `valkey-cli --cluster add-node` takes the new node, and then one of the cluster.
+        # `valkey-cli --cluster add-node` takes the new node, followed by an existing one.
         member = new[1]
         right = quoted("add-node", "-c", member, *(word for word in typed()[1:] if word != member))
         raise UsageError("the cluster is not given", hint=f"if {member} belongs to it, use {right}")
@@ -203,11 +203,11 @@ def _change_shape(
     *nodes: str,
     again: str = CARRY_ON,
 ) -> None:
-    """Change a cluster, and print its new status. A dry run prints what would change.
+    """Apply a topology change and print the new status. A dry run prints what would change.
 
     Args:
-        nodes: every NODE that the command line names.
-        again: how to continue after an interrupt.
+        nodes: every NODE on the command line.
+        resume_hint: how to continue after an interrupt.
     """
     dry_run = flags.pop("dry_run")
     how: Changing = {
@@ -248,7 +248,7 @@ def _shape(made: ShapeChange) -> str:
 
 
 def change_text(made: ShapeChange, stdout: style.Style) -> Iterator[str]:
-    """Describe for people what would change."""
+    """Yield the human-readable plan of a topology change."""
     colors = {"+": "green", "~": "yellow", "-": "red"}
     if made.changes:
         rows = [(change.node, change.address, change.text) for change in made.changes]
@@ -293,7 +293,7 @@ def _parse_slots(text: str) -> frozenset[int]:
 
 
 def _parse_range(text: str) -> SlotRange | None:
-    """Return the slots of ``FIRST-LAST`` or of a single number, None if the text is no range of slots."""
+    """Parse ``FIRST-LAST`` or a single slot number. Return None if it is not a valid slot range."""
     start, _, end = text.partition("-")
     try:
         first = int(start)

@@ -1,4 +1,4 @@
-"""`valkey-bootstrap run`: runs a command with a cluster of its own."""
+"""`valkey-bootstrap run`: runs a command against a temporary cluster."""
 
 from __future__ import annotations
 
@@ -30,18 +30,18 @@ if TYPE_CHECKING:
 _IGNORABLE_SIGNALS = (signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
 FORWARDED_SIGNALS = (signal.SIGINT, signal.SIGTERM, *_IGNORABLE_SIGNALS)
 TERMINAL_SIGNALS = (signal.SIGINT, signal.SIGQUIT)
-"""The signals that a terminal sends to all processes of its foreground group."""
+"""The signals that a terminal sends to its whole foreground process group."""
 
 
 class CannotRun(UsageError):
-    """The command exists and cannot be executed. The exit code is the one that a shell gives."""
+    """The command exists but cannot be executed. The exit code follows the shell convention."""
 
     exit_code = 126
     default_code = "command-not-executable"
 
 
 class NoSuchCommand(UsageError):
-    """There is no such command."""
+    """The command was not found."""
 
     exit_code = 127
     default_code = "command-not-found"
@@ -50,7 +50,7 @@ class NoSuchCommand(UsageError):
 @click.command(
     "run",
     short_help="Run a command with a temporary cluster.",
-    # Flags before the command's name are for this program, flags after it for the command.
+    # Flags before the command name belong to this tool; flags after it belong to the command.
     context_settings={"allow_interspersed_args": False},
 )
 @options.spec_options(*options.CLUSTER_FLAGS, name="a random one", base_port="auto")
@@ -76,7 +76,7 @@ def run(command: tuple[str, ...], timeout: float, **flags: Any) -> None:
 
     embedded = api.embedded_spec(None, {})
     spec, given = options.read_spec(flags, frame.output, {"name": embedded.name, "base_port": embedded.base_port})
-    # Signals that were ignored when this program started stay ignored, also by the command: `nohup` keeps its effect.
+    # Signals that were ignored at startup stay ignored, in the child too, so that `nohup` keeps working.
     ignored = {each for each in _IGNORABLE_SIGNALS if signal.getsignal(each) is signal.SIG_IGN}
     frame.interruption.signals = tuple(each for each in FORWARDED_SIGNALS if each not in ignored)
     observer = create_output.observe_creation(frame)
@@ -99,7 +99,7 @@ def run(command: tuple[str, ...], timeout: float, **flags: Any) -> None:
         except BootstrapError as failure:
             if not code:
                 raise
-            # The cluster was not deleted. The exit code stays that of the command.
+            # Deleting the cluster failed. Keep the child's exit code.
             signals.report(failure, frame.output)
             return code
         if create_output.creation_of(cluster).made:
@@ -114,13 +114,13 @@ def run(command: tuple[str, ...], timeout: float, **flags: Any) -> None:
 
 
 async def _run_child(child: Child, cluster: Cluster, environment: Mapping[str, str], frame: CliContext) -> int:
-    """Run the command, and return its exit code. Signals go to the command meanwhile."""
+    """Run the child process and return its exit code. Signals are forwarded to it while it runs."""
     import anyio.lowlevel
 
     interruption = frame.interruption
     output = frame.output
     with interruption.given_to(child.signal):
-        # A signal that came before the block has cancelled the work, which ends here. Later ones go to the command.
+        # An earlier signal has already cancelled the task, which stops here. Later ones go to the child.
         await anyio.lowlevel.checkpoint()
         removal = f'Removing cluster "{cluster.name}" (press Ctrl-C again to stop)'
         interruption.first_calls(lambda: output.tell(removal))
@@ -130,13 +130,13 @@ async def _run_child(child: Child, cluster: Cluster, environment: Mapping[str, s
 
 
 def _environment(cluster: Cluster, state_root: str | None) -> dict[str, str]:
-    """Return the environment of the command, with the variables that lead to the cluster."""
+    """Return the child's environment, including the variables that point to the cluster."""
     variables = create_output.variables_of(cluster) | _whereabouts(cluster, state_root).as_variable()
-    # This program may itself be the command of another `run`. Variables of that outer cluster are removed, also those
-    # that have no value for this cluster.
+    # This process may itself be the child of another `run`. Remove the outer cluster's variables, including those that
+    # are empty for this cluster.
     removed = set(variables)
     if run_cluster() is None:
-        # Users may have variables of these names for their own servers.
+        # Users may have set these variables for their own servers.
         removed.difference_update(WITHOUT_CLUSTER_MODE)
     outer = {name: value for name, value in os.environ.items() if name not in removed}
     return {**outer, **{name: value for name, value in variables.items() if value}}
@@ -152,10 +152,10 @@ def _whereabouts(cluster: Cluster, state_root: str | None) -> RunCluster:
 
 
 class Child:
-    """The command as a process. It has the standard streams of this program, and is in the same process group.
+    """The process that runs the user's command. It shares this process's standard streams and process group.
 
     Raises:
-        UsageError: no command is given, or it cannot be run.
+        UsageError: the command is missing or cannot be run.
     """
 
     def __init__(self, argv: Sequence[str]) -> None:
@@ -168,14 +168,14 @@ class Child:
         return textwrap.shorten(shlex.join(self._argv), 100, placeholder=" ...")
 
     def signal(self, signum: int) -> None:
-        """Pass a signal on to the command, or keep it until the command has started. Signal handlers may call this."""
+        """Forward a signal to the child, or queue it until the child starts. Safe to call from a signal handler."""
         if self._process is None:
             self._early_signals.append(signum)
         elif self._process.returncode is None and not _sent_by_terminal(self._process.pid, signum):
             self._send(self._process.pid, signum)
 
     async def run(self, environment: Mapping[str, str]) -> int:
-        """Run the command to its end, and return its exit code as a shell gives it: 128 + N after signal N.
+        """Run the command to completion, and return its shell-style exit code: 128 + N after signal N.
 
         This does not wait for processes that the command leaves running.
         """
@@ -194,16 +194,16 @@ class Child:
 
     @staticmethod
     def _send(pid: int, signum: int) -> None:
-        # asyncio's own method to send a signal fetches the exit code first, which asyncio's watcher then misses. A
-        # process that has just ended or runs as another user cannot get signals, which is no error.
+        # asyncio's `send_signal` polls for the exit code first, which its child watcher then misses. A process that has
+        # just exited or runs as another user cannot be signalled, which is not an error.
         with suppress(ProcessLookupError, PermissionError):
             os.kill(pid, signum)
 
 
 def _sent_by_terminal(pid: int, signum: int) -> bool:
-    """Return whether a terminal sent this signal. Then the command has received it, too.
+    """Return whether the terminal sent this signal, in which case the child has received it too.
 
-    If it were passed on, the command would take it for a second Ctrl-C.
+    Forwarding it would look like a second Ctrl-C to the child.
     """
     if signum not in TERMINAL_SIGNALS:
         return False

@@ -92,13 +92,13 @@ def serve(timeout: float, healthy_file: Path | None, **flags: Any) -> None:
                 mark.show(False)
 
     hint = ""
-    # If this is process 1 of a container, the servers end together with it.
+    # If this is PID 1 of a container, the servers exit with it.
     if os.getpid() != 1:
         hint = style.in_this_program(f"stop the servers: `valkey-bootstrap stop {spec.name}`", output.state_root)
     try:
         frame.run(work, leave_hint=hint)
     except Interrupted:
-        # A signal is the usual way to end a cluster that clients use, and so no error.
+        # A signal is the normal way to stop a cluster that is in use, so it is not an error.
         if not opening.in_use:
             raise
         output.tell(f'Stopped cluster "{spec.name}", and kept its data')
@@ -108,7 +108,7 @@ serve.params = [each for each in serve.params if each.name not in OF_CONTAINERS]
 
 
 def _check_plain_name(word: str, output: OutputOptions) -> None:
-    """Notice a command in the place of the name, as in `docker run IMAGE status`: the image starts `serve`."""
+    """Detect a subcommand passed as the cluster name, as in `docker run IMAGE status`: the image runs `serve`."""
     from valkey_bootstrap.cli.app import COMMAND_NAMES
 
     command = f"in a running container: `docker exec CONTAINER valkey-bootstrap {word}`"
@@ -120,21 +120,21 @@ def _check_plain_name(word: str, output: OutputOptions) -> None:
 
 
 class _Opening:
-    """Passes events on, and notices from when on clients may write. That is before the cluster is proven ready."""
+    """Forwards events, and records when clients can start writing. That is before the readiness check completes."""
 
     def __init__(self, observer: Observer) -> None:
         self._observer = observer
         self.in_use = False
 
     def __call__(self, event: Event) -> None:
-        # A primary gets its slots as soon as it has answered.
+        # A primary is assigned its slots as soon as it responds.
         if event.name == "node.answered":
             self.in_use = True
         self._observer(event)
 
 
 class HealthyFile:
-    """The file that exists while clients can write to every slot. A file that an earlier command left is removed.
+    """A marker file that exists while every slot is writable. A stale file from an earlier run is removed.
 
     Raises:
         UsageError: the file cannot be written.
@@ -157,7 +157,7 @@ class HealthyFile:
 
 
 class _Foreground:
-    """Prints the logs of a cluster, and reports when servers end and when the cluster's health changes."""
+    """Prints the logs of a cluster, and reports server exits and health changes."""
 
     def __init__(self, made: CreateResult, mark: HealthyFile, output: OutputOptions) -> None:
         from valkey_bootstrap.reconcile.deployment import managed
@@ -202,5 +202,5 @@ class _Foreground:
 
     async def _follow(self, node: Node, width: int) -> None:
         await follow_log(self._runtime, self._deployment.name, node, tail=0, width=width)
-        # The node was removed. A new node may get its name.
+        # The node was removed. A new node may reuse its name.
         self._followed.discard(node.name)
