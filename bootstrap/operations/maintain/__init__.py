@@ -1,1 +1,1 @@
-"""Restarts, configures, upgrades, breaks and heals the servers of a managed cluster."""
+"""Restarts, configures and upgrades the servers of a managed cluster, and injects and heals faults."""

@@ -1,4 +1,4 @@
-"""Weighs new settings against what the servers hold. `planning/config_risks.py` has the table."""
+"""Checks new settings against the servers' data. The rules are in `planning/config_risks.py`."""
 
 from __future__ import annotations
 
@@ -37,13 +37,13 @@ from valkey_bootstrap.reconcile.tuning import read_settings
 
 @dataclass(frozen=True, slots=True)
 class NewSettings:
-    """The settings that a cluster is to get.
+    """The settings to apply to a cluster.
 
     Args:
-        given: the new values.
-        unset: the settings that get their default again.
-        modules: the modules with which its servers start from now on.
-        wording: how hints name other values.
+        values: the new values.
+        unset: the settings to reset to their defaults.
+        modules: the modules that the servers load from now on.
+        wording: formats the alternative values that hints suggest.
     """
 
     given: Mapping[str, str]
@@ -56,10 +56,10 @@ class NewSettings:
 
 
 async def weigh(ctx: ManagedContext, new: NewSettings) -> None:
-    """Refuse settings that would delete everything or lock this tool out, and warn of what others cost.
+    """Reject settings that would delete all data or lock this tool out, and warn about other risks.
 
-    Only a server can tell what its files hold. So stopped servers run for a moment if their keys are at stake, except
-    in a dry run.
+    Only a server can report what its data files contain. Stopped servers are therefore started briefly if their keys
+    are at risk, except in a dry run.
     """
     cluster = ctx.deployment
     clients = ctx.clients
@@ -76,7 +76,7 @@ async def weigh(ctx: ManagedContext, new: NewSettings) -> None:
                 await stack.enter_async_context(temporarily_started(trial, needed, in_sync=removes_databases))
         running = clients.only({*ctx.running, *needed})
         if removes_databases:
-            # A census omits servers that are unresponsive or still load their keys.
+            # The keyspace stats omit servers that are unresponsive or still loading.
             await require_answers(cluster, running)
         if needed or removes_databases:
             cases = await _cases(await take_census(running), cluster, clients, new)
@@ -98,7 +98,8 @@ async def _rewrite_data_files(cluster: ManagedDeployment, running: Clients, repo
     settings = cluster.spec.settings
     if saves_every_write(settings):
         await write_anew(APPEND_ONLY, cluster, running, reporter)
-    # A plain server that saves nothing keeps no snapshot of a full sync. It would load a new one at every later start.
+    # A non-cluster server without persistence keeps no RDB file after a full sync. If one were written here, the server
+    # would load it at every later start.
     elif cluster.discovery.has_slots or relies_on_snapshots(settings):
         await write_anew(SNAPSHOT, cluster, running, reporter)
 
@@ -106,7 +107,7 @@ async def _rewrite_data_files(cluster: ManagedDeployment, running: Clients, repo
 async def _cases(
     census: KeyspaceStats, cluster: ManagedDeployment, clients: Clients, new: NewSettings
 ) -> list[ConfigChange]:
-    """Return each server with the settings that it has now, and with those of its next start."""
+    """Return two cases per server: one with its current settings, and one with the settings of its next start."""
     present, _ = await run_per_node(census, partial(read_settings, clients=clients, keys=judged_settings()))
     recorded = _recorded_case(cluster)
     selected: Mapping[str, set[int]] = {}
@@ -121,7 +122,7 @@ async def _cases(
 
 
 def _needed_servers(cluster: ManagedDeployment, census: KeyspaceStats, at_stake: Collection[str]) -> list[str]:
-    """Return the stopped servers that have to be asked for their keys."""
+    """Return the stopped servers that must be started to inspect their keys."""
     record = cluster.record
     all_keys_known = not gaps(pair for stock in leaders(census).values() for pair in stock.slots)
     if not at_stake or (all_keys_known and not _removes_databases(cluster, at_stake)):
@@ -130,9 +131,9 @@ def _needed_servers(cluster: ManagedDeployment, census: KeyspaceStats, at_stake:
 
 
 async def _plan_without(at_stake: set[str], ctx: ManagedContext, new: NewSettings) -> Plan:
-    """Return the plan with the new settings, except those that are `at_stake`."""
+    """Return the plan with the new settings, except for the `risky` ones."""
     cluster = ctx.deployment
-    # With the old values of the other settings, the servers may not start or not answer.
+    # With the old values of the other settings, the servers may fail to start or respond.
     harmless = {key: value for key, value in new.given.items() if key not in at_stake}
     settings = with_changes(cluster.spec.settings, harmless, set(new.unset) - at_stake)
     _refuse(find_costs([replace(_recorded_case(cluster), settings=settings)], harmless), new)

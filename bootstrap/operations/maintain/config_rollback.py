@@ -1,4 +1,4 @@
-"""Gives all nodes their old settings again after a `set` has failed."""
+"""Restores the old settings on all nodes after a failed `set`."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ from valkey_bootstrap.reconcile.tuning import read_settings, run_ids
 
 @dataclass(frozen=True, slots=True)
 class OldSettings:
-    """What the running servers had before a `set`.
+    """The settings of the running servers before a `set`.
 
     Args:
         ctx: the context whose plan has the old recorded settings.
-        runs: node name -> the `run_id` of its server.
-        live: node name -> its values of the requested settings that `CONFIG SET` changes.
-        fixed: the other requested settings.
+        run_ids: node name -> the `run_id` of its server.
+        live: node name -> its values for the requested settings that `CONFIG SET` can change.
+        immutable: the other requested settings, which require a restart.
     """
 
     ctx: ManagedContext
@@ -34,11 +34,11 @@ class OldSettings:
     fixed: Collection[str]
 
     async def put_back(self) -> None:
-        """Undo whatever part of the change was made. Evicted keys do not come back."""
+        """Roll back whatever part of the change was applied. Evicted keys are not restored."""
         ctx = self.ctx
         cluster = await ctx.deployment.refreshed()
         running = ctx.clients.only(cluster.record.running)
-        # Once the record says so, a server starts from its append-only file. So that file has to be written first.
+        # Write the AOF first: as soon as the record enables it, servers start from it.
         appending = [name for name, values in self.live.items() if values.get("appendonly") == "yes"]
         await switch_on_appending(cluster, running.only(appending), ctx.reporter)
         await self._set_old_values(running)

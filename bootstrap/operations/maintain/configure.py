@@ -1,4 +1,4 @@
-"""Changes server settings of a managed cluster for good: at once where servers can, otherwise by restarting them."""
+"""Permanently changes the settings of a managed cluster: live where possible, otherwise with a rolling restart."""
 
 from __future__ import annotations
 
@@ -57,13 +57,13 @@ _PASSWORD_SETTINGS = ("requirepass", "masterauth", "primaryauth")
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """The server settings of a cluster that differ from the servers' defaults, and its users.
+    """The non-default server settings of a cluster, and its users.
 
     Args:
         name: the cluster's name.
         configured: the settings that every server starts with.
-        by_hand: node name -> the values that it has got from `CONFIG SET`. It loses them when it stops.
-        users: its users, without their secrets.
+        by_hand: node name -> the values set manually with `CONFIG SET`. They are lost when the node stops.
+        users: the cluster's users, without their secrets.
     """
 
     name: str
@@ -79,9 +79,9 @@ class Settings:
 
 @dataclass(frozen=True, slots=True)
 class _Request:
-    """What the user asks for: the `given` values, and the defaults of the settings in `unset`.
+    """A request to set `values`, and to reset the settings in `unset` to their defaults.
 
-    `own_defaults` are the values that this tool gives the servers instead of their defaults.
+    `tool_defaults` are the values that this tool uses in place of the server defaults.
     """
 
     given: Mapping[str, str]
@@ -94,26 +94,26 @@ class _Request:
 
     @property
     def known_values(self) -> dict[str, str]:
-        """The new values that are known beforehand: the given ones, and this tool's own defaults."""
+        """The new values that are known in advance: the requested ones, and this tool's defaults."""
         defaults = {key: self.own_defaults[key] for key in self.unset if key in self.own_defaults}
         return {**defaults, **self.given}
 
     @property
     def unknown_defaults(self) -> set[str]:
-        """The settings that get the servers' default, which this tool does not know."""
+        """The settings that revert to the server default, which this tool does not know."""
         return set(self.unset) - self.own_defaults.keys()
 
 
 @dataclass(frozen=True, slots=True)
 class _Survey:
-    """What the running servers say about a request, before anything is changed.
+    """How the running servers can apply a request, determined before anything is changed.
 
     Args:
-        running: the clients of the servers that run.
-        views: what these servers report. All of them answer.
-        first: the node that tries the settings first: a replica, if one runs.
-        fixed: the requested settings that a server only takes when it starts.
-        live: the known values of the other settings, which `CONFIG SET` changes.
+        running: the clients of the running servers.
+        views: the views of these servers, all of which respond.
+        canary: the node that tries the settings first: a replica, if one is running.
+        immutable: the requested settings that a server only accepts at startup.
+        live: the known values of the other settings, which `CONFIG SET` can change.
     """
 
     running: Clients
@@ -125,10 +125,10 @@ class _Survey:
 
 @dataclass(frozen=True, slots=True)
 class _Trial:
-    """What is left to do after one node has taken the settings.
+    """The work that remains after one node has accepted the settings.
 
     Args:
-        live: the values for `CONFIG SET`, including the defaults that a restarted server has shown.
+        live: the values for `CONFIG SET`, including the defaults read from a restarted server.
         restarted: the nodes that restarted for the trial.
         outdated: the nodes that still have to restart.
     """
@@ -144,7 +144,7 @@ def _own(deployment: Deployment) -> ManagedDeployment:
 
 
 async def list_settings(deployment: Deployment) -> Settings:
-    # This needs the claim, since the servers rewrite their configuration files to show their settings.
+    # This needs the lock, because the servers rewrite their configuration files to show their settings.
     async with begin_operation(_own(deployment), Intent("set"), Reporter(deployment.name)) as ctx:
         return await _listed(ctx.deployment, ctx.state)
 
@@ -161,7 +161,7 @@ async def _listed(cluster: ManagedDeployment, state: ClusterState) -> Settings:
 
 
 def _shown(key: str, value: str) -> str:
-    """Return a recorded value. Released versions recorded secrets as they were."""
+    """Return a recorded value with its secrets hidden. Released versions recorded secrets in plain text."""
     if is_secret_name(key) and value and not is_concealed(value):
         return HIDDEN
     return without_secrets(value)
@@ -176,7 +176,7 @@ async def configure(
     timeout: float,
     preview: Preview | None = None,
 ) -> Settings:
-    """Give all nodes these settings, take back those of `unset`, and record that."""
+    """Apply `values` on all nodes, reset the settings in `unset`, and record the result."""
     own = _own(deployment)
     request = _checked_request(own, given, unset)
     intent = intent_to_set(request.given, request.unset)
@@ -184,7 +184,7 @@ async def configure(
         cluster = ctx.deployment
         if not ctx.dry_run:
             request = await _with_marks(cluster, request)
-        # An interrupted change of the shape stays recorded.
+        # Keep an interrupted topology change in the record.
         plan = replace(await ctx.load_plan(), underway=cluster.record.underway)
         before = ctx.with_plan(plan)
         settings = with_changes(cluster.spec.settings, request.given, unset)
@@ -237,9 +237,10 @@ def _setting_steps(
 
 
 async def _refuse_bad_values(survey: _Survey) -> None:
-    """Let a server check the form of the live values without taking them.
+    """Have a server validate the syntax of the live values without applying them.
 
-    `CONFIG SET` reads its values in their order, and applies none if one is wrong. So a wrong one comes last.
+    `CONFIG SET` parses its values in order, and applies none if one is invalid. A deliberately invalid value is
+    therefore appended.
     """
     for key, value in survey.live.items():
         spoiler = "timeout" if key == "hz" else "hz"
@@ -258,7 +259,7 @@ def _checked_request(cluster: ManagedDeployment, given: Mapping[str, str], unset
 
 
 async def _with_marks(cluster: ManagedDeployment, request: _Request) -> _Request:
-    """Store the secrets among the given values, and return the request with their marks."""
+    """Store the secrets among the requested values, and return the request with placeholders for them."""
     values = SecretValues.of((await cluster.runtime.stored_secrets(cluster.name)).files)
     given = values.conceal_settings(request.given)
     await cluster.runtime.store_secrets(cluster.name, values.files)
@@ -287,7 +288,7 @@ def _why_unchangeable(key: str, request: _Request) -> str | None:
 
 
 def intent_to_set(given: Collection[str], unset: Collection[str] = ()) -> Intent:
-    """Return the intent of giving some settings new values, and of taking others back."""
+    """Return the intent of a command that sets some settings and unsets others."""
     keys = {*given, *unset}
     if keys.isdisjoint(MEMORY_SETTINGS):
         return Intent("set KEY=VALUE")
@@ -328,17 +329,17 @@ async def warn_if_served(cluster: ManagedDeployment, reporter: Reporter) -> None
 
 
 async def _change_running(before: ManagedContext, after: ManagedContext, request: _Request) -> None:
-    """Change the settings of a cluster in which servers run."""
+    """Change the settings of a cluster that has running servers."""
     survey = await _survey_servers(after.deployment, after.clients, request)
     old = await _old_settings(before, request, survey)
     earlier = await _record_request(after, request, survey)
     try:
-        # 1. One node tries.
+        # 1. Try the settings on one node.
         await _write_snapshots(before, after, survey)
         trial = await _try_on_one_node(before, after, request, survey)
-        # 2. The record changes.
+        # 2. Update the record.
         await _record_settings(after, trial, survey)
-        # 3. The other nodes follow.
+        # 3. Apply them to the other nodes.
         await _change_other_nodes(after, survey, trial)
     except BootstrapError as error:
         await _undo(old, earlier, request, error)
@@ -346,7 +347,7 @@ async def _change_running(before: ManagedContext, after: ManagedContext, request
 
 
 async def _undo(old: OldSettings, earlier: Sequence[UnfinishedSet], request: _Request, error: BootstrapError) -> None:
-    """Leave every node as it was. If that fails, too, the change stays recorded as unfinished."""
+    """Roll back every node. If that fails too, the change stays recorded as unfinished."""
     ctx = old.ctx
     try:
         await old.put_back()
@@ -355,7 +356,7 @@ async def _undo(old: OldSettings, earlier: Sequence[UnfinishedSet], request: _Re
         finish = set_command(ctx.deployment.name, request.given, request.unset)
         ctx.reporter.warn(f"not all nodes got their old settings back: {second.message}; to go on: `{finish}`")
     else:
-        # A refusal has changed nothing.
+        # A rejected request has changed nothing.
         if not isinstance(error, UsageError | Conflict):
             error.hint = "; ".join(filter(None, ("all nodes have their old settings", error.hint)))
 
@@ -370,13 +371,13 @@ async def _old_settings(before: ManagedContext, request: _Request, survey: _Surv
 
 
 async def _write_snapshots(before: ManagedContext, after: ManagedContext, survey: _Survey) -> None:
-    """Write snapshots if servers will start from these, and have not done so. Those that they have may be very old."""
+    """Write RDB snapshots if only the new settings make servers start from them. Existing ones may be stale."""
     if relies_on_snapshots(after.plan.spec.settings) and not relies_on_snapshots(before.plan.spec.settings):
         await write_anew(SNAPSHOT, after.deployment, survey.running, after.reporter)
 
 
 async def _survey_servers(cluster: ManagedDeployment, clients: Clients, request: _Request) -> _Survey:
-    """Ask the running servers how they can take the settings, and refuse a request that they cannot follow."""
+    """Query how the running servers can apply the settings, and reject a request that they cannot apply."""
     running = clients.only(cluster.record.running)
     nodes = responding_servers(await require_answers(cluster, running))
     first = min(nodes, key=lambda name: nodes[name].role == "primary")
@@ -391,7 +392,7 @@ async def _survey_servers(cluster: ManagedDeployment, clients: Clients, request:
 
 
 class _Restarts(NamedTuple):
-    """The nodes that have to restart, and those of which one restarts first. Both are empty if `CONFIG SET` does it."""
+    """The nodes that must restart, and the candidates to go first. Both are empty if `CONFIG SET` is enough."""
 
     outdated: list[str]
     candidates: list[str]
@@ -408,13 +409,13 @@ async def _restarts_needed(
     if outdated:
         return _Restarts(outdated, outdated)
     if await outdated_in(request.unknown_defaults):
-        # No command tells the default of a setting, so a server is restarted without it, and then asked.
+        # No command reports a setting's default, so restart one server without the setting and query it.
         return _Restarts([], [survey.first])
     return _Restarts([], [])
 
 
 async def _try_on_one_node(before: ManagedContext, after: ManagedContext, request: _Request, survey: _Survey) -> _Trial:
-    """Let one node take the settings: by a restart if that is needed, otherwise by `CONFIG SET`."""
+    """Apply the settings to one node: with a restart if necessary, otherwise with `CONFIG SET`."""
     outdated, candidates = await _checked_restarts(before, after, request, survey)
     if not candidates:
         await _try_live(after.deployment, survey)
@@ -426,7 +427,7 @@ async def _try_on_one_node(before: ManagedContext, after: ManagedContext, reques
 
 
 async def _try_live(cluster: ManagedDeployment, survey: _Survey) -> None:
-    """Give the live values to the first node. Raises `UsageError` if it refuses them, or new connections then."""
+    """Apply the live values to the canary. Raises `UsageError` if it rejects them, or then refuses connections."""
     if not survey.live:
         return
     reply = (await survey.running.run(survey.first, config_set(survey.live)))[0]
@@ -442,7 +443,7 @@ def _refusal(survey: _Survey, reply: ServerError) -> UsageError:
 
 
 async def _refuse_lockout(cluster: ManagedDeployment, survey: _Survey) -> None:
-    """Raise `UsageError` unless the first node takes a new connection. The open one can still undo the settings."""
+    """Raise `UsageError` unless the canary accepts a new connection. The open one can still undo the settings."""
     async with cluster.clients() as fresh:
         [view] = (await fresh.only([survey.first]).poll_patiently()).values()
     if isinstance(view, PollFailure):
@@ -453,7 +454,7 @@ async def _refuse_lockout(cluster: ManagedDeployment, survey: _Survey) -> None:
 async def _checked_restarts(
     before: ManagedContext, after: ManagedContext, request: _Request, survey: _Survey
 ) -> _Restarts:
-    """Return the needed restarts. Raises `Conflict` unless they are safe with the old settings and the new ones."""
+    """Return the required restarts. Raises `Conflict` unless they are safe with both the old and new settings."""
     if not (survey.fixed or request.unknown_defaults):
         return _Restarts([], [])
     async with after.locked():
@@ -469,8 +470,8 @@ async def _checked_restarts(
 
 
 async def _record_request(ctx: ManagedContext, request: _Request, survey: _Survey) -> list[UnfinishedSet]:
-    """Record that the new settings have not reached all nodes. Return what stays unfinished if their trial fails."""
-    # An earlier command that was killed during its own trial has changed nothing that lasts.
+    """Record the request as unfinished. Return the earlier requests that stay unfinished if its trial fails."""
+    # An earlier command that was killed during its own trial made no persistent change.
     begun = [each for each in ctx.stored.unfinished_sets if is_recorded(each, ctx.deployment)]
     runs = {name: view.run_id for name, view in survey.views.items()}
     unfinished = UnfinishedSet(request.given, request.unset, runs)
@@ -479,14 +480,14 @@ async def _record_request(ctx: ManagedContext, request: _Request, survey: _Surve
 
 
 async def _record_settings(after: ManagedContext, trial: _Trial, survey: _Survey) -> None:
-    # Once the record says so, a server starts from its append-only file. So that file has to be written first.
+    # Write the AOF first: as soon as the record enables it, servers start from it.
     if trial.live.get("appendonly", "").lower() == "yes":
         await switch_on_appending(after.deployment, survey.running, after.reporter)
     await after.deployment.runtime.amend(after.plan)
 
 
 async def _change_other_nodes(after: ManagedContext, survey: _Survey, trial: _Trial) -> None:
-    """Give all running nodes the live values and the new configuration file, and restart the outdated nodes."""
+    """Apply the live values and the new configuration file to all running nodes, and restart the outdated ones."""
     running = survey.running
     if trial.live:
         keys = listing(list(trial.live), 3)
@@ -497,12 +498,12 @@ async def _change_other_nodes(after: ManagedContext, survey: _Survey, trial: _Tr
     if trial.outdated:
         await RollingRestart(after).run(trial.outdated)
     elif survey.fixed and not trial.restarted:
-        # A killed command may have restarted the last server, and not have seen it join.
+        # A killed command may have restarted the last server without waiting for it to rejoin.
         await converge(after)
 
 
 async def _fixed_keys(name: str, clients: Clients, keys: Collection[str]) -> set[str]:
-    """Return the settings that a server only takes when it starts. It says so when it is given their present values."""
+    """Return the settings that a server only accepts at startup: `CONFIG SET` rejects even their current values."""
     present = await read_settings(name, clients, keys) or {}
     for key in keys:
         if key not in present:
@@ -521,7 +522,7 @@ async def _suggest_setting(name: str, clients: Clients, misspelt: str) -> str:
 
 
 async def _change_stopped(before: ManagedContext, after: ManagedContext) -> None:
-    """Let one server start with the new settings, stop it again, and record them."""
+    """Start one server with the new settings, stop it again, and record the settings."""
     plan = after.plan
     name = await trial_server(after)
     with after.reporter.phase("trial", f"Trying {name}", f"Tried {name}"):
@@ -530,14 +531,14 @@ async def _change_stopped(before: ManagedContext, after: ManagedContext) -> None
                 await after.check_keys()
         except BootstrapError as error:
             error.hint = "nothing was changed"
-            # Docker's own commands start a container with the file that it has.
+            # Restore the old file, because Docker's own commands start a container with whatever file it has.
             await write_configuration(before.plan, before.deployment, before.clients.only([name]))
             raise
     await after.deployment.runtime.amend(plan)
 
 
 def _other_unfinished(ctx: ManagedContext, keys: Collection[str]) -> list[UnfinishedSet]:
-    """Return what interrupted commands have left, without the settings that this command takes over."""
+    """Return the unfinished requests of interrupted commands, minus the settings that this command overrides."""
     taken = set(map(usual_name, keys))
     left = []
     for earlier in ctx.stored.unfinished_sets:

@@ -1,6 +1,6 @@
-"""Causes a fault in a managed cluster on purpose, and returns when its effect is there.
+"""Injects a fault into a managed cluster, and returns once it has taken effect.
 
-`state/fault_kinds.py` has what each fault does to its nodes. This module has the steps that all of them share.
+`state/fault_kinds.py` defines what each fault does to its nodes. This module contains the steps that all faults share.
 """
 
 from __future__ import annotations
@@ -36,18 +36,18 @@ from valkey_bootstrap.reconcile.rules.views import Views, responding_nodes, resp
 from valkey_bootstrap.runtimes.stored_state import BeforeFaults, FaultName, InjectedFault, StoredState
 
 COPY_SECONDS = 1.0
-"""How long replicas get for the writes that their primary had when the fault was asked for."""
+"""How long replicas get to catch up with the writes that their primary had when the fault was requested."""
 
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """A fault that was caused on purpose.
+    """An injected fault.
 
     Args:
-        kind: the name of the command that causes it, such as ``kill``.
-        nodes: the names of the nodes that have it.
-        successors: each of these primaries -> the replica that has taken over. Empty if that was not waited for.
-        seconds: how long it took until its effect was there.
+        kind: the name of the command that injects it, such as ``kill``.
+        nodes: the names of the affected nodes.
+        successors: affected primary -> the replica that was promoted. Empty if the call did not wait for failover.
+        seconds: how long the fault took to take effect.
     """
 
     kind: str
@@ -68,14 +68,14 @@ class Fault:
 
 @dataclass(frozen=True, slots=True)
 class FaultRequest:
-    """A fault that a user asks for.
+    """A request to inject a fault.
 
     Args:
-        kind: the name of the command that causes it.
-        nodes: the nodes that get it, as the user names them.
-        key: instead of `nodes`, a key whose primary gets it.
-        wait: whether to wait until replicas have taken over from lost primaries.
-        timeout: seconds to wait for that at most.
+        kind: the name of the command that injects it.
+        nodes: the target nodes, as the user specified them.
+        key: a key whose primary is the target, as an alternative to `nodes`.
+        wait: whether to wait until replicas of the lost primaries are promoted.
+        timeout: the maximum number of seconds to wait.
     """
 
     kind: FaultName
@@ -86,11 +86,11 @@ class FaultRequest:
 
 
 async def cause(deployment: Deployment, request: FaultRequest, reporter: Reporter) -> Fault:
-    """Cause a fault, and wait for its effect if the request says so."""
+    """Inject a fault and, if requested, wait for it to take effect."""
     own = managed(deployment, f"{request.kind} them")
     async with begin_operation(own, Intent(request.kind), reporter, timeout=request.timeout) as ctx:
         cluster = ctx.deployment
-        # Each poll would wait for the nodes that earlier faults have made silent.
+        # Skip nodes that earlier faults made unresponsive, or every poll would wait for them.
         clients = ctx.all_clients.only(cluster.record.running - ctx.state.lost_nodes)
         kind = KINDS[request.kind](cluster, clients)
 
@@ -117,11 +117,11 @@ async def cause(deployment: Deployment, request: FaultRequest, reporter: Reporte
         return Fault(request.kind, tuple(victims.names), successors, reporter.elapsed)
 
 
-# Which nodes get the fault, and whether the cluster can do without them.
+# Selecting the target nodes.
 
 
 def _refuse_unclear_nodes(cluster: ManagedDeployment, request: FaultRequest) -> None:
-    """Raise `UsageError` unless the request has either nodes or a key. Only a key says which slot to hold."""
+    """Raise `UsageError` unless the request has either nodes or a key. `hold-slot` needs a key to pick the slot."""
     has_key = request.key is not None
     has_nodes = bool(request.nodes)
     if request.kind == "hold-slot":
@@ -153,7 +153,7 @@ async def _find_victims(cluster: ManagedDeployment, request: FaultRequest, clien
 async def _warn_of_settings(
     victims: FaultTargets, primaries: Sequence[str], clients: Clients, reporter: Reporter
 ) -> None:
-    """Warn of settings under which the cluster does not go on without these nodes."""
+    """Warn about settings that prevent the cluster from working without the target nodes."""
     servers = responding_servers(victims.all_views)
     layout = current_layout(servers)
     answering = clients.only(servers)
@@ -163,9 +163,9 @@ async def _warn_of_settings(
 
 
 async def _secure_last_writes(name: str, victims: FaultTargets, clients: Clients, phase: PhaseReporter) -> None:
-    """Give the replicas of a primary up to `COPY_SECONDS` for its last writes. Warn if none of them confirms these.
+    """Wait up to `CATCH_UP_SECONDS` for a primary's replicas to get its last writes. Warn if none confirms them.
 
-    Only replicas that have just answered are asked, since a silent node would use up the time.
+    Only replicas that just responded are polled, because an unresponsive node would use up the time.
     """
     primary = victims.all_views[name]
     replicas = {other: view for other, view in victims.all_views.items() if view.primary == primary.id}
@@ -180,7 +180,7 @@ async def _secure_last_writes(name: str, victims: FaultTargets, clients: Clients
 
     last = await poll_until(clients.only(replicas), missing_writes, COPY_SECONDS, partial(phase.progress, 0))
     confirmed = replicas.keys() - behind(last.views)
-    # This also counts the replicas that do not answer.
+    # This also counts unresponsive replicas.
     has_replica = bool(replicas) or any(peer.primary == primary.id for peer in primary.peers.values())
     if has_replica and not confirmed:
         phase.reporter.warn(f"no replica of {name} has confirmed its last writes: they may be lost")
@@ -190,7 +190,7 @@ async def _secure_last_writes(name: str, victims: FaultTargets, clients: Clients
 
 
 async def _record_and_cause(ctx: ManagedContext, request: FaultRequest, kind: FaultKind, victims: FaultTargets) -> None:
-    """Record the fault first, so that `heal` finds it however this command ends."""
+    """Record the fault before injecting it, so that `heal` finds it no matter how this command exits."""
     without_fault = ctx.stored
     undo = await kind.settings_to_restore(victims)
     fault = InjectedFault(request.kind, tuple(victims.names), time.time(), undo)
@@ -211,6 +211,6 @@ def _with_fault(stored: StoredState, fault: InjectedFault, victims: FaultTargets
         before = BeforeFaults({shard.primary: shard.replicas for shard in shards})
     if fault.kind == "hold-slot":
         assert victims.slot is not None, "it is refused without a key"
-        # If the slot was held before, its first owner gets it back.
+        # If the slot is already held, keep its original owner as the one to restore.
         before = replace(before, owners={victims.slot: victims.names[0], **before.owners})
     return replace(stored, faults=(*stored.faults, fault), before_faults=before)

@@ -1,4 +1,4 @@
-"""Ends all faults that were caused on purpose, and makes the cluster what it was before the first one."""
+"""Clears all injected faults, and restores the cluster to its state before the first one."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from valkey_bootstrap.runtimes.stored_state import BeforeFaults
 
 
 async def heal(deployment: Deployment, observer: Observer | None, *, timeout: float) -> Status:
-    """End all faults, start what is stopped, and let the primaries from before the first fault lead again."""
+    """Clear all faults, start stopped servers, and fail back to the primaries from before the first fault."""
     own = managed(deployment, "heal them")
     reporter = Reporter(own.name, observer)
     await _return_held_slots(own, observer, timeout)
@@ -31,12 +31,12 @@ async def heal(deployment: Deployment, observer: Observer | None, *, timeout: fl
         await ctx.load_plan()
         with reporter.phase("heal", "Healing", "Healed") as phase:
             tell = partial(phase.progress, 0)
-            # A primary that still has its usual settings when a node asks for its data sends it up to a second later.
+            # With its normal settings, a primary delays a requested sync by up to a second.
             working = ctx.clients.only(cluster.record.running - ctx.state.lost_nodes)
             async with driver_for(cluster).fast_gossip(ctx, working):
                 await ctx.finish_other_work()
                 await start_if_stopped(ctx.for_step(quiet=True))
-                # First the nodes that come back must learn who leads: their own data is older.
+                # Returning nodes have stale data, so they must first learn the current primaries.
                 views = await converge(ctx, tell=tell)
             present = current_layout(responding_servers(views))
             earlier = layout_before(ctx.stored.before_faults.shards, present)
@@ -49,9 +49,10 @@ async def heal(deployment: Deployment, observer: Observer | None, *, timeout: fl
 
 
 async def _return_held_slots(cluster: ManagedDeployment, observer: Observer | None, timeout: float) -> None:
-    """Finish the moves of held slots, since both nodes may have keys of them. Then move them back.
+    """Finish migrating the held slots, because both nodes may have keys in them. Then move the slots back.
 
-    These are changes of their own. If one is killed, the cluster says so, and names the command that finishes it.
+    Each move is a separate topology change. If one is killed, the cluster's status reports that, along with the command
+    that finishes it.
     """
     state = await read_state(await cluster.refreshed())
     owners = state.stored.before_faults.owners
@@ -70,7 +71,7 @@ async def _return_held_slots(cluster: ManagedDeployment, observer: Observer | No
 
 
 def layout_before(shards: Mapping[str, Sequence[str]], present: Layout) -> Layout:
-    """Return the present slots with the earlier primaries and replicas. If nodes have changed since, roles stay."""
+    """Return the current slots with the earlier roles. If membership has changed since, keep the current roles."""
     earlier_nodes = {*shards, *(name for replicas in shards.values() for name in replicas)}
     shard_of = {primary: present.shard_of(primary) for primary in shards}
     one_in_each_shard = len(shards) == len(present.shards) and set(shard_of.values()) == set(present.shards)

@@ -1,4 +1,4 @@
-"""Decides whether new rules for a cluster's own user would lock out this tool or the replicas."""
+"""Checks whether new ACL rules for a cluster's own user would lock out this tool or the replicas."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def needed_commands(cluster: ManagedDeployment) -> list[Command]:
 
 
 def refuse_lockout(cluster: ManagedDeployment, user: str, trial: AclValidation, cause: str) -> None:
-    """Raise `UsageError` unless `user` can be the cluster's own one, with the rules of a trial of `needed_commands`."""
+    """Raise `UsageError` unless `user` can be the cluster's own user, given a validation of `required_commands`."""
     reason, hint = _login_fault(cluster, user, trial.users[user])
     if not reason and user in trial.forbidden:
         commands = list(dict.fromkeys(command[0] for command in trial.forbidden[user]))
@@ -42,7 +42,7 @@ def refuse_lockout(cluster: ManagedDeployment, user: str, trial: AclValidation, 
 
 
 def _login_fault(cluster: ManagedDeployment, user: str, rules: AclRules) -> tuple[str, str]:
-    """Return why the cluster's login does not fit these rules, and what helps. Both are "" if it fits."""
+    """Return why the cluster's credentials do not match these rules, and a hint. Both are "" if they match."""
     password = cluster.access.credentials.password
     change_password = f"`valkey-bootstrap set {cluster.name} --password-file FILE`"
     if not rules.enabled:

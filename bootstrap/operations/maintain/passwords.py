@@ -1,7 +1,7 @@
-"""Changes the password of a managed cluster in two steps, so that neither clients nor replicas are locked out.
+"""Rotates the password of a managed cluster in two steps, so that neither clients nor replicas are locked out.
 
-Each step can be repeated after a kill: servers accept a password before it is stored, and until no node sends it. All
-nodes have to answer: with an ACL file, a node would come back with the old passwords.
+Each step can be rerun after a kill: servers accept a password from before it is stored until no node sends it any more.
+All nodes must respond, because a node with an ACL file would come back with the old passwords.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ _SENTINEL_AUTH = Intent("set --sentinel-auth")
 async def change_password(
     deployment: Deployment, password: str | None, reporter: Reporter, *, preview: Preview | None = None
 ) -> ManagedDeployment:
-    """Let all nodes accept a new password beside the old one, and use it themselves. None generates one."""
+    """Make all nodes accept a new password alongside the old one, and use it themselves. None generates one."""
     own = managed(deployment, "change their password")
     with_user(own.spec, Login(password))
     async with begin_operation(own, _intent(password), reporter, dry_run=preview is not None) as ctx:
@@ -104,7 +104,7 @@ def _new_password(ctx: ManagedContext, present: str, given: str | None) -> str:
 async def retire_old_password(
     deployment: Deployment, reporter: Reporter, *, preview: Preview | None = None
 ) -> ManagedDeployment:
-    """Let no node accept the password from before `change_password`. Clients that are logged in stay so."""
+    """Remove the password that `change_password` replaced. Authenticated connections stay authenticated."""
     own = managed(deployment, "change their password")
     async with begin_operation(own, Intent("set --retire-old"), reporter, dry_run=preview is not None) as ctx:
         runtime = ctx.deployment.runtime
@@ -146,7 +146,7 @@ async def _set_first_password(ctx: ManagedContext, password: str | None, preview
     begun = stored.files.get(PASSWORD_FILE, b"").decode()
     new = password or begun or token_urlsafe(PASSWORD_BYTES)
     async with cluster.clients() as clients:
-        # After a kill, some servers ask for the stored password. Those that do not, accept any for a named user.
+        # After a kill, some servers require the stored password. The others accept any password for a named user.
         await run_per_node(clients.names, lambda name: clients.run(name, ("AUTH", DEFAULT_USER, begun or new)))
         await require_answers(cluster, clients)
         if preview is not None:
@@ -155,7 +155,7 @@ async def _set_first_password(ctx: ManagedContext, password: str | None, preview
         total = plural(len(clients.names), "node")
         with ctx.reporter.phase("password", "Setting the password", f"Set the password on {total}"):
             await runtime.store_secrets(cluster.name, {PASSWORD_FILE: new.encode()})
-            # This is over as soon as the record has a user.
+            # This pending state ends as soon as the record has a user.
             await ctx.record(replace(ctx.stored, first_password=True))
             await _run_everywhere(clients, [("CONFIG", "SET", "masterauth", new, "requirepass", new)])
             await _save_users(cluster, clients)
@@ -173,7 +173,7 @@ async def _set_first_password(ctx: ManagedContext, password: str | None, preview
 async def protect_sentinels(
     deployment: Deployment, reporter: Reporter, *, preview: Preview | None = None
 ) -> ManagedDeployment:
-    """Let the Sentinels ask for the servers' password. Every call restarts those that run, so it can be repeated."""
+    """Make the Sentinels require the servers' password. Every call restarts the running ones, so it can be rerun."""
     own = managed(deployment, "change their password")
     async with begin_operation(own, _SENTINEL_AUTH, reporter, dry_run=preview is not None) as ctx:
         _require_sentinels_and_password(ctx.deployment)
@@ -194,7 +194,7 @@ async def protect_sentinels(
 
 
 async def _update_sentinels(ctx: ManagedContext, cluster: ManagedDeployment) -> None:
-    """Give running Sentinels the credentials that `cluster` has now."""
+    """Update the running Sentinels with the current credentials of `cluster`."""
     await ctx.switch_to(cluster)
     await driver_for(cluster).update_credentials(ctx)
 
@@ -214,7 +214,7 @@ async def _change_user(cluster: ManagedDeployment, clients: Clients, *rules: str
 
 
 async def _save_users(cluster: ManagedDeployment, clients: Clients) -> None:
-    """Do what `ACL SAVE` does, if the nodes have ACL files. A server that got its file while it ran refuses that."""
+    """Emulate `ACL SAVE` on nodes with an ACL file. A server rejects that command if it started without the file."""
 
     async def save(name: str) -> None:
         if await cluster.runtime.read(cluster.name, name, ACL_FILE):

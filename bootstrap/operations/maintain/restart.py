@@ -1,4 +1,4 @@
-"""Restarts the servers of a managed cluster one after the other, while clients keep working."""
+"""Performs a rolling restart of the servers of a managed cluster, while clients keep working."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ _PASSING: tuple[HealthIssueKind, ...] = (
     "files",
     "sentinel",
 )
-"""The doubts that a restart or a hand-over causes for a moment. A killed command may have left them."""
+"""The health issues that a restart or switchover causes briefly. A killed command may have left them behind."""
 
 
 async def restart(
@@ -55,7 +55,7 @@ async def restart(
     timeout: float,
     preview: Preview | None = None,
 ) -> Status:
-    """Restart all servers of a cluster, or those of `refs`, which need not answer."""
+    """Restart all servers of a cluster, or only those in `refs`, which may be unresponsive."""
     async with begin_operation(
         managed(deployment), Intent("restart"), reporter, timeout=timeout, dry_run=preview is not None
     ) as ctx:
@@ -84,16 +84,16 @@ async def _nodes_to_restart(cluster: ManagedDeployment, refs: Sequence[str | int
 def refuse_unhealthy(
     cluster: ManagedDeployment, views: Views, names: Collection[str], *, patient: bool = False
 ) -> None:
-    """Raise `Conflict` unless a restart of the named nodes leaves a healthy cluster.
+    """Raise `Conflict` unless restarting the named nodes leaves a healthy cluster.
 
-    With `patient`, doubts that pass by themselves are no obstacle: `RollingRestart.run` waits for their end.
+    With `allow_transient`, transient health issues are tolerated: `RollingRestart.run` waits for them to clear.
     """
     agreement = cluster.topology.agree(views)
     if not cluster.discovery.has_slots:
-        # At any moment, a Sentinel may wait for a pong, or a replica may write its files.
+        # At any moment, a Sentinel may be waiting for a pong, or a replica may be writing its files.
         patient = patient or agreement.only("hidden", "files")
     silent = views.keys() - responding_nodes(views).keys()
-    # A server that runs a script does not stop before the script ends.
+    # A server that is running a script does not stop until the script finishes.
     busy = any(_is_busy(views[name]) for name in names)
     if silent and silent <= set(names) and (patient or not busy):
         return
@@ -112,7 +112,7 @@ def _until_running(names: Sequence[str]) -> str:
 
 
 class RestartOrder(NamedTuple):
-    """The nodes that restart at once, and those that follow one by one."""
+    """The nodes that restart first and concurrently, and the nodes that then restart one at a time."""
 
     at_once: list[str]
     following: list[str]
@@ -121,8 +121,8 @@ class RestartOrder(NamedTuple):
 def restart_order(names: Collection[str], views: Views) -> RestartOrder:
     """Return the order in which these nodes restart: replicas before primaries.
 
-    A primary can hand over only while all nodes agree. So nodes that do not answer come first, and so do replicas
-    that cannot follow a primary that answers. Those of a silent one may have the last copy of its keys.
+    A switchover requires a converged cluster. Unresponsive nodes therefore go first, along with replicas whose link to
+    a responding primary is down. Replicas of an unresponsive primary do not: they may hold the last copy of its keys.
     """
     nodes = responding_nodes(views)
     ids = {view.id for view in nodes.values()}
@@ -134,10 +134,10 @@ def restart_order(names: Collection[str], views: Views) -> RestartOrder:
 
 
 def lone_primaries(plan: Plan, names: Collection[str], views: Views) -> list[str]:
-    """Return those of the named nodes that have slots and no replica.
+    """Return the named nodes that own slots and have no replica.
 
     Raises:
-        Conflict: they save nothing, so that a restart would delete the only copy of their keys.
+        Conflict: persistence is off, so a restart would delete the only copy of their keys.
     """
     nodes = responding_servers(views)
     silent = [node for node in plan.nodes if node.name not in nodes]
@@ -159,7 +159,7 @@ def lone_primaries(plan: Plan, names: Collection[str], views: Views) -> list[str
 
 
 def restart_steps(plan: Plan, names: Collection[str], views: Views) -> tuple[PreviewStep, ...]:
-    """Return these nodes in the order in which they restart, each with what happens to it."""
+    """Return a preview step for each of these nodes, in restart order."""
     at_once, following = restart_order(names, views)
     alone = lone_primaries(plan, names, views)
 
@@ -183,9 +183,9 @@ async def _warn_of_refused_writes(names: Collection[str], views: Views, clients:
 
 @dataclass(frozen=True, slots=True)
 class RollingRestart:
-    """Restarts servers so that they run as the plan of the context says. Its timeout counts for each of them.
+    """Restarts servers so that they match the context's plan. The context's timeout applies to each server.
 
-    `upgrades` says that the user has asked for another program.
+    `is_upgrade` is whether the user requested a different server binary.
     """
 
     ctx: ManagedContext
@@ -196,7 +196,7 @@ class RollingRestart:
         return "slots" if self.ctx.deployment.discovery.has_slots else "keys"
 
     async def check(self, names: Collection[str], views: Views) -> None:
-        """Say before a server stops what would be lost or missing, such as keys, a password or a certificate."""
+        """Report what would be lost or missing, such as keys, a password or a certificate, before any server stops."""
         runtime = self.ctx.deployment.runtime
         record = self.ctx.deployment.record
         if not self.upgrades:
@@ -215,7 +215,7 @@ class RollingRestart:
         await self.ctx.load_secrets()
 
     async def run(self, names: Collection[str]) -> Views:
-        """Restart servers, and return the views of the last poll. A primary first hands over to its best replica."""
+        """Restart servers and return the latest views. A primary first switches over to its best replica."""
         at_once, following = restart_order(names, await self.ctx.all_clients.poll_patiently())
         total = plural(len(names), "server")
         with self.ctx.reporter.phase("restart", f"Restarting {total}", f"Restarted {total}", total=len(names)) as phase:
@@ -225,9 +225,9 @@ class RollingRestart:
         return views
 
     async def try_first(self, names: Collection[str], before: ManagedContext) -> list[str]:
-        """Restart the first of these servers, and return its name. If that fails, it runs again as it did `before`.
+        """Restart the first of these servers and return its name. On failure, roll it back to `before`.
 
-        Several servers are the first if they do not work now.
+        If several servers are currently not working, they all go first.
         """
         at_once, following = restart_order(names, await self.ctx.all_clients.poll_patiently())
         first = at_once or following[:1]
@@ -252,7 +252,7 @@ class RollingRestart:
         return first
 
     async def put_back(self, known: Mapping[str, bytes], tell: ProgressCallback) -> None:
-        """Start nodes with the `nodes.conf` that they had, and record that no change is underway."""
+        """Start nodes with their previous `nodes.conf`, and record that no change is in progress."""
         names = list(known)
         if self.upgrades:
             await end_without_saving(names, self.ctx.plan.server, self.ctx.deployment, self.ctx.all_clients)
@@ -268,7 +268,7 @@ class RollingRestart:
     async def _in_turn(self, name: str, tell: ProgressCallback) -> Views:
         before = await self.ctx.all_clients.poll_patiently()
         views = await self._hand_over(name, before, tell)
-        # Clients may have written the first keys meanwhile.
+        # Clients may have written the first keys in the meantime.
         alone = lone_primaries(self.ctx.plan, [name], views)
         began = anyio.current_time()
         views = await self._restart([name], tell)
@@ -282,19 +282,19 @@ class RollingRestart:
         return views
 
     async def _hand_over(self, name: str, views: Views, tell: ProgressCallback) -> Views:
-        """Let the best replica take over, if this node has slots and a replica. Return the views of the last poll."""
+        """Promote this node's best replica, if the node owns slots and has one. Return the latest views."""
         nodes = responding_servers(views)
         if name not in nodes or not nodes[name].slots:
             return views
         replica = best_replica(name, views)
         if replica is None:
             return views
-        # The old primary need not be in sync again: it stops now, and may be too old to read a full copy.
+        # Do not wait for the old primary to resync: it is about to stop, and may be too old to load a full sync.
         handed_over = promoted(current_layout(nodes), replica)
         return await converge(self.ctx, handed_over, tell, may_remain=("replication", "hidden"))
 
     async def _restart(self, names: Sequence[str], tell: ProgressCallback) -> Views:
-        """Restart servers at the same time, and wait until every node agrees."""
+        """Restart servers concurrently, and wait for the cluster to converge."""
         if names:
             tell(listing(names, 3))
             await self.ctx.check_keys()
@@ -307,5 +307,5 @@ class RollingRestart:
         try:
             await stop_if_running(self.ctx, names)
         finally:
-            # If one of them does not stop, the others run again.
+            # If one of them fails to stop, still start the others again.
             await start_if_stopped(self.ctx.for_step(quiet=True), names)

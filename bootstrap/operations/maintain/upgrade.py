@@ -1,4 +1,4 @@
-"""Moves a managed cluster to another server version, one node after the other, while clients keep working."""
+"""Performs a rolling upgrade of a managed cluster to another server version, while clients keep working."""
 
 from __future__ import annotations
 
@@ -44,8 +44,8 @@ class Upgrade:
     Args:
         name: the cluster's name.
         server: the new server, such as ``valkey 9.1.0``.
-        steps: the nodes that restart, in their order, each with what happens to it in words.
-        status: the state of the cluster at the end; None after a dry run.
+        steps: the nodes in restart order, each with a description of what happens to it.
+        status: the final state of the cluster; None after a dry run.
     """
 
     name: str
@@ -72,12 +72,12 @@ class UpgradeTarget:
 
 @dataclass(frozen=True, slots=True)
 class _Survey:
-    """What an upgrade finds before it changes anything.
+    """The facts that an upgrade collects before it changes anything.
 
     Args:
         plan: the plan with the new server.
         outdated: the nodes that have to restart.
-        succession: the formats of the new server, and of the nodes.
+        version_check: the data formats of the new server and of the nodes.
     """
 
     plan: Plan
@@ -87,14 +87,14 @@ class _Survey:
 
     @property
     def running(self) -> dict[str, ServerInfo]:
-        """Node -> the server that it runs now. Only the nodes that answer are here."""
+        """Node name -> the server that it currently runs. Unresponsive nodes are omitted."""
         return {name: ServerInfo(view.flavor, view.version, "") for name, view in self.succession.running.items()}
 
 
 async def upgrade(
     deployment: Deployment, target: UpgradeTarget, reporter: Reporter, *, timeout: float, dry_run: bool = False
 ) -> Upgrade:
-    """Restart all nodes that run another server. The record names the old one until all have the new one."""
+    """Restart the nodes that do not run the target server. The record keeps the old server until all are upgraded."""
     own = managed(deployment, "upgrade them")
     intent = Intent("upgrade")
     async with begin_operation(own, intent, reporter, timeout=timeout, dry_run=dry_run) as ctx:
@@ -144,7 +144,7 @@ def _with_new_server(cluster: ManagedDeployment, target: UpgradeTarget) -> Manag
 
 
 def _new_server_path(cluster: ManagedDeployment, target: UpgradeTarget) -> str:
-    """Return the image or the binary. Raises `UsageError` unless the target names only the cluster's kind."""
+    """Return the image or the binary. Raises `UsageError` unless only the one that suits the runtime is set."""
     if cluster.record.network is not None:
         if target.image and not target.server:
             return target.image
@@ -169,7 +169,7 @@ async def _survey_servers(upgraded: ManagedDeployment, target: UpgradeTarget, cl
     nodes = responding_servers(views)
 
     def runs_it(name: str) -> bool:
-        # A server that was started by hand may be another one than is noted.
+        # A manually started server may differ from the recorded one.
         return name in nodes and nodes[name].server == str(new) and new.is_same(record.program_of(name))
 
     outdated = [name for name in views if not runs_it(name)]
@@ -177,7 +177,7 @@ async def _survey_servers(upgraded: ManagedDeployment, target: UpgradeTarget, cl
 
 
 def _needs_other_server(record: Record, survey: _Survey) -> bool:
-    """Return whether some nodes were last run by another server than the recorded one."""
+    """Return whether any node last ran a server other than the recorded one."""
     recorded = record.program
     if not all(map(recorded.is_same, record.programs.values())):
         return True
@@ -185,9 +185,9 @@ def _needs_other_server(record: Record, survey: _Survey) -> bool:
 
 
 def _refuse_unsafe(ctx: ManagedContext, survey: _Survey, *, lacks_server: bool) -> None:
-    """Raise `Conflict` if the cluster is not healthy, or if the new server cannot take its place.
+    """Raise `Conflict` if the cluster is unhealthy, or if the new server cannot replace the old one.
 
-    `lacks_server` says that stopped nodes cannot be started in any other way.
+    `lacks_server` is whether the upgrade is the only way to start stopped nodes.
     """
     cluster = ctx.deployment
     may_be_silent = survey.outdated if lacks_server or ctx.state.has(Condition.UPGRADING) else ()
@@ -214,7 +214,7 @@ def _file_names(paths: Collection[str]) -> set[str]:
 
 
 async def _check_restarts(after: ManagedContext, survey: _Survey) -> None:
-    """Say what would be lost or missing when the outdated nodes restart."""
+    """Report what would be lost or missing when the outdated nodes restart."""
     await RollingRestart(after, upgrades=True).check(survey.outdated, survey.views)
     await warn_of_losses(after, after.clients.only(survey.running.keys() & survey.outdated))
 
@@ -233,7 +233,7 @@ async def _with_old_server(cluster: ManagedDeployment) -> ManagedDeployment | No
 
 
 async def _plan_as_recorded(cluster: ManagedDeployment, record: Record) -> Plan:
-    """Return the plan with the recorded server, also if the runtime of `cluster` has another one."""
+    """Return the plan with the recorded server, even if the runtime of `cluster` uses a different one."""
     site = await plan_inputs.survey(cluster.spec, cluster.runtime, record)
     if not site.server.is_same(record.program):
         site = replace(site, server=record.program)
@@ -241,10 +241,10 @@ async def _plan_as_recorded(cluster: ManagedDeployment, record: Record) -> Plan:
 
 
 def _beside_older(new: Plan, old: Plan) -> Plan:
-    """Return the plan for the time in which servers of both plans run.
+    """Return the plan for the period in which old and new servers run together.
 
-    Before Valkey 8.1, a server can announce an address for clients only as its host name. As long as one of these runs,
-    all others have to announce and prefer host names, too.
+    Before Valkey 8.1, a server can announce a client address only as its hostname. While such a server is running, all
+    others must announce and prefer hostnames too.
     """
     return replace(new, nodes=tuple(map(_keep_host_name, new.nodes, old.nodes)))
 
@@ -294,7 +294,7 @@ async def _upgrade_other_nodes(mixed: ManagedContext, after: ManagedContext, nam
 
 
 async def _stop_preferring_host_names(after: ManagedContext) -> Views:
-    """End what `_beside_older` began, now that no older server runs."""
+    """Revert the hostname preference of `_mixed_version_plan`, now that no older server is running."""
     clients = after.clients
     await clients.run_checked({name: [("CONFIG", "SET", ENDPOINT_TYPE, "ip")] for name in clients.names})
     await write_configuration(after.plan, after.deployment, clients)

@@ -1,4 +1,4 @@
-"""Stops the first nodes of a failed upgrade so that the old program can start them again."""
+"""Stops the canary nodes of a failed upgrade in such a way that the old binary can start them again."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ from valkey_bootstrap.reconcile.rules.views import parse_info, responding_server
 async def end_without_saving(
     names: Sequence[str], old: ServerInfo, cluster: ManagedDeployment, clients: Clients
 ) -> None:
-    """Kill newer primaries that would replace the only snapshot of their keys with one that `old` cannot read.
+    """Kill upgraded primaries that would overwrite their only RDB snapshot with one that `old` cannot read.
 
     Raises:
-        Conflict: clients have written to such a primary meanwhile.
+        Conflict: clients have written to such a primary in the meantime.
     """
     if saves_every_write(cluster.spec.settings):
         return
@@ -42,7 +42,7 @@ async def end_without_saving(
 
 
 async def drop_newer_files(names: Sequence[str], old: ServerInfo, cluster: ManagedDeployment, clients: Clients) -> None:
-    """Empty stopped replicas whose files the `old` program cannot read. Their primaries fill them again."""
+    """Clear the data files of stopped replicas if the `old` binary cannot read them. The replicas then resync."""
     runtime = cluster.runtime
     record = (await cluster.refreshed()).record
     old = await with_format(old, runtime)

@@ -14,15 +14,15 @@ from valkey_bootstrap.reconcile.rules.users import AclRules
 
 @dataclass(frozen=True, slots=True)
 class User:
-    """A user of a cluster.
+    """An ACL user of a cluster.
 
     Args:
-        name: its name.
-        enabled: whether it may log in.
-        passwords: how many passwords it has. None if it needs none.
-        permissions: its ACL rules about keys, channels and commands.
-        by_hand: node name -> ``added``, ``changed`` or ``deleted``. That is undone when the node stops.
-        differs: whether the running nodes differ in it.
+        name: the username.
+        enabled: whether the user may authenticate.
+        passwords: the number of passwords. None if the user needs no password.
+        permissions: the ACL rules for keys, channels and commands.
+        by_hand: node name -> ``added``, ``changed`` or ``deleted``. Such a manual change is lost when the node stops.
+        differs: whether the user differs between running nodes.
     """
 
     name: str
@@ -45,7 +45,7 @@ class User:
 
 
 async def list_users(cluster: ManagedDeployment, running: Clients) -> tuple[User, ...]:
-    """Return the users that are stored, and those that running nodes have. Changes by hand show their new rules."""
+    """Return the stored users and the users of running nodes. Manually changed users show their new rules."""
     compared = await compare_all(cluster, running)
     rules: dict[str, AclRules] = {}
     for users in compared.values():

@@ -1,7 +1,7 @@
-"""Gives a managed cluster its users for good: those of an ACL file, or those that its nodes have.
+"""Permanently sets the users of a managed cluster, from an ACL file or from its running nodes.
 
-Running servers get them by `ACL SETUSER`, so none restarts. Each node also gets them as the ACL file for its next
-start. At every moment, every node accepts the recorded login. So a command that was killed can be repeated.
+Running servers are updated with `ACL SETUSER`, so none restarts. Each node also gets an ACL file for its next start.
+Every node accepts the recorded credentials at all times, so a killed command can be rerun.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ async def set_users(
     timeout: float,
     preview: Preview | None = None,
 ) -> ManagedDeployment:
-    """Replace the users of a cluster by those of an ACL file. This tool and the replicas become `user`."""
+    """Replace a cluster's users with those of an ACL file. This tool and the replicas then authenticate as `user`."""
     own = _own(deployment)
     with_user(own.spec, Login(acl=acl))
     line_numbers(acl)
@@ -73,7 +73,7 @@ async def set_users(
         _check_new_user(ctx.deployment, user)
         await warn_if_served(ctx.deployment, reporter)
         await ctx.load_plan()
-        # Only a server can judge rules.
+        # Only a server can validate ACL rules.
         needed = [] if ctx.deployment.running_servers else [await trial_server(ctx)]
         if needed and ctx.dry_run:
             message = f'no server of "{own.name}" runs, and only a server can check the users'
@@ -123,7 +123,7 @@ async def _replace_users(ctx: ManagedContext, acl: str, user: str, preview: Prev
 
     total = plural(len(cluster.addresses), "node")
     with ctx.reporter.phase("users", "Setting the users", f"Set {plural(len(wanted), 'user')} on {total}"):
-        # 2. If the login changes, the old one stays valid until the record has the new one.
+        # 2. If the cluster's own user changes, keep the old one valid until the new one is recorded.
         if user != old_user:
             await give_users(running, {**wanted, old_user: before.present[old_user]})
             await store_users(cluster, plan, running, {**written, old_user: before.to_store[old_user]})
@@ -132,7 +132,7 @@ async def _replace_users(ctx: ManagedContext, acl: str, user: str, preview: Prev
             cluster = await with_stored_login(await cluster.refreshed())
             await ctx.switch_to(cluster)
 
-        # 3. All nodes get the users.
+        # 3. Apply the users to all nodes.
         async with cluster.clients() as clients:
             running = clients.only(cluster.record.running)
             await _let_replicas_log_in(cluster, running)
@@ -147,14 +147,14 @@ async def _replace_users(ctx: ManagedContext, acl: str, user: str, preview: Prev
 async def _users_of_file(
     cluster: ManagedDeployment, running: Clients, before: NodeUsers, acl: str, user: str
 ) -> tuple[Users, Users]:
-    """Return the users that an ACL file leads to: as they are written, and as servers list them."""
+    """Return the users that result from an ACL file, both as written and as servers list them."""
     old_user = cluster.spec.user or DEFAULT_USER
     written = named_users(acl) | missing_users(acl, user, before.to_store[old_user])
     return written, await _tried_users(cluster, running, written, line_numbers(acl), user, before.present[old_user])
 
 
 async def _check_nodes(ctx: ManagedContext) -> None:
-    """Raise an error if a node could not get the users. It would come back with its old ones."""
+    """Raise an error if any node cannot be updated, because it would come back with its old users."""
     cluster = ctx.deployment
     await require_answers(cluster, ctx.clients.only(ctx.running))
     await ctx.load_secrets()
@@ -172,7 +172,7 @@ async def _tried_users(
     user: str,
     own_rules: AclRules,
 ) -> Users:
-    """Return users as servers list them. Raises `UsageError` if they cannot be used, with the `numbers` of lines."""
+    """Return the users as servers list them. Raises `UsageError`, with the line number, if they are unusable."""
     node = running.names[0]
     trial = await try_rules(node, running, written, {user: needed_commands(cluster)})
     for name, reason in trial.refused.items():
@@ -192,7 +192,7 @@ async def _let_replicas_log_in(cluster: ManagedDeployment, running: Clients) -> 
 
 
 async def _prove_login(ctx: ManagedContext, *, switched: bool) -> None:
-    """Check that all nodes take new connections of this tool, and no others without a password."""
+    """Check that all nodes accept new connections from this tool, and warn if any accepts unauthenticated ones."""
     cluster = ctx.deployment
     async with cluster.clients() as clients:
         running = clients.only(cluster.record.running)
@@ -204,18 +204,18 @@ async def _prove_login(ctx: ManagedContext, *, switched: bool) -> None:
 
 
 async def store_users(cluster: ManagedDeployment, plan: Plan, running: Clients, users: Users) -> None:
-    """Make these the users that all nodes start with, also stopped and new ones."""
+    """Store the users that all nodes start with, including stopped and future nodes."""
     files = {ACL_FILE: file_with(users)}
     nodes = (cluster.record.with_files | cluster.record.running).intersection(cluster.addresses)
     await run_concurrently(partial(cluster.runtime.put, cluster.name, name, files) for name in nodes)
-    # Only now may a configuration name the file.
+    # The configuration may only refer to the ACL file once that exists.
     await write_configuration(plan, cluster, running, also=nodes)
 
 
 async def keep_users(
     deployment: Deployment, ref: str | int | None, reporter: Reporter, *, preview: Preview | None = None
 ) -> ManagedDeployment:
-    """Store the users that all running nodes agree on. With `ref`, give all nodes the users of this node."""
+    """Store the users that are identical on all running nodes. With `ref`, copy that node's users to all nodes."""
     intent = Intent("set --keep-users")
     async with begin_operation(_own(deployment), intent, reporter, dry_run=preview is not None) as ctx:
         cluster = ctx.deployment
@@ -268,7 +268,7 @@ async def _of_node(cluster: ManagedDeployment, compared: Mapping[str, NodeUsers]
 async def _agreed_users(
     cluster: ManagedDeployment, compared: Mapping[str, NodeUsers], reporter: Reporter
 ) -> dict[str, AclRules]:
-    """Return the users that all nodes agree on. For the other ones, what is stored stays."""
+    """Return the users that are identical on all nodes. The other users keep their stored rules."""
     disputed = disputed_names({name: users.present for name, users in compared.items()})
     typical = compared[typical_node({name: users.saved for name, users in compared.items()})]
     if disputed:
@@ -287,7 +287,7 @@ async def _agreed_users(
 
 
 async def _check_own_user(cluster: ManagedDeployment, running: Clients, users: NodeUsers) -> None:
-    """Raise `UsageError` if the cluster's own user was changed by hand so that it must not last."""
+    """Raise `UsageError` if storing a manual change to the cluster's own user would cause a lockout."""
     own = cluster.spec.user or DEFAULT_USER
     if own in users.changed:
         trial = await try_rules(running.names[0], running, {own: users.present[own]}, {own: needed_commands(cluster)})

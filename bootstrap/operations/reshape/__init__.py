@@ -1,1 +1,1 @@
-"""Changes the shape of a running cluster: its nodes, their roles and their slots."""
+"""Changes the topology of a running cluster: its nodes, their roles and their slots."""

@@ -1,4 +1,4 @@
-"""Refuses a change for which the servers have no room: for the keys of a primary, or for the links to new nodes."""
+"""Rejects a change that exceeds the servers' capacity: memory for a primary's keys, or connections for new nodes."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _COUNT_SECONDS = 10.0
 """Seconds that a primary may take to count the keys of all its slots."""
 
 _HEADROOM = 1.5
-"""The factor by which an advised limit exceeds the estimate."""
+"""The factor by which a suggested limit exceeds the estimate."""
 
 
 async def refuse_lockout(cluster: Deployment, decision: Decision, clients: Clients) -> None:
@@ -44,7 +44,7 @@ async def refuse_lockout(cluster: Deployment, decision: Decision, clients: Clien
 
 
 async def refuse_overflow(ctx: OperationContext[D], cluster: Deployment, decision: Decision, clients: Clients) -> None:
-    """Raise `Conflict` if the keys clearly will not fit. `clients` are those of the nodes that answer."""
+    """Raise `Conflict` if the keys clearly will not fit. `clients` covers the responding nodes."""
     if not decision.moves:
         return
     census = await take_census(clients)
@@ -62,7 +62,7 @@ async def refuse_overflow(ctx: OperationContext[D], cluster: Deployment, decisio
 
 
 def _memory_settings(name: str, ctx: OperationContext[D], census: KeyspaceStats) -> dict[str, str]:
-    """Return the `MEMORY_SETTINGS` of a node when slots move. A new node, or one with a fault, gets the recorded."""
+    """Return a node's `MEMORY_SETTINGS` during migration: the recorded ones if it is new or has an injected fault."""
     stock = census.get(name)
     if stock is not None and ctx.state.explained_settings(name).isdisjoint(MEMORY_SETTINGS):
         return {"maxmemory": str(stock.limit), "maxmemory-policy": stock.policy}
@@ -72,7 +72,7 @@ def _memory_settings(name: str, ctx: OperationContext[D], census: KeyspaceStats)
 
 
 def _limit(settings: dict[str, str], cluster: Deployment) -> int:
-    """Return the bytes that a server may use: its `maxmemory`, or the memory of its container. 0 stands for any."""
+    """Return a server's memory limit in bytes: the lower of `maxmemory` and its container's. 0 means unlimited."""
     limits = [int(settings.get("maxmemory", 0))]
     if isinstance(cluster, ManagedDeployment) and cluster.spec.memory:
         limits.append(memory_bytes(cluster.spec.memory))

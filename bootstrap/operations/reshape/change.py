@@ -1,7 +1,7 @@
-"""Changes the shape of a running cluster: its nodes, their roles, and which primary has which slots.
+"""Changes the topology of a running cluster: its nodes, their roles, and which primary owns which slots.
 
-`_change` has the steps. The new layout is decided before anything is changed (`decision.py`). The change is
-complete when every node agrees with it. What only rare changes need is imported where it is used, to start sooner.
+`_run_change` contains the steps. The new layout is decided before anything is changed (`decision.py`). The change is
+complete when every node has converged on it. Rarely needed modules are imported lazily to reduce startup time.
 """
 
 from __future__ import annotations
@@ -99,7 +99,7 @@ async def reshape(
     slots_at_once: int | None = None,
     allow_eviction: bool = False,
 ) -> ShapeChange:
-    """Change the shape of a running cluster. Nothing is changed if the cluster already has the requested shape."""
+    """Change the topology of a running cluster. Do nothing if it already has the requested topology."""
     check(request)
     if slots_at_once is not None and slots_at_once < 1:
         raise UsageError(f"{slots_at_once} slots cannot move at once", hint="use 1 or more")
@@ -128,7 +128,7 @@ def intent_of(request: Request) -> Intent:
 
 
 async def _remove_strangers(deployment: ManagedDeployment, request: Request, options: ChangeOptions) -> ShapeChange:
-    """Remove servers that joined from another cluster. The record lacks them, so they count as external ones."""
+    """Remove servers that joined from another cluster. They are not in the record, so they count as external."""
     from valkey_bootstrap.operations.lookup.discover import discover
 
     intent = Intent("remove-node HOST:PORT")
@@ -147,7 +147,7 @@ async def _change(ctx: OperationContext[D], servers: ClusterServers, options: Ch
     situation = servers.situation
     reporter = options.reporter
     async with situation.cluster.clients() as clients:
-        # New servers are checked first. Otherwise `settle` could change data that they hold for another purpose.
+        # Check new servers first. Otherwise `_stabilize` could change unrelated data that they hold.
         views = await servers.look(clients)
         finished_moves = False
         if not options.dry_run:
@@ -189,14 +189,14 @@ async def _check_goal(
     clients: Clients,
     options: ChangeOptions,
 ) -> None:
-    """Refuse a shape that the servers or their settings do not allow, and warn of one in which they refuse writes."""
+    """Reject a layout that the servers or their settings cannot support, and warn if they would refuse writes."""
     if decision.empty:
         return
     nodes = responding_servers(views)
     answering = clients.only(nodes)
     if ctx.key_proof is not None:
         ctx.key_proof.allow_eviction = options.allow_eviction
-    # A change that has begun has to be finished in any case.
+    # A change that has already begun must be finished regardless.
     if situation.resumed is None:
         refuse_older_replicas(situation, decision.layout, await with_formats(nodes, clients))
         await refuse_lockout(situation.cluster, decision, answering)
@@ -211,7 +211,7 @@ async def _finish_unchanged(servers: ClusterServers, decision: Decision) -> Depl
     situation = servers.situation
     request = situation.request
     if isinstance(request, Scale) and request.replicas not in (None, situation.replicas):
-        # The next command has to know the number that the user asked for.
+        # Record the requested replica count for later commands.
         return await servers.finish(decision.layout)
     return situation.cluster
 
@@ -219,9 +219,9 @@ async def _finish_unchanged(servers: ClusterServers, decision: Decision) -> Depl
 async def _settle(
     servers: ClusterServers, clients: Clients, views: Views, phase: PhaseReporter, options: ChangeOptions
 ) -> tuple[Views, bool]:
-    """Wait for doubts that pass by themselves, and finish interrupted slot moves.
+    """Wait for transient health issues to clear, and finish interrupted slot migrations.
 
-    Return the last views, and whether there were such moves.
+    Return the latest views, and whether any migrations were finished.
     """
     situation = servers.situation
     reporter = options.reporter
@@ -231,10 +231,10 @@ async def _settle(
     if situation.unfinished and lost:
         from valkey_bootstrap.operations.drivers.cluster.start import promote_last_copies
 
-        # By now, the servers would have arranged this themselves if they could.
+        # By now, the servers would have failed over on their own if they could.
         await promote_last_copies(clients.only(responding_servers(views)), lost, reporter)
         views = await _await_calm(situation, clients, phase, coverage=False)
-    # `settle` may give slots of a lost node to another one. So a replica that has their keys must take over before.
+    # Finishing migrations may reassign a lost node's slots, so a replica that has their keys must be promoted first.
     refuse_early_removal(situation, lost_nodes(lost, views), views)
     living = clients.only(responding_servers(views))
     finished_moves = False
@@ -260,7 +260,7 @@ async def _await_calm(
     *,
     coverage: bool = True,
 ) -> Views:
-    """Poll until the `passing_doubts` are gone, but at most for `CALM_SECONDS`. `views` stand for the first poll."""
+    """Poll until the `transient_issues` clear, for at most `STABILIZE_SECONDS`. `views` replaces the first poll."""
 
     def first_doubt(now: Views) -> str:
         doubts = passing_doubts(situation, now, coverage=coverage)
@@ -272,11 +272,11 @@ async def _await_calm(
 
 
 async def _outrank(goal: Goal, clients: Clients, views: Views, reporter: Reporter) -> None:
-    """Give the new owners of given up slots the highest config epochs, since the old owner may come back."""
+    """Give the new owners of abandoned slots the highest config epochs, because the old owner may come back."""
     from valkey_bootstrap.operations.drivers.cluster.config_epochs import outrank
     from valkey_bootstrap.reconcile.rules.slot_claims import SlotClaim
 
-    # While it was alone, the old owner may have raised its own epoch to the next one after the highest.
+    # While isolated, the old owner may have bumped its own epoch to the highest one plus 1.
     highest = max(peer.epoch for view in responding_servers(views).values() for peer in view.peers.values())
     claims = [SlotClaim(lost.slots, highest + 1) for lost in lost_nodes(goal.leaving, views).values()]
     await outrank(claims, clients.only(responding_servers(views)), reporter, goal.layout)
@@ -298,7 +298,7 @@ async def _carry_out(
 
 @contextmanager
 def _advising(cluster: Deployment, again: str) -> Iterator[None]:
-    """Let the errors of a change that has begun say how to continue it."""
+    """Add a hint on how to resume to errors raised after a change has begun."""
     try:
         yield
     except NodeFailed as error:
@@ -314,7 +314,7 @@ def _advising(cluster: Deployment, again: str) -> Iterator[None]:
 
 def _warn_of_given_up(cluster: Deployment, decision: Decision, reporter: Reporter) -> None:
     if cluster.runtime is not None:
-        # The folders of a managed cluster's nodes are deleted with them.
+        # In a managed cluster, a node's directory is deleted with the node.
         return
     for name in decision.given_up:
         reporter.warn(

@@ -1,4 +1,4 @@
-"""Decides a change of a cluster's shape from what the nodes report, or refuses it. Everything here is pure."""
+"""Decides on a topology change from the nodes' views, or rejects it. Everything here is pure."""
 
 from __future__ import annotations
 
@@ -35,21 +35,21 @@ from valkey_bootstrap.reconcile.rules.views import NodeView, Views, responding_s
 _REPAIRED_ON_THE_WAY: frozenset[HealthIssueKind] = frozenset(
     {"unknown", "stranger", "link", "flag", "state", "belief", "open", "replication", "hidden", "address"}
 )
-"""The doubts that an interrupted change may leave behind. They disappear when the change is continued."""
+"""The health issues that an interrupted change may leave behind. Resuming the change clears them."""
 
 
 @dataclass(frozen=True, slots=True)
 class ChangeInputs:
-    """A request, and what is known of its cluster before any node is asked.
+    """A request, and what is known about its cluster before any node is queried.
 
     Args:
         nodes: the nodes whose servers exist, by index. Some of them may not have joined yet.
-        recruits: the new nodes whose servers this change starts.
+        new_nodes: the nodes whose servers this change creates.
         newcomers: the names of the nodes that may not have joined yet.
         replicas: how many replicas each primary should have.
-        unfinished: the interrupted change in the cluster's record. Then `nodes` have the roles and slots of its goal.
-        host_names: the nodes that the request refers to by other host names than the cluster does.
-        new_server: the program of the recruits.
+        unfinished: the interrupted change in the cluster's record. If set, `nodes` have its target roles and slots.
+        host_names: the nodes for which the request uses a different hostname than the cluster does.
+        new_server: the server binary of `new_nodes`.
     """
 
     request: Request
@@ -64,7 +64,7 @@ class ChangeInputs:
 
     @property
     def all_nodes(self) -> dict[str, PlannedNode]:
-        """The existing nodes and the recruits, by name."""
+        """The existing and the new nodes, by name."""
         return {node.name: node for node in (*self.nodes, *self.recruits)}
 
     @property
@@ -76,17 +76,17 @@ class ChangeInputs:
 
     @property
     def loses_data(self) -> bool:
-        """Whether the user gave up keys whose only copy is on nodes that do not answer (`--lose-data`)."""
+        """Whether the user accepts losing keys whose only copy is on unresponsive nodes (`--lose-data`)."""
         return isinstance(self.request, RemoveNodes) and self.request.lose_data
 
 
 @dataclass(frozen=True, slots=True)
 class Decision:
-    """The layout that a cluster gets, and what has to happen for it.
+    """The target layout of a cluster, and the changes needed to reach it.
 
     Args:
-        joining: the names of the members that do not answer, mostly because their servers do not run yet.
-        given_up: the names of the leaving nodes that do not answer, and whose data the user gave up.
+        joining: the names of the members that do not respond, usually because their servers are not running yet.
+        abandoned: the names of the unresponsive leaving nodes whose data the user accepts losing.
     """
 
     layout: Layout
@@ -101,7 +101,7 @@ class Decision:
         return not (self.changes or self.moves or self.joining or self.leaving)
 
     def goal(self, nodes: Sequence[PlannedNode]) -> Goal:
-        """Return the goal for the loop. `nodes` are all nodes, the leaving ones too, with their final addresses."""
+        """Return the reconcile loop's goal. `nodes` are all nodes, including leaving ones, with final addresses."""
         members = [node for node in nodes if self.layout.shard_of(node.name)]
         leaving = [node for node in nodes if node.name in self.leaving]
         return Goal(members, self.layout, leaving, self.given_up)
@@ -138,7 +138,7 @@ def decide_change(situation: ChangeInputs, views: Views) -> Decision:
 
 
 def refuse_older_replicas(situation: ChangeInputs, goal: Layout, nodes: Mapping[str, NodeView]) -> None:
-    """Raise `Conflict` if a replica would get a primary whose full copy it cannot read. `nodes` have their formats."""
+    """Raise `Conflict` if a replica could not load a full sync from its new primary. `nodes` include RDB formats."""
     for shard in goal.shards:
         leader = nodes.get(shard.primary)
         primary: Release | None = leader or situation.new_server
@@ -146,7 +146,7 @@ def refuse_older_replicas(situation: ChangeInputs, goal: Layout, nodes: Mapping[
             replica = nodes.get(name)
             if replica is None or primary is None or can_follow(replica, primary):
                 continue
-            # Within its shard, it goes on with a partial copy.
+            # Within its own shard, a replica continues with a partial resync.
             if leader and (leader.myself.primary or leader.id) == (replica.myself.primary or replica.id):
                 continue
             by_hand = f"run {name} with {release_text(primary)} first"
@@ -155,9 +155,9 @@ def refuse_older_replicas(situation: ChangeInputs, goal: Layout, nodes: Mapping[
 
 
 def _not_yet_members(situation: ChangeInputs, leaving: Collection[str], views: Views) -> dict[str, PlannedNode]:
-    """Return the newcomers that have not joined and do not leave, by name."""
+    """Return the newcomers that have not joined and are not leaving, by name."""
     if not responding_servers(views):
-        # It is unknown which nodes have not joined.
+        # Without any reply, there is no way to tell which nodes have joined.
         return {}
     staying = situation.newcomers.difference(leaving)
     unjoined = not_joined(list(situation.all_nodes.values()), views)
@@ -168,8 +168,8 @@ def _request_context(
     situation: ChangeInputs, now: Layout, views: Views, *, outside: Collection[str], leaving: Sequence[str]
 ) -> RequestContext:
     nodes = situation.all_nodes
-    # Without an interruption, all requested nodes are added, even if some are members already: a command that was
-    # killed may have introduced them and done no more.
+    # If no interruption is recorded, add all requested nodes, even those that are already members: a command may have
+    # been killed right after introducing them.
     added = outside if situation.unfinished else situation.newcomers
     zones = {name: view.zone for name, view in responding_servers(views).items()}
     places = {name: FailureDomain(node.host, node.zone or zones.get(name, "")) for name, node in nodes.items()}
@@ -235,15 +235,15 @@ def _name(situation: ChangeInputs, ref: str | int, views: Views) -> str:
 
 
 def given_up(situation: ChangeInputs, views: Views) -> list[str]:
-    """Return the names of the leaving nodes whose data the user gave up, in case they do not answer."""
+    """Return the names of the leaving nodes whose data the user accepts losing if they do not respond."""
     return _asked_to_leave(situation, views) if situation.loses_data else []
 
 
 def missed_nodes(situation: ChangeInputs, views: Views) -> list[str]:
-    """Return the names of the nodes that do not answer, but are needed to go on after an interrupted change.
+    """Return the names of the unresponsive nodes that are needed to resume an interrupted change.
 
-    These are the members, the new nodes, and the leaving nodes that still own slots. Nodes that `--lose-data` gives up
-    are not needed. If no node answers, all others are needed.
+    These are the members, the new nodes, and the leaving nodes that still own slots. Nodes abandoned with `--lose-data`
+    are not needed. If no node responds, all others are needed.
     """
     if situation.unfinished is None:
         return []
@@ -256,19 +256,19 @@ def missed_nodes(situation: ChangeInputs, views: Views) -> list[str]:
 
 
 def passing_doubts(situation: ChangeInputs, views: Views, *, coverage: bool) -> tuple[HealthIssue, ...]:
-    """Return the doubts that pass by themselves, and are waited for before the change is decided.
+    """Return the transient health issues to wait out before the change is decided.
 
-    After an interruption, restarted servers have to learn the current roles and slots. In any other cluster, Valkey may
-    just have moved a replica to another primary, with which it is not in sync yet.
+    After an interruption, restarted servers have to learn the current roles and slots. Otherwise, Valkey may have just
+    migrated a replica to another primary, with which it is not in sync yet.
 
-    `coverage` says whether slots without an owner may still get one, from a replica that takes over.
+    `coverage` is whether uncovered slots may still get an owner through a failover.
     """
     agreement = check_converged(views, situation.cluster.announced)
     if situation.unfinished is None:
         if agreement.only("belief", "replication", "hidden"):
             return agreement.doubts
         return ()
-    # `told` leaves out reports about nodes that do not answer: these nodes leave, and stay down.
+    # `told` omits issues about unresponsive nodes: those nodes are leaving, and stay down.
     doubts = HealthReport(None, agreement.told).of("belief", "flag")
     if coverage:
         doubts += agreement.of("coverage")
@@ -276,13 +276,13 @@ def passing_doubts(situation: ChangeInputs, views: Views, *, coverage: bool) -> 
 
 
 def _refuse_disagreement(situation: ChangeInputs, views: Views, leaving: Sequence[PlannedNode]) -> None:
-    """Raise `Conflict` if the members do not agree. A cluster in an unclear state cannot be changed safely."""
+    """Raise `Conflict` if the members have not converged. An inconsistent cluster cannot be changed safely."""
     members = members_of(leaving, views)
     leaving_names = {node.name for node in leaving}
     agreement = check_converged(members, situation.cluster.announced)
     repaired = _REPAIRED_ON_THE_WAY if situation.unfinished else frozenset({"open"})
     if leaving_names - members.keys():
-        # A leaving node that does not answer causes these doubts itself.
+        # An unresponsive leaving node is itself the cause of these issues.
         repaired |= {"state", "coverage", "flag"}
     doubts = tuple(
         doubt
@@ -298,7 +298,7 @@ def _refuse_disagreement(situation: ChangeInputs, views: Views, leaving: Sequenc
 def _refuse_gaps(situation: ChangeInputs, now: Layout) -> None:
     """Raise `Conflict` if a slot has no owner, or two owners.
 
-    `_refuse_disagreement` does not see this if a leaving node is dead. `now` includes the slots of such a node.
+    `_require_convergence` misses this if a leaving node is dead. `current` includes the slots of such a node.
     """
     owned = sorted(pair for shard in now.shards for pair in shard.slots)
     if is_partition(owned):
@@ -309,7 +309,7 @@ def _refuse_gaps(situation: ChangeInputs, now: Layout) -> None:
 
 
 def refuse_early_removal(situation: ChangeInputs, dead: Mapping[str, LostNode], views: Views) -> None:
-    """Raise `Conflict` if a replica has the keys of a dead primary that leaves, but has not taken over yet."""
+    """Raise `Conflict` if a replica has the keys of a dead, leaving primary, but has not been promoted yet."""
     nodes = responding_servers(views)
     for name, lost in dead.items():
         replicas = [replica for replica, view in nodes.items() if view.myself.primary == lost.id]
@@ -326,7 +326,7 @@ def refuse_early_removal(situation: ChangeInputs, dead: Mapping[str, LostNode], 
 
 
 def _refuse_losses(situation: ChangeInputs, owners: Sequence[str]) -> None:
-    """Raise `Conflict` if dead nodes that leave have the only copy of some keys, unless the user gave them up."""
+    """Raise `Conflict` if dead, leaving nodes have the only copy of some keys, unless the user accepts the loss."""
     if not owners or situation.loses_data:
         return
     start = f"start {owners[0]} again"

@@ -1,4 +1,4 @@
-"""Promotes a replica to be the primary of its shard, and waits until every node agrees."""
+"""Promotes a replica to be the primary of its shard, and waits for the cluster to converge."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from valkey_bootstrap.reconcile.deployment import Deployment
 async def failover(cluster: Deployment, ref: str | int, reporter: Reporter, *, timeout: float) -> Status:
     """Promote a replica, or the best replica of a primary.
 
-    If the primary answers, no write is lost: it pauses writes until the replica has all data, and then the two change
-    roles. If it is dead, the writes that the replica had not received are lost, and a warning says so.
+    If the primary responds, no write is lost: it pauses writes until the replica has caught up, and then the two swap
+    roles. If the primary is dead, the writes that the replica had not received are lost, and a warning is reported.
     """
     async with begin_operation(cluster, Intent("failover"), reporter, timeout=timeout) as ctx:
         return await driver_for(ctx.deployment).promote(ctx, ref)

@@ -1,4 +1,4 @@
-"""Brings a running cluster to another shape: runs the loop, reports its phases, and gives up when nothing changes."""
+"""Runs the reconcile loop for a topology change, reports its phases, and times out when it makes no progress."""
 
 from __future__ import annotations
 
@@ -36,9 +36,9 @@ async def reach_goal(
     remove_servers: Callable[[Sequence[str]], Awaitable[None]],
     options: ChangeOptions,
 ) -> Views:
-    """Return the views of the last poll, in which all members agree with the goal. New servers must run already.
+    """Reconcile until all members match the goal, and return the latest views. New servers must be running.
 
-    `cluster` and `clients` have all nodes, including the joining and the leaving ones.
+    `cluster` and `clients` cover all nodes, including the joining and the leaving ones.
     """
     reporter = options.reporter
     timeout = options.timeout
@@ -50,7 +50,7 @@ async def reach_goal(
 
     async def move(moves: Sequence[SlotMove]) -> None:
         phases.close()
-        # `move_slots` has its own limit.
+        # `move_slots` has its own timeout.
         scope.deadline = math.inf
         async with tempo.patient(loop.last):
             await _move(cluster, loop, moves, options)
@@ -109,11 +109,11 @@ async def _move(cluster: Deployment, loop: ReconcileLoop, moves: Sequence[SlotMo
 
 
 async def _save_moved_keys(cluster: Deployment, targets: Clients, reporter: Reporter) -> None:
-    """Write snapshots of the new owners, if servers start from these. The keys were only in those of the old ones."""
+    """Save RDB snapshots on the new owners, if servers start from those. Only the old owners' files had the keys."""
     if not isinstance(cluster, ManagedDeployment) or not relies_on_snapshots(cluster.spec.settings):
         return
     try:
         await write_anew(SNAPSHOT, cluster, targets, reporter)
     except (NodeFailed, Conflict) as error:
-        # The slots have moved, so the change has to go on.
+        # The slots have already moved, so the change must continue.
         reporter.warn(f"the moved keys are not on disk yet: {error.message}")

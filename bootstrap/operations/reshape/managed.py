@@ -1,7 +1,7 @@
-"""Implements `ClusterServers` for servers that this tool starts, and deletes when they leave.
+"""Implements `ClusterServers` for managed servers, which this tool starts, and deletes when they leave.
 
-A change is planned once, with its new nodes. It is recorded before the first server starts, so that it can be continued
-after a kill. A change that starts no server needs neither a survey nor a new plan.
+A change is planned once, including its new nodes. It is recorded before the first server starts, so that it can be
+resumed after a kill. A change that starts no server needs neither a `Site` nor a new plan.
 """
 
 from __future__ import annotations
@@ -66,8 +66,8 @@ class ManagedServers:
     """`ClusterServers` that this tool started.
 
     Args:
-        site: the facts about the place where servers start, None if the change starts none.
-        number: how many new servers the change needs.
+        site: the environment in which servers start; None if the change starts none.
+        count: how many new servers the change needs.
     """
 
     def __init__(
@@ -92,7 +92,7 @@ class ManagedServers:
         self._before = replace(self._plan, spec=spec, nodes=with_epochs(nodes), underway=record.underway)
 
     async def look(self, clients: Clients) -> Views:
-        """Servers that have stopped since a change was interrupted are started."""
+        """Poll all nodes, and start required servers that have stopped since a change was interrupted."""
         if self.situation.recruits and len(self.situation.nodes) == 1:
             # So far, only clients have seen the certificate.
             await check_own_certificate(await self._runtime.stored_secrets(self._plan.name), self._plan)
@@ -124,7 +124,7 @@ class ManagedServers:
         return self.situation.unfinished is not None
 
     async def begin(self, decision: Decision, clients: Clients) -> tuple[Deployment, Goal]:
-        """Record the change, and start the members that do not run."""
+        """Record the change, and start the members that are not running."""
         del clients
         new = [node.name for node in self.situation.recruits]
         nodes = _in_zones(self._plan.nodes, new, self._plan.spec.zones, decision.layout)
@@ -133,7 +133,7 @@ class ManagedServers:
             self._plan = _grown_plan(self._cluster, self._site, nodes)
         leaving = tuple(node.name for node in nodes if node.name in decision.leaving)
         underway = UnfinishedChange(self.situation.request.command, leaving)
-        # The number of replicas changes when the command is done. If it is interrupted, `scale` can go back.
+        # The replica count only changes when the command completes, so `scale` can revert an interrupted one.
         plan = _with_layout(self._plan, self._plan.nodes, decision.layout, self.situation.replicas, underway)
         try:
             await self._runtime.amend(plan)
@@ -148,7 +148,7 @@ class ManagedServers:
         return replace(self._cluster, nodes=plan.nodes), decision.goal(plan.nodes)
 
     async def _start(self, plan: Plan, names: Collection[str]) -> None:
-        """Start those of the named servers that do not run."""
+        """Start any of the named servers that are not running."""
         from valkey_bootstrap.operations.drivers.dispatch import start_if_stopped
 
         await start_if_stopped(self._ctx.with_plan(plan).for_step(), names)
@@ -172,13 +172,13 @@ class ManagedServers:
         return replace(self._plan, nodes=tuple(node for node in self._plan.nodes if node.name in names))
 
     async def remove(self, names: Sequence[str]) -> None:
-        """The servers are deleted with their data."""
+        """Delete the servers and their data."""
         from valkey_bootstrap.operations.nodes.shutdown import delete_nodes
 
         await delete_nodes(self._runtime, self._plan.name, names)
 
     async def finish(self, layout: Layout) -> Deployment:
-        """Record the layout, and that no change is under way."""
+        """Record the layout, and that no change is in progress."""
         members = [node for node in self._plan.nodes if layout.shard_of(node.name)]
         replicas = _replicas_after(self.situation, layout)
         await self._runtime.amend(_with_layout(self._plan, members, layout, replicas))
@@ -197,7 +197,7 @@ def _servers_wanted(request: Request, nodes: int, underway: UnfinishedChange | N
 
 
 def _plan_change(cluster: ManagedDeployment, site: Site | None, number: int) -> tuple[Plan, Collection[int]]:
-    """Return the plan with this many new nodes, and their indexes. They get the lowest free indexes and ports."""
+    """Return the plan with `count` new nodes, and their indexes. They get the lowest free indexes and ports."""
     if site is None:
         return recorded_plan(cluster), ()
     record = cluster.record
@@ -225,7 +225,7 @@ def _grown_plan(cluster: ManagedDeployment, site: Site, nodes: Sequence[PlannedN
 
 
 def recorded_plan(cluster: ManagedDeployment) -> Plan:
-    """Return as much of the plan as the record has. That is enough for servers that run, but starts none."""
+    """Return the partial plan that the record holds. It is enough for running servers, but not to start any."""
     record = cluster.record
     check_members(record.name, record.nodes)
     settings = tuple(cluster.configured.items())
@@ -246,7 +246,7 @@ def recorded_plan(cluster: ManagedDeployment) -> Plan:
 def _with_layout(
     plan: Plan, nodes: Sequence[PlannedNode], layout: Layout, replicas: int, underway: UnfinishedChange | None = None
 ) -> Plan:
-    """Return the plan to record: with these of its nodes, which get their roles and slots from a layout."""
+    """Return the plan to record: it contains only `nodes`, with their roles and slots from `layout`."""
     members = with_epochs([_with_role(node, layout) for node in nodes])
     check_members(plan.name, members)
     spec = replace(plan.spec, nodes=len(members), replicas=replicas, extra_replica_of=())
@@ -281,7 +281,7 @@ def _with_role(node: PlannedNode, goal: Layout) -> PlannedNode:
 def _in_zones(
     nodes: Sequence[PlannedNode], new: Collection[str], zones: Sequence[str], goal: Layout
 ) -> tuple[PlannedNode, ...]:
-    """Return all nodes. New replicas are in another simulated zone than the rest of their shard, if there is one."""
+    """Return all nodes, with each new replica in a different simulated zone from the rest of its shard if possible."""
     by_name = {node.name: node for node in nodes}
     if zones:
         for name in new:

@@ -1,4 +1,4 @@
-"""Defines the requests that change the shape of a running cluster, and decides which layout each one leads to."""
+"""Defines the requests that change the topology of a running cluster, and computes the target layout of each."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ NodeRef = str | int
 """A node as the user names it: by name, index, id prefix or address. See `resolve_node`."""
 
 Weights = Mapping[str, float] | Mapping[int, float] | Mapping[NodeRef, float]
-"""Primary -> weight. Type checkers do not take a mapping of names for one of `NodeRef`, so each key type is listed."""
+"""Primary -> weight. `Mapping` is invariant in its key type, so each key type is listed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,10 +31,10 @@ class AddNodes:
     """A request to add nodes. By default they become replicas of the primaries that need replicas most.
 
     Args:
-        number: how many servers to start. It has no effect if `servers` are given.
+        count: how many servers to start. Ignored if `servers` is set.
         primaries: make the new nodes primaries, with their share of the slots.
-        replica_of: the primaries that the new nodes follow, in turn.
-        servers: servers that run already. Only clusters that this tool did not create take them.
+        replica_of: the primaries that the new nodes replicate, assigned round-robin.
+        servers: servers that are already running. Only external clusters accept them.
     """
 
     verb: ClassVar[str] = "add-node"
@@ -58,11 +58,11 @@ class AddNodes:
 
 @dataclass(frozen=True, slots=True)
 class RemoveNodes:
-    """A request to remove nodes. Primaries hand over their slots first.
+    """A request to remove nodes. Primaries give up their slots first.
 
     Args:
         fewer_replicas: allow primaries to have fewer replicas than the cluster should have.
-        lose_data: continue even if nodes that do not answer have the only copy of some keys.
+        lose_data: continue even if unresponsive nodes have the only copy of some keys.
     """
 
     verb: ClassVar[str] = "remove-node"
@@ -89,8 +89,8 @@ class Rebalance:
     """A request to give every primary its share of the slots.
 
     Args:
-        weights: primary -> weight. A primary that is not named has weight 1, and one with weight 0 loses all slots.
-        threshold: by how many per cent a primary may miss its share. If none misses it by more, no slot moves.
+        weights: primary -> weight. The default weight is 1. A primary with weight 0 loses all slots.
+        threshold: the percentage by which a primary may deviate from its share. If none exceeds it, no slot moves.
     """
 
     verb: ClassVar[str] = "rebalance"
@@ -131,7 +131,7 @@ class Reshard:
 
 @dataclass(frozen=True, slots=True)
 class Scale:
-    """A request for a number of nodes, and of replicas for each primary. None leaves that number as it is."""
+    """A request for a node count and a replica count per primary. None keeps the current replica count."""
 
     verb: ClassVar[str] = "scale"
     nodes: int
@@ -150,12 +150,12 @@ Request = AddNodes | RemoveNodes | Rebalance | Reshard | Scale
 
 @dataclass(frozen=True, slots=True)
 class RequestContext:
-    """The facts that a request is decided by.
+    """The inputs for computing the target layout of a request.
 
     Args:
-        current: the current layout, and the place of each node, in the order of the nodes' indexes.
+        current: the current layout, and the failure domain of each node, in index order.
         replicas: how many replicas each primary should have.
-        interrupted: whether an earlier change was interrupted. Then nodes may have roles that no user asked for.
+        interrupted: whether an earlier change was interrupted. If so, nodes may have roles that no user requested.
         resolve: returns the name of a node that the user refers to.
     """
 
@@ -172,7 +172,7 @@ class RequestContext:
 
 
 def decide(request: Request, context: RequestContext) -> Layout:
-    """Return the layout that a request leads to. This function is pure."""
+    """Return the target layout of a request. This function is pure."""
     match request:
         case AddNodes():
             return _added(request, context)
@@ -224,7 +224,7 @@ def named_nodes(request: Request) -> tuple[NodeRef, ...]:
 
 
 def counts_slots(request: Request) -> bool:
-    """Return whether a request moves a number of slots. Without a record, its repetition moves as many again."""
+    """Return whether a request moves slots by count. Without a record, rerunning it moves that many again."""
     return isinstance(request, Reshard) and bool(request.count)
 
 
@@ -273,7 +273,7 @@ def _scaled(request: Scale, context: RequestContext) -> Layout:
     replicas = context.replicas if request.replicas is None else request.replicas
     kept_replicas = 0
     if request.replicas is None and not context.interrupted:
-        # Replicas stay replicas, also if the cluster was created with fewer, and `add-node` added them.
+        # Replicas stay replicas, even those that `add-node` added after the cluster was created.
         shards = [set(shard.nodes).intersection(members) for shard in context.layout.shards if shard.slots]
         replicas_per_shard = [len(nodes) - 1 for nodes in shards if nodes]
         replicas = replicas or min(replicas_per_shard, default=0)

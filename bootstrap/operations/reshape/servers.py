@@ -1,6 +1,6 @@
-"""Defines `ClusterServers`, by which a change adds and removes servers, and implements it for external servers.
+"""Defines `ClusterServers`, through which a change adds and removes servers, and implements it for external ones.
 
-These were started by other means: they only join and leave the cluster. `managed.py` has the other kind.
+This tool did not start external servers, so they only join and leave the cluster. See `managed.py` for managed servers.
 """
 
 from __future__ import annotations
@@ -36,13 +36,13 @@ if TYPE_CHECKING:
 REMOVE_SECONDS = 20.0
 
 _RESET_AGAIN_SECONDS = 0.1
-"""The pause before a server that was busy is told again to reset itself."""
+"""The delay before `CLUSTER RESET` is retried on a busy server."""
 
 _MOVES_NO_SLOTS = Rebalance(threshold=Fraction(100))
 
 
 class ChangeOptions(NamedTuple):
-    """How a change is carried out. `move_slots` explains `timeout`, `at_once` and `again`."""
+    """The options of a topology change. `timeout`, `slots_at_once` and `retry_hint` are passed to `move_slots`."""
 
     reporter: Reporter
     timeout: float
@@ -58,25 +58,25 @@ class ClusterServers(Protocol):
     situation: ChangeInputs
 
     async def look(self, clients: Clients) -> Views:
-        """Make sure that the servers which the change needs can take part, and return what all nodes report."""
+        """Ensure that the servers needed for the change are usable, and return the views of all nodes."""
 
     async def left_unfinished(self, clients: Clients, views: Views) -> bool:
-        """Return whether an interrupted command left something to finish, even if the cluster has the right shape."""
+        """Return whether an interrupted command left work to finish, even if the layout is already correct."""
 
     async def begin(self, decision: Decision, clients: Clients) -> tuple[Deployment, Goal]:
         """Get the new servers ready. Return the cluster with all joining and leaving nodes, and its goal."""
 
     def watching(self, names: Collection[str]) -> AbstractAsyncContextManager[None]:
-        """End a block with an error if one of these servers dies."""
+        """Return a context manager that raises an error if one of these servers exits."""
 
     async def window(self, clients: Clients) -> ConfigOverride:
-        """Return the settings that are changed on these nodes while the cluster changes its shape."""
+        """Return the config override that applies to these nodes during the topology change."""
 
     async def remove(self, names: Sequence[str]) -> None:
         """Remove servers that no member knows any more."""
 
     async def finish(self, layout: Layout) -> Deployment:
-        """Return the cluster as it is now that it has reached this layout."""
+        """Return the updated cluster, now that it has reached this layout."""
 
 
 class ExternalServers:
@@ -90,14 +90,14 @@ class ExternalServers:
     async def look(self, clients: Clients) -> Views:
         views = await clients.poll_patiently()
         if not self._options.dry_run:
-            # This refuses to go on while another command works on these servers.
+            # This raises an error if another command is working on these servers.
             await read_journals(clients.only(responding_servers(views)))
         if self._new:
             await self._refuse_unfit(views)
         return views
 
     async def _refuse_unfit(self, views: Views) -> None:
-        """Raise an error that lists all reasons, unless the new servers answer and are empty."""
+        """Raise an error that lists all problems, unless the new servers respond and are empty."""
         from valkey_bootstrap.operations.drivers.cluster.admission import refusal, without_forwarded
         from valkey_bootstrap.reconcile.rules.admission import at_loopback, behind_other_ports, unfit
 
@@ -113,17 +113,17 @@ class ExternalServers:
             raise refusal(faults)
 
     async def left_unfinished(self, clients: Clients, views: Views) -> bool:
-        """Without a record, only temporary settings show that a command was killed."""
+        """Check for leftover config overrides. Without a record, they are the only trace of a killed command."""
         return bool(await interrupted_formation(self.situation.cluster, clients, views))
 
     async def begin(self, decision: Decision, clients: Clients) -> tuple[Deployment, Goal]:
-        """New servers run already, and are checked again: they may have data now."""
+        """Check the new servers again: they are already running, and may have received data since."""
         if self._new:
             await self._refuse_unfit(await clients.poll_patiently())
         return self.situation.cluster, decision.goal(self.situation.nodes)
 
     def watching(self, names: Collection[str]) -> AbstractAsyncContextManager[None]:
-        """Only a poll notices that an external server is dead."""
+        """Do nothing: only polling can detect that an external server is dead."""
         del names
         return nullcontext()
 
@@ -136,18 +136,18 @@ class ExternalServers:
         return await foreign_window(clients, self._options.reporter, command, in_use)
 
     async def remove(self, names: Sequence[str]) -> None:
-        """The servers keep running, but are reset, and so forget all other nodes."""
+        """Reset the servers, so that they forget all other nodes. They keep running."""
         async with self.situation.cluster.clients() as clients:
             views = await clients.only(names).poll_patiently()
             left = [name for name, view in views.items() if isinstance(view, NodeView) or view.code == "busy"]
             with anyio.move_on_after(REMOVE_SECONDS):
                 while left:
-                    # CLUSTER RESET deletes the keys of a replica. Leaving primaries have no keys left, which it
-                    # requires. Redis 7.0 answers only when it has deleted all keys, which may take long.
+                    # CLUSTER RESET deletes a replica's keys. It requires a primary to be empty, which leaving primaries
+                    # are. Redis 7.0 only replies once all keys are deleted, which can take a long time.
                     resets = {name: [("CLUSTER", "RESET", "HARD")] for name in left}
                     replies = await clients.run_checked(resets, tolerate=("LOADING", "BUSY"), patient=True)
-                    # A primary that has given its last slot away follows the new owner, and may just load its data. Or
-                    # it runs a script.
+                    # A primary that gave up its last slot replicates the new owner, and may still be loading its data.
+                    # A server may also be running a script.
                     left = [name for name, (reply,) in replies.items() if isinstance(reply, ServerError)]
                     await anyio.sleep(_RESET_AGAIN_SECONDS if left else 0)
             for name in left:
@@ -201,7 +201,7 @@ def _servers_to_add(deployment: Deployment, request: Request) -> dict[str, Serve
 
 
 async def _poll_with_targets(deployment: Deployment, targets: Mapping[str, ServerAddress]) -> dict[str, NodeView]:
-    """Return the views of the members and the targets that answer. Without targets, no server is asked."""
+    """Return the views of the responding members and targets. Without targets, no server is queried."""
     asked: dict[str, Address] = {}
     if targets:
         asked = {**deployment.addresses, **{name: target.address for name, target in targets.items()}}
@@ -212,10 +212,10 @@ async def _poll_with_targets(deployment: Deployment, targets: Mapping[str, Serve
 def _names_in_cluster(
     targets: Collection[str], members: Collection[str], nodes: Mapping[str, NodeView]
 ) -> dict[str, str]:
-    """Return for each requested server the name that it has, or gets, in the cluster.
+    """Map each requested server to its current or future name in the cluster.
 
-    It may be a member already: a command that was killed may have introduced it and done no more. The members may know
-    it by another address than the user, so it is recognised by its id.
+    A server may already be a member if a command was killed right after introducing it. The members may know it by a
+    different address than the user does, so it is matched by node ID.
     """
     members_by_id = {nodes[name].id: name for name in members if name in nodes}
     names = {}

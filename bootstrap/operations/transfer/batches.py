@@ -1,7 +1,7 @@
-"""Divides the keys of snapshots into batches, and packs them as commands in the wire protocol (RESP).
+"""Splits the keys of snapshots into batches, and encodes them as RESP commands.
 
-`RESTORE` takes any key. Short strings that do not expire are the most common ones, and need no checksum: those of one
-slot go as one `MSETNX`, which takes the servers and this process a fraction of the time.
+`RESTORE` handles any key. Short strings without an expiry are the most common keys, and need no checksum. Those in the
+same slot are sent as one `MSETNX`, which takes a fraction of the time for both the servers and this process.
 """
 
 from __future__ import annotations
@@ -21,18 +21,18 @@ from valkey_bootstrap.data.snapshot import DUMP_OVERHEAD, Key, Snapshot, dump_of
 from valkey_bootstrap.planning.slots import key_slot, key_slots
 
 BATCH_KEYS = 10_000
-"""From how many keys on a batch of `RESTORE` is sent."""
+"""The number of keys at which a `RESTORE` batch is sent."""
 
 BATCH_STRINGS = 350_000
-"""The same for short strings. That is about twenty for each slot."""
+"""The number of short strings at which a batch is sent: about twenty per slot."""
 
 _STRINGS_IN_A_COMMAND = 500
 _SAMPLED_STRINGS = 20
-"""How many short strings of a batch the proof asks for."""
+"""How many short strings per batch are sampled for verification."""
 
 _STRING = bytes([ValueType.STRING])
 _HEADS = [b"$%d\r\n" % length for length in range(LONGEST_TEXT + 1)]
-"""What comes before a word of each length. Looking it up is faster than formatting it."""
+"""The RESP bulk string header for each length. Looking it up is faster than formatting it."""
 _NEXT_HEADS = [b"\r\n" + head for head in _HEADS]
 
 Sent = tuple[bytes, int, int]
@@ -44,7 +44,7 @@ class Batch:
     """Keys of one database that are sent together.
 
     Args:
-        size: about how many bytes of a snapshot the keys are.
+        size: the approximate size of the keys in the snapshot, in bytes.
         keys: the keys of each primary.
         packed: the bytes for each primary: a `SELECT`, and then a `RESTORE` for each of its keys.
     """
@@ -60,10 +60,10 @@ class StringBatch:
     """Short strings of one database that are sent together.
 
     Args:
-        size: how many bytes of a snapshot they are.
-        counts: how many strings each command for each primary has.
+        size: their size in the snapshot, in bytes.
+        counts: primary -> the number of strings in each of its commands.
         packed: the bytes for each primary: a `SELECT`, and then these commands.
-        samples: some of the keys.
+        samples: the keys sampled for verification.
     """
 
     database: int
@@ -74,7 +74,7 @@ class StringBatch:
 
 
 class _Strings:
-    """Short strings that wait for their batch."""
+    """Buffers short strings for the next batch."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -84,7 +84,7 @@ class _Strings:
 
     def take_from(self, stored: list[Stored]) -> list[Stored]:
         """Add the strings that do not expire and are not compressed. Return the other keys."""
-        # This runs for every key. Short loops of one step each are faster than one loop that does all.
+        # This runs for every key. Several single-step loops are faster than one loop that does everything.
         taken = [
             (name[1:], value[1:] if value[0] < FOURTEEN_BITS else plain_string(value))
             for expiry, kind, name, value in stored
@@ -130,7 +130,7 @@ class _Strings:
 
 @dataclass(slots=True)
 class _Waiting:
-    """Other keys that wait for their batch, each with its value as it is stored."""
+    """Buffers all other keys, with their serialized values, for the next batch."""
 
     keys: list[Sent] = field(default_factory=list)
     values: list[bytes] = field(default_factory=list)
@@ -142,12 +142,12 @@ class _Waiting:
 
 
 class BatchReader:
-    """Reads snapshots as batches. `expired` counts the keys that were left out so far, because their time was over.
+    """Reads snapshots as batches. `expired` counts the expired keys skipped so far.
 
     Args:
         owner_of: the name of each slot's primary.
-        replace: whether the commands overwrite keys that exist.
-        joining: whether short strings go in `StringBatch`es.
+        replace: whether the commands overwrite existing keys.
+        use_mset: whether short strings are sent as a `StringBatch`.
     """
 
     def __init__(self, owner_of: Sequence[str], *, replace: bool, joining: bool) -> None:
@@ -155,15 +155,15 @@ class BatchReader:
         self._owner_of = owner_of
         self._replace = replace
         self._joining = joining
-        # In RESP a command is the number of its words, and then each word after its length. One format packs all of
-        # `RESTORE name expiry value ABSTTL [REPLACE]`: a call of `_pack_word` for each word would be slower.
+        # A RESP command is its argument count, followed by each length-prefixed argument. One format string packs all
+        # of `RESTORE name expiry value ABSTTL [REPLACE]`, because calling `_pack_bulk` per argument would be slower.
         options = [b"ABSTTL", b"REPLACE"] if replace else [b"ABSTTL"]
         word_count = len(("RESTORE", "name", "expiry", "value", *options))
         self._head = b"*%d\r\n%b" % (word_count, _pack_word(b"RESTORE")) + b"$%d\r\n%b\r\n$%d\r\n%d\r\n$%d\r\n"
         self._tail = b"\r\n" + b"".join(map(_pack_word, options))
 
     def read_batches(self, snapshots: Iterable[Snapshot]) -> Iterator[Batch | StringBatch]:
-        """Yield the keys that have not expired. A large value has its own batch, and is read while it is sent."""
+        """Yield batches of the keys that have not expired. A large value is streamed in a batch of its own."""
         for snapshot in snapshots:
             for database, keys in groupby(snapshot.read_keys(), attrgetter("database")):
                 yield from self._batches_of(snapshot, database, keys)
@@ -229,7 +229,7 @@ class BatchReader:
         return Batch(database, waiting.size, keys, packed)
 
     def _batch_of_one(self, snapshot: Snapshot, key: Key) -> Batch:
-        """Return the batch for a value that is never in memory as a whole."""
+        """Return a batch that streams one value without ever holding all of it in memory."""
         size = key.end - key.start
         head = self._head % (len(key.name), key.name, len(str(key.expiry)), key.expiry, size + DUMP_OVERHEAD)
         pieces = chain([_pack_select(key.database), head], snapshot.dump_in_pieces(key), [self._tail])

@@ -1,4 +1,4 @@
-"""Brings those lines of a script to all nodes that replication does not spread: users, settings and Lua scripts."""
+"""Broadcasts the script lines that are not replicated to all nodes: users, settings and Lua scripts."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ _OF_A_NODE = (b"ACL", b"CONFIG", b"SCRIPT")
 
 @dataclass(slots=True)
 class Broadcaster:
-    """Repeats such lines on the nodes without slots, and notes which of them a restart undoes.
+    """Repeats node-local commands on the nodes without slots, and tracks which of them a restart would undo.
 
     Args:
-        missed: node -> the first line that did not reach it, and why not.
+        missed: node -> the first line that did not reach it, and the reason.
     """
 
     cluster: Deployment
@@ -34,7 +34,7 @@ class Broadcaster:
     _script_lines: list[int] = field(default_factory=list)
 
     async def follow(self, line: ScriptLine) -> None:
-        """Take a line that the primaries have run. A node that misses one gets no later ones."""
+        """Broadcast a line that the primaries have run, if it is node-local. A node that misses one gets no more."""
         if line.words[0].upper() not in _OF_A_NODE:
             return
         self._note(line)
@@ -54,7 +54,7 @@ class Broadcaster:
                 self._user_lines.clear()
             case [b"CONFIG", b"SET"]:
                 self._setting_lines.append(line)
-            # This tool writes the configuration files of its own servers anew at each start.
+            # This tool regenerates the configuration files of managed servers at every start.
             case [b"CONFIG", b"REWRITE"] if self.cluster.runtime is None:
                 self._setting_lines.clear()
             case [b"SCRIPT", b"LOAD"]:
@@ -65,7 +65,7 @@ class Broadcaster:
                 pass
 
     def warnings(self, file: str) -> Iterator[str]:
-        """Say which nodes have missed lines, and what a restart does not keep."""
+        """Yield warnings about nodes that missed lines, and about changes that do not survive a restart."""
         for name, reason in self.missed.items():
             yield f"{name} lacks the ACL, CONFIG and SCRIPT lines of `{file}` from {reason}"
         login_lines = [line.number for line in self._setting_lines if b"requirepass" in map(bytes.lower, line.words)]

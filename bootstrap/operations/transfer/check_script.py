@@ -1,4 +1,4 @@
-"""Checks a file of commands before its first line runs, as far as the server can tell."""
+"""Validates a command file before its first line runs, as far as the server can tell in advance."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _SEVERAL_SLOTS = "has keys of several slots"
 
 @dataclass(slots=True)
 class _Mistakes:
-    """What is wrong -> the first line in which it is."""
+    """The problems in a script, each with the first line on which it occurs."""
 
     first_lines: dict[str, int] = field(default_factory=dict)
     unknown: list[str] = field(default_factory=list)
@@ -39,10 +39,10 @@ class _Mistakes:
 
 
 async def check_script(commands: CommandFile, table: CommandTable, *, more_commands: bool, has_slots: bool) -> None:
-    """Raise `NodeFailed` for lines that a server would refuse, whatever data it has.
+    """Raise `NodeFailed` for lines that a server would reject regardless of its data.
 
-    With `more_commands`, the servers get further commands meanwhile, so that unknown ones are no mistake. A server
-    without `has_slots` takes any keys in one command.
+    `allow_unknown` accepts unknown commands, for servers that gain commands during the load. If `has_slots` is false, a
+    command may combine any keys.
     """
     mistakes = _Mistakes()
     examples = commands.outline.examples
@@ -84,7 +84,7 @@ async def _check_slots(lines: Sequence[ScriptLine], table: CommandTable, mistake
 
 
 def _name_of(line: ScriptLine, table: CommandTable) -> str:
-    """Return the command of a line, with its subcommand if it has such."""
+    """Return the command name of a line, including its subcommand if it has one."""
     info = (table.known or {}).get(line.words[0].upper())
     words = line.words[: 2 if info and info.subcommands else 1]
     return b" ".join(words)[:_SHOWN_NAME].upper().decode(errors="replace")
@@ -109,16 +109,16 @@ async def _about_unknown(name: str, table: CommandTable) -> str:
 
 
 async def check_permissions(cluster: Deployment, node: str, examples: Sequence[ScriptLine]) -> None:
-    """Raise `NodeFailed` with all of these commands that the user may not run.
+    """Raise `NodeFailed` listing all of these commands that the user may not run.
 
-    A server checks the permissions for the commands of a transaction at once. This one ends with its own connection,
-    and so never runs. If the user may not begin it, nothing is known.
+    A server checks permissions as soon as a command is queued in a transaction. The transaction never runs, because its
+    dedicated connection is closed first. If the user may not run `MULTI`, nothing is checked.
     """
     async with open_clients(cluster.access.connect, {node: cluster.addresses[node]}) as clients:
         (begun,) = await clients.run(node, ("MULTI",))
         if isinstance(begun, ServerError):
             return
-        # The second MULTI is refused. But it would guard the commands even on a connection that was opened anew.
+        # The second MULTI is rejected, but it keeps the commands from running if the connection was reopened.
         rules = lacking(await clients.run_raw(node, ("MULTI",), *(line.words for line in examples)))
     if rules:
         raise not_permitted(node, rules)

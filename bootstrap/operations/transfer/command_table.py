@@ -1,4 +1,4 @@
-"""Asks a server what it knows about the commands of a script: their numbers of arguments, and their keys."""
+"""Queries a server for the arity and the key positions of a script's commands."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ _WITH_KEY_COUNT = (b"EVAL", b"FCALL")
 
 @dataclass(frozen=True, slots=True)
 class CommandInfo:
-    """What `COMMAND INFO` says of a command.
+    """The `COMMAND INFO` entry of a command.
 
     Args:
-        arity: its number of words. A negative one is the least number.
-        keys: which of its words are keys.
-        has_other_keys: whether that depends on its options, so that the server has to be asked for each line.
-        subcommands: by their second word in upper case.
+        arity: the number of arguments, including the command name. A negative value is a minimum.
+        keys: the positions of the keys among the arguments.
+        has_movable_keys: whether the positions depend on the options, so the server must be queried for each line.
+        subcommands: the subcommands, by uppercase name.
     """
 
     arity: int
@@ -47,7 +47,7 @@ class CommandInfo:
 
     @property
     def depends_on_the_line(self) -> bool:
-        """Whether two lines with this command, and as many words, can differ in being valid."""
+        """Whether the command name and argument count are not enough to tell if a line is valid."""
         has_several_keys = bool(self.keys.start) and self.keys.stop != self.keys.start + 1
         return has_several_keys or self.has_other_keys or bool(self.subcommands)
 
@@ -57,7 +57,7 @@ class CommandInfo:
 
 @dataclass(frozen=True, slots=True)
 class CommandTable:
-    """The commands that the server knows, by their names in upper case. It is None if the server does not tell."""
+    """The commands that the server knows, by uppercase name. `known` is None if it rejects `COMMAND INFO`."""
 
     primaries: Primaries
     known: Mapping[bytes, CommandInfo] | None
@@ -72,14 +72,14 @@ class CommandTable:
         return cls(primaries, {name: CommandInfo.of(each) for name, each in zip(names, reply, strict=True) if each})
 
     def info(self, words: Sequence[bytes]) -> CommandInfo | None:
-        """Return what is known of the command of a line, or of its subcommand."""
+        """Return the entry for a line's command, or for its subcommand."""
         found = self.known.get(words[0].upper()) if self.known else None
         if found and found.subcommands and words[1:]:
             return found.subcommands.get(words[1].upper())
         return found
 
     async def find_keys(self, lines: Sequence[ScriptLine]) -> dict[int, Keys]:
-        """Return the number of each line -> its keys."""
+        """Return line number -> the keys of that line."""
         keys: dict[int, Keys] = {}
         asked = []
         for line in lines:
@@ -106,7 +106,7 @@ def _keys_in(reply: Reply, words: Sequence[bytes]) -> Keys:
 
 
 def _guessed_keys(words: Sequence[bytes]) -> Keys:
-    """Return the usual place of the key. If it is another word, the server redirects the command."""
+    """Return the argument at the usual key position. If the guess is wrong, the server redirects the command."""
     command = words[0].upper()
     if command in _WITHOUT_KEYS or command.startswith(b"FT."):
         return []

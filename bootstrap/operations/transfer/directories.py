@@ -1,4 +1,4 @@
-"""Decides which files of a folder are loaded."""
+"""Selects the files to load from a directory."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from valkey_bootstrap.operations.transfer.save import DESCRIPTION, UNFINISHED
 from valkey_bootstrap.planning.text import listing
 
 SUFFIXES = (".rdb", *COMMAND_SUFFIXES)
-"""The files that count in a folder, in any case of letters, and also with `_PACKED` after that."""
+"""The suffixes of the files to load from a directory: case-insensitive, and optionally followed by `.gz`."""
 _PACKED = ".gz"
 _NAMED_FILES = 20
 
 
 class DirectoryListing(NamedTuple):
-    """The files that are loaded, by name, and the other ones. `saved` says that `save` has written the folder."""
+    """The files to load, sorted by name, and the skipped ones. `is_backup` is whether `save` wrote the directory."""
 
     path: Path
     files: Sequence[Path]
@@ -35,7 +35,7 @@ class DirectoryListing(NamedTuple):
 
 
 def read_folder(folder: Path) -> DirectoryListing:
-    """Raise `UsageError` for a folder that cannot be loaded, and `OSError` for one that cannot be read."""
+    """List a directory. Raises `UsageError` if it cannot be loaded, and `OSError` if it cannot be read."""
     entries = sorted(entry for entry in folder.iterdir() if not entry.name.startswith("."))
     _refuse_other_kinds(folder, entries)
     saved = folder / DESCRIPTION in entries
@@ -66,12 +66,12 @@ def _is_empty_text(file: Path) -> bool:
 
 
 def _is_packed_twin(file: Path, entries: Sequence[Path]) -> bool:
-    """Return whether the folder also has this file unpacked. Its data must not be loaded twice."""
+    """Return whether the directory also has this file uncompressed. Its data must not be loaded twice."""
     return file.suffix.lower() == _PACKED and file.with_suffix("") in entries
 
 
 def _described_files(folder: Path) -> list[Path]:
-    """Return the files that `save` has written to a folder, even if some are missing now. They may have been packed."""
+    """Return the files that `save` wrote to a directory, even missing ones, except those compressed since."""
     try:
         description = json.loads((folder / DESCRIPTION).read_text())
         return [folder / name for name in description["files"] if not (folder / f"{name}{_PACKED}").exists()]

@@ -1,4 +1,4 @@
-"""Sends lines of a script to the primaries of their keys, and follows them when slots move or a replica takes over."""
+"""Routes script lines to the primaries that own their keys, and follows slot migrations and failovers."""
 
 from __future__ import annotations
 
@@ -18,18 +18,18 @@ from valkey_bootstrap.planning.slots import key_slot
 from valkey_bootstrap.reconcile.nodes import RawCommand, Reply, ServerError
 
 _NOT_RUN = re.compile(r"(?P<kind>MOVED|ASK) (?P<slot>\d+) |TRYAGAIN |CLUSTERDOWN ")
-"""The errors which say that a command has not run, and may be sent again."""
+"""The errors that mean a command has not run, and can be retried."""
 _RETRY_SECONDS = 0.05
 
 
 @dataclass(slots=True)
 class DispatchResult:
-    """What has become of some lines. All that are not named here have run.
+    """The result of dispatching some lines. Every line that is not listed here has run.
 
     Args:
-        failed: the number of a line -> why a server has refused it.
+        failed: line number -> why a server rejected the line.
         uncertain: the lines that may have run, or have run on only some primaries.
-        lost: the error of a connection, if that is why.
+        error: the connection error that caused the uncertainty, if any.
     """
 
     failed: dict[int, str] = field(default_factory=dict)
@@ -44,7 +44,7 @@ class _Refused(NamedTuple):
 
 @dataclass(slots=True)
 class Dispatcher:
-    """Runs lines. It remembers the database that they have selected, since a redirection needs another connection."""
+    """Runs script lines. It tracks the selected database, because a redirection uses a different connection."""
 
     primaries: Primaries
     database: bytes = b"0"
@@ -63,7 +63,7 @@ class Dispatcher:
         return outcome
 
     async def _send_to_primaries(self, line: ScriptLine) -> tuple[Replies, Mapping[str, BootstrapError]]:
-        """Send a line to each primary. If one has become a replica, send it to the node that has taken over."""
+        """Send a line to each primary. If one has been demoted, resend the line to the promoted node."""
         asked = self.primaries.clients.names
         replies, errors = await self.primaries.try_to_send(dict.fromkeys(asked, (line.words,)))
         demoted = {name for name, (reply,) in replies.items() if str(reply).startswith("READONLY")}
@@ -78,7 +78,7 @@ class Dispatcher:
         return kept | {name: own[1:] for name, own in more.items()}, errors
 
     async def run(self, lines: Sequence[ScriptLine], keys: Mapping[int, Keys]) -> DispatchResult:
-        """Run lines with keys. Those of one key run in their order."""
+        """Run lines that have keys. Lines for the same key run in order."""
         owner_of = self.primaries.owner_of
         by_primary: defaultdict[str, list[ScriptLine]] = defaultdict(list)
         for line in lines:
@@ -101,7 +101,7 @@ class Dispatcher:
         replies: Mapping[str, Sequence[Reply]],
         errors: Mapping[str, BootstrapError],
     ) -> list[_Refused]:
-        """Add the replies to an outcome, and return the lines that were refused, in their order."""
+        """Add the replies to `result`, and return the rejected lines in order."""
         for name, error in errors.items():
             outcome.lost = error
             outcome.uncertain.update(line.number for line in sent[name])
@@ -132,14 +132,14 @@ class Dispatcher:
         replies, errors = await self.primaries.try_to_send(
             {name: [("SELECT", self.database), *own] for name, own in commands.items()}
         )
-        # After the reply to SELECT, every second one is that to a line.
+        # After the reply to SELECT, every second reply belongs to a script line.
         return self._note(outcome, sent, {name: own[2::2] for name, own in replies.items()}, errors)
 
 
 def _repeatable(
     refused: Sequence[_Refused], lines: Sequence[ScriptLine], keys: Mapping[int, Keys], outcome: DispatchResult
 ) -> list[_Refused]:
-    """Return the redirected lines that can still run in their turn: no later line with one of their keys has run."""
+    """Return the redirected lines that can be retried in order: no later line with one of their keys has run."""
     redirected = [each for each in refused if _NOT_RUN.match(each.reason)]
     if not redirected or outcome.lost:
         return []

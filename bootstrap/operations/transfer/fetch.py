@@ -1,4 +1,4 @@
-"""Takes the data of a running server, or of all primaries of its cluster, into temporary snapshots."""
+"""Fetches the data of a running server, or of all primaries of its cluster, into temporary snapshots."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ _OTHER_WAYS = "; with +psync +replconf, it needs no +scan +dump +pttl"
 
 
 async def fetch(place: RemoteSource, access: Access, reporter: Reporter, timeout: float) -> list[Snapshot]:
-    """Return a snapshot of the server, or of each primary of its cluster. Their files have no names."""
+    """Return a snapshot of the server, or of each primary of its cluster, in anonymous temporary files."""
     access = access.with_login(place.login(access.credentials))
     name = str(place.address)
     async with open_clients(access.connect, {name: place.address}) as clients:
@@ -58,7 +58,7 @@ async def _look(name: str, clients: Clients) -> NodeView:
 
 
 def _silent_source(name: str, view: PollFailure) -> Unreachable:
-    # The flags without `from` are those of the cluster that gets the data.
+    # Flags without the `--from-` prefix apply to the target cluster.
     message = f"{name} {view.reason}".replace("--tls-", "--from-tls-")
     if view.code == "login":
         hint = "give its login with --from-password-file and --from-user"

@@ -1,4 +1,4 @@
-"""Keeps a cluster from a failover while its servers are busy with a large value."""
+"""Prevents failovers while servers are blocked by a large value."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from valkey_bootstrap.reconcile.rules.views import responding_servers
 from valkey_bootstrap.reconcile.tuning import NODE_TIMEOUT, PING_INTERVAL, fast_window, foreign_window
 
 LARGE_BYTES = 1 << 18
-"""From this size on, a value may keep a server busy for a tenth of a second. A set of small numbers is slowest."""
+"""The size at which a value may block a server for a tenth of a second. A set of small numbers is slowest."""
 
 _PATIENT = {NODE_TIMEOUT: str(MOVING_TIMEOUT), PING_INTERVAL: str(CALM.ping)}
-"""By the ping interval, later commands recognise the settings of one that was killed."""
+"""Later commands use the ping interval to recognise settings left behind by a killed command."""
 
 
 def has_large_values(data: SourceData) -> bool:
@@ -28,7 +28,7 @@ def has_large_values(data: SourceData) -> bool:
 
 @asynccontextmanager
 async def without_failovers(cluster: Deployment, clients: Clients, reporter: Reporter) -> AsyncIterator[None]:
-    """Raise the node timeout for the block. A server answers no other node while it takes a value."""
+    """Raise the node timeout within the block. A server does not respond to other nodes while it loads a value."""
     answering = clients.only(responding_servers(await clients.poll()))
     # This command moves no slot, and only restores the settings. A repeated `load` would repeat commands.
     command = f"valkey-bootstrap rebalance --threshold 100 -c {cluster.name}"

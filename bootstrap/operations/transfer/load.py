@@ -1,8 +1,8 @@
 """Loads data into a running cluster: each key and each command goes to the primary of its slot.
 
-This module has the steps. `sources` opens the files, `survey` reads them, and `fit` and `check_script` decide whether
-the cluster can take them. `restore` sends the keys of snapshots, `run_script` runs files of commands, and `proof`
-checks that the data has arrived.
+This module contains the steps. `sources` opens the files, `source_summary` reads them, and `target_checks` and
+`check_script` decide whether the cluster can accept them. `restore` sends the keys of snapshots, `run_script` runs
+command files, and `verify_keys` checks that the data has arrived.
 """
 
 from __future__ import annotations
@@ -58,12 +58,12 @@ class Loaded:
     """The result of loading data.
 
     Args:
-        keys: how many keys of snapshots were written.
-        existing: how many were not, because the cluster had a key of that name.
-        expired: how many were not, because their time was over.
-        functions: how many function libraries the snapshots have.
-        commands: how many commands of text files were run.
-        evicted: how many keys the servers evicted meanwhile, with `allow_eviction`. That includes older keys.
+        keys: how many keys from snapshots were written.
+        existing: how many were skipped because the cluster already had a key of that name.
+        expired: how many were skipped because they had expired.
+        functions: how many function libraries the snapshots contain.
+        commands: how many commands from text files were run.
+        evicted: how many keys the servers evicted during the load, with `allow_eviction`. This includes older keys.
     """
 
     keys: int = 0
@@ -80,16 +80,16 @@ class Loaded:
 
 @dataclass(frozen=True, slots=True)
 class LoadOptions:
-    """How data is loaded.
+    """The options for loading data.
 
     Args:
-        timeout: seconds that a server may take to answer.
-        replace: overwrite keys and function libraries that exist.
-        keep_going: run all lines of scripts, also after one has failed.
+        timeout: seconds that a server may take to respond.
+        replace: overwrite existing keys and function libraries.
+        keep_going: run all lines of scripts, even after one has failed.
         allow_eviction: evicted keys cause a warning instead of an error.
-        disposable: the cluster is removed or emptied if this fails. So it does not matter which lines have run.
-        first_data: the data is that of a new cluster, which is only ready when all of it is loaded at once.
-        emptied: the layout of a cluster that was just emptied, and has taken this data before. That needs no checks.
+        disposable: the cluster is removed or emptied on failure, so it does not matter which lines have run.
+        initial_load: this is the seed data of a new cluster, which is only ready once all of it loads in a single run.
+        emptied: the layout of a cluster that was just emptied and has accepted this data before. Checks are skipped.
     """
 
     timeout: float
@@ -128,7 +128,7 @@ async def load(
                 ctx.skip_key_proof()  # it would report the same loss again
             raise
         if result.evicted:
-            # `fill` has reported these. They may have emptied a shard, which the user has allowed.
+            # `load_data` has reported the evictions. They may have emptied a shard, which the user has allowed.
             ctx.skip_key_proof()
         await ctx.note_data_loaded()
     return result
@@ -151,7 +151,7 @@ async def _intent(sources: Sources) -> Intent:
 
 
 async def _read_fitting(cluster: Deployment, sources: Sources, reporter: Reporter, timeout: float) -> SourceData:
-    """Return the data of some sources. Raises `UsageError` unless every primary can take it."""
+    """Read the sources. Raises `UsageError` unless every primary can accept their data."""
     async with cluster.clients() as clients:
         await _refuse_blind_user(clients)
         owners = await with_formats(await slot_owners(cluster, clients), clients)
@@ -163,7 +163,7 @@ async def _read_fitting(cluster: Deployment, sources: Sources, reporter: Reporte
 
 
 async def _refuse_blind_user(clients: Clients) -> None:
-    """If the user may not even look at the cluster, name the other permissions that it may need, too."""
+    """Raise an error if the user may not even inspect the cluster, and list other permissions it may need too."""
     for name, view in (await clients.poll()).items():
         if isinstance(view, PollFailure) and view.code == "forbidden":
             raise not_permitted(name, await missing_permissions(name, clients, (*TO_LOOK_AT_A_CLUSTER, *TO_RESTORE)))
@@ -179,7 +179,7 @@ async def _read_target(name: str, view: NodeView, clients: Clients) -> Target:
 
 
 async def fill(cluster: Deployment, data: SourceData, reporter: Reporter, options: LoadOptions) -> Loaded:
-    """Load the parts of some data in their order, and prove that they are there. Return when replicas have it all."""
+    """Load the parts of the data in order, verify them, and wait for the replicas to catch up."""
     async with cluster.clients() as clients, AsyncExitStack() as stack:
         shards = await _find_shards(cluster, clients, options.emptied)
         primaries = Primaries(clients, {name: shard.slots for name, shard in shards.items()}, options.timeout)
@@ -201,9 +201,9 @@ async def fill(cluster: Deployment, data: SourceData, reporter: Reporter, option
 
 
 async def check_commands(ctx: OperationContext[D], views: Views, data: SourceData, options: LoadOptions) -> bool:
-    """Do only the first step of `fill`: raise an error for what the servers will refuse.
+    """Run only the first step of `load_data`: raise an error for anything that the servers would reject.
 
-    Any server can tell that, since it is not asked about keys. Return False if none has answered in the `views`.
+    Any server will do, because no keys are queried. Return False if `views` has no responding server.
     """
     nodes = responding_servers(views)
     if not nodes:
@@ -223,7 +223,7 @@ class _Shard(NamedTuple):
 
 
 async def _find_shards(cluster: Deployment, clients: Clients, layout: Layout | None) -> dict[str, _Shard]:
-    """Return the shards by the names of their primaries. The servers are asked only if the layout is not known."""
+    """Return the shards by primary name. The servers are only queried if the layout is unknown."""
     if layout is not None:
         return {shard.primary: _Shard(shard.slots, len(shard.replicas)) for shard in layout.shards}
     owners = await slot_owners(cluster, clients)
@@ -232,7 +232,7 @@ async def _find_shards(cluster: Deployment, clients: Clients, layout: Layout | N
 
 @dataclass(slots=True)
 class _Filling:
-    """One run of `fill`."""
+    """The state of one `load_data` call."""
 
     cluster: Deployment
     primaries: Primaries
@@ -248,7 +248,7 @@ class _Filling:
         return self.options.emptied is None
 
     async def check(self, data: SourceData) -> None:
-        """Raise `NodeFailed` for what the servers will refuse, as far as they can tell beforehand."""
+        """Raise `NodeFailed` for anything that the servers would reject, as far as they can tell in advance."""
         node = self.primaries.clients.names[0]
         if data.snapshots:
             has_functions = any(snapshot.functions for snapshot in data.snapshots)
@@ -263,7 +263,7 @@ class _Filling:
             await check_script(
                 commands, self.table, more_commands=b"MODULE" in used, has_slots=self.cluster.discovery.has_slots
             )
-        # Such lines may change the permissions.
+        # ACL commands in a script may change the permissions.
         if b"ACL" not in used:
             await check_permissions(
                 self.cluster, node, [line for each in data.scripts for line in each.outline.examples]
@@ -311,12 +311,12 @@ class _Filling:
             await evictions.refuse_new_ones()
 
     def _say_how_to_go_on(self, interrupted: str, advice: str) -> None:
-        """A new cluster needs no such advice: it is removed, or `status` names the command that completes it."""
+        """Report how to resume, except for a new cluster: it is removed, or `status` shows how to complete it."""
         if not self.options.is_seed_data:
             self.reporter.mention("warning.raised", message=f"{interrupted} was interrupted; to go on, {advice}")
 
     async def _load_snapshots(self, part: SnapshotGroup, evictions: Evictions | None, sequel: ResumeHint) -> None:
-        """Send the keys and the function libraries. With `evictions`, prove afterwards that the keys have arrived."""
+        """Send the keys and the function libraries. With `evictions`, then verify that the keys have arrived."""
         replace = self.options.replace
         total = sum(contents.keys.total() for contents in part.files.values())
         with self.reporter.phase("fill", f"Loading {plural(total, 'key')}", "", total=total) as phase:
@@ -365,7 +365,7 @@ class _Filling:
 
 
 def _remedy(error: NodeFailed, *, allow_eviction: bool) -> str:
-    """Say how to remove the cause of a failed load."""
+    """Return a hint on how to fix the cause of a failed load."""
     if error.code == "keys-missing":
         return error.hint
     if "OOM command not allowed" not in error.message:
@@ -377,14 +377,14 @@ def _remedy(error: NodeFailed, *, allow_eviction: bool) -> str:
 
 async def _wait_for_replicas(primaries: Primaries, shards: Mapping[str, _Shard]) -> list[str]:
     """Wait until the replicas have all data, and return the primaries whose replicas took too long."""
-    # The servers wait for half of the time limit, so that their replies arrive within it.
+    # WAIT gets half of the timeout, so that its reply arrives in time.
     milliseconds = f"{primaries.timeout * 1000 / 2:.0f}"
-    # A replica that has taken over meanwhile may have no replica yet.
+    # A newly promoted primary may not have a replica yet.
     names = [name for name in primaries.clients.names if name in shards]
     waits = {name: [("WAIT", str(shards[name].replica_count), milliseconds)] for name in names}
     late = []
     for name, (up_to_date,) in (await primaries.send(waits)).items():
-        # A server that does not allow WAIT answers with an error instead of a number.
+        # A server that does not allow WAIT replies with an error instead of a number.
         if isinstance(up_to_date, int) and up_to_date < shards[name].replica_count:
             late.append(name)
     return late

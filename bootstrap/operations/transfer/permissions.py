@@ -1,4 +1,4 @@
-"""Names all permissions that a user lacks for a transfer, so that they need not be found one at a time."""
+"""Reports all permissions that a user lacks for a transfer together, rather than one per attempt."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ async def missing_permissions(node: str, clients: Clients, commands: Sequence[Ra
 
 
 def not_permitted(node: str, rules: Sequence[str], more: str = "") -> NodeFailed:
-    """Return the error for a user who lacks these rules. `more` ends the hint."""
+    """Return the error for a user who lacks these ACL rules. `hint_suffix` is appended to the hint."""
     words = " ".join(rules)
     return NodeFailed(
         f"the user lacks these permissions on {node}: {words}; nothing was loaded",

@@ -1,4 +1,4 @@
-"""Sends commands to the primaries of a cluster, and knows which primary has which slot."""
+"""Sends commands to the primaries of a cluster, and tracks which primary owns which slot."""
 
 from __future__ import annotations
 
@@ -33,9 +33,9 @@ class Primaries:
         self.clients = self.all_clients.only(set(self.owner_of))
 
     async def look_again(self) -> dict[int, str]:
-        """Ask the nodes which slots they have now. Return slot -> the node that imports it key by key."""
+        """Refresh the slot map from the nodes. Return slot -> the node that is importing it key by key."""
         nodes = responding_servers(await self.all_clients.poll())
-        # If two nodes claim a slot, that with the higher config epoch will keep it.
+        # If two nodes claim a slot, the one with the higher config epoch wins.
         by_epoch = sorted(nodes, key=lambda name: nodes[name].epoch)
         self._assign({name: nodes[name].slots for name in by_epoch})
         imports = ((name, _IMPORTING.match(slot)) for name, view in nodes.items() for slot in view.open_slots)
@@ -44,14 +44,14 @@ class Primaries:
     async def try_to_send(
         self, commands: Mapping[str, Sequence[RawCommand]]
     ) -> tuple[Replies, Mapping[str, BootstrapError]]:
-        """Send commands to several nodes side by side. Return the replies, with bytes for text, and the errors."""
+        """Send commands to several nodes concurrently. Return the undecoded replies and the errors."""
 
         async def send_to(name: str) -> Sequence[Reply]:
             return await self.all_clients.run_raw(name, *commands[name], within=self.timeout)
 
         if len(commands) != 1:
             return await run_per_node(commands, send_to)
-        # A task would take longer than the command.
+        # Spawning a task would take longer than the command.
         (name,) = commands
         try:
             return {name: await send_to(name)}, {}
@@ -59,7 +59,7 @@ class Primaries:
             return {}, {name: error}
 
     async def send(self, commands: Mapping[str, Sequence[RawCommand]]) -> Replies:
-        """Do what `try_to_send` does, but raise the first error."""
+        """Send commands like `try_send`, but raise the first error."""
         replies, errors = await self.try_to_send(commands)
         for error in errors.values():
             raise error
@@ -70,6 +70,6 @@ class Primaries:
         return await self.send(dict.fromkeys(self.clients.names, commands))
 
     async def send_to_one(self, commands: Sequence[RawCommand]) -> Sequence[Reply]:
-        """Send questions that every primary answers alike."""
+        """Send queries to one primary. Use this when every primary would give the same reply."""
         name = self.clients.names[0]
         return (await self.send({name: commands}))[name]

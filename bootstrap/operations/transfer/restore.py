@@ -24,7 +24,7 @@ _ALL_SET = (1, b"OK")
 
 
 class _StringsRefused(Exception):
-    """A primary has not taken some short strings together. One of them may exist, or the user may only `RESTORE`."""
+    """A primary rejected a group of short strings. One of them may exist, or the user may be limited to `RESTORE`."""
 
 
 async def restore_keys(
@@ -39,7 +39,7 @@ async def restore_keys(
         pass
     else:
         return quick
-    # Only `RESTORE` tells for each key what is wrong. It takes those that were just written for keys that exist.
+    # Only `RESTORE` reports errors per key. It counts the keys that the first pass wrote as existing.
     exact = KeySender(primaries, total, replace=replace, joining=False)
     await exact.send_keys(snapshots, phase)
     just_written = min(quick.written, exact.existing)
@@ -49,9 +49,9 @@ async def restore_keys(
 
 
 class KeySender:
-    """Sends the keys of snapshots, and tells its `proof` about them. `joining` is explained in `BatchReader`.
+    """Sends the keys of snapshots, and registers them with its `verifier`. See `BatchReader` for `use_mset`.
 
-    `written` counts the keys that were written, and `existing` those that were not, because the cluster had them.
+    `written` counts the keys that were written, and `existing` those skipped because the cluster already had them.
     """
 
     def __init__(self, primaries: Primaries, total_keys: int, *, replace: bool, joining: bool) -> None:
@@ -66,7 +66,7 @@ class KeySender:
         return self._reader.expired
 
     async def send_keys(self, snapshots: Collection[Snapshot], phase: PhaseReporter) -> None:
-        """Send all keys. Raises `NodeFailed` after the first batch of which a primary refuses a key."""
+        """Send all keys. Raises `NodeFailed` after the first batch in which a primary rejects a key."""
         began = anyio.current_time()
         total_bytes = sum(len(snapshot.content) for snapshot in snapshots)
         sent_bytes = 0
@@ -122,14 +122,14 @@ class KeySender:
             raise error
 
     async def _send_to_primary(self, batch: Batch | StringBatch, name: str, commands: int) -> Sequence[object]:
-        reply_count = 1 + commands  # the first one is that to `SELECT`
+        reply_count = 1 + commands  # the first reply is for `SELECT`
         async with self._primaries.clients.streaming(name) as connection:
             return await connection.run_packed(batch.packed[name], reply_count, within=self._primaries.timeout)
 
     def _count_replies(
         self, database: int, keys: Sequence[Sent], select_reply: object, restore_replies: Sequence[object]
     ) -> str:
-        """Count what a primary did with its keys. Return the first key that it refused, with the reason, or ""."""
+        """Count a primary's written and existing keys. Return the first rejected key with the reason, or ""."""
         selected = select_reply == b"OK"
         written = []
         for key, reply in zip(keys, restore_replies, strict=True):

@@ -1,4 +1,4 @@
-"""Says how to go on with several sources after an error, so that no command runs twice, and no source is forgotten."""
+"""Builds hints on how to resume a failed load, so that no command runs twice and no source is skipped."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from valkey_bootstrap.operations.transfer.source_summary import CommandFile, Sna
 from valkey_bootstrap.planning.text import plural
 
 ANY_REMEDY = "correct the cause"
-"""How a hint begins if no better remedy is known."""
+"""The start of a hint when no specific remedy is known."""
 
 
 class ResumeHint(NamedTuple):
-    """The part that is being loaded, between those before and after it."""
+    """The part that is being loaded, and the parts before and after it."""
 
     before: Sequence[SnapshotGroup | CommandFile]
     part: SnapshotGroup | CommandFile
@@ -26,7 +26,7 @@ class ResumeHint(NamedTuple):
 
     @property
     def about_others(self) -> str:
-        """The end of an advice on how to go on."""
+        """The end of a resume hint, which covers the earlier and later sources."""
         text = "; the earlier sources are loaded" if self.before else ""
         if self.after:
             text += f"; afterwards load {_names(self.after)}"
@@ -34,18 +34,18 @@ class ResumeHint(NamedTuple):
 
     @property
     def load_again(self) -> str:
-        """The advice for snapshots, whose keys can be sent a second time."""
+        """The hint for snapshots, whose keys can safely be sent again."""
         return f"load {_names([self.part])} again{self.about_others}"
 
     def about_skipped_keys(self, count: int) -> str:
-        """Return the warning for keys of this part's snapshots that existed."""
+        """Return the warning for keys in this part's snapshots that already existed."""
         text = f"skipped {plural(count, 'key')} of {_names([self.part])} that already existed"
         if self.has_run_commands:
             text += "; sources are loaded in order, so pass snapshots before files of commands"
         return text
 
     def advice(self, error: NodeFailed, cause: str) -> str:
-        """Return the hint for an error of this part. `cause` says how to remove its cause."""
+        """Return the hint for an error in this part. `remedy` describes how to fix the cause."""
         if not self.has_run_commands:
             return f"{cause}; then run the same command again: it goes on"
         if isinstance(self.part, SnapshotGroup):

@@ -1,4 +1,4 @@
-"""Runs a file of commands on a cluster as if one after the other, and says exactly how far it came."""
+"""Runs a command file on a cluster as if sequentially, and reports exactly how far it got."""
 
 from __future__ import annotations
 
@@ -27,9 +27,9 @@ class ScriptRun:
     """Runs the lines of one script.
 
     Args:
-        many_at_once: do not wait for lines that can fail. After an error, later lines may have run.
-        keep_going: go on after lines that a server refuses.
-        failures: why such lines were refused -> these lines.
+        pipelined: do not wait for lines that can fail. After an error, later lines may have run.
+        keep_going: continue after lines that a server rejects.
+        failures: rejection reason -> the lines rejected for that reason.
     """
 
     script: Script
@@ -46,7 +46,7 @@ class ScriptRun:
         self._dispatcher = Dispatcher(self.table.primaries)
 
     async def run(self, phase: PhaseReporter) -> None:
-        """Run all lines. Raises `NodeFailed` at the first error, with advice that repeats no line."""
+        """Run all lines. Raises `NodeFailed` at the first error, with a resume hint that repeats no line."""
         remaining = self.script.lines()
         done = 0
         await self.table.primaries.send_to_all([("SELECT", "0")])
@@ -71,7 +71,7 @@ class ScriptRun:
             raise self._error(error.message, error.code, self._advice((), DispatchResult())) from error
 
     async def _ask_for_types(self, lines: Sequence[ScriptLine]) -> dict[bytes, Reply]:
-        """Return the present type of each key whose command has a `sure_type`."""
+        """Return the current type of each key whose command has a `sure_type`."""
         primaries = self.table.primaries
         by_primary: defaultdict[str, list[bytes]] = defaultdict(list)
         for key in {line.words[1] for line in lines if sure_type(line.words) is not None}:
@@ -88,7 +88,7 @@ class ScriptRun:
             outcome = await self._dispatcher.run_everywhere(first)
             if not (outcome.failed or outcome.lost):
                 await self.node_lines.follow(first)
-        # After a SELECT that has failed, later lines would change another database.
+        # After a failed SELECT, later lines would change the wrong database.
         may_go_on = self.keep_going and first.words[0].upper() != b"SELECT"
         if outcome.lost or (outcome.failed and not may_go_on):
             raise self._stop(group, outcome)
@@ -112,7 +112,7 @@ class ScriptRun:
         return self._error(reason, outcome.lost.code if outcome.lost else "refused", self._advice(rest, outcome))
 
     def _advice(self, rest: Sequence[ScriptLine], outcome: DispatchResult) -> str:
-        """Say how to go on, with only lines that have certainly not run. `rest` was sent after the confirmed ones."""
+        """Return a resume hint with only lines that certainly did not run. `rest` was sent after the confirmed ones."""
         not_run = _among(rest, outcome.failed.keys() - outcome.uncertain)
         if len(not_run) < len(rest):
             advice = f"load only the lines after line {rest[-1].last}"
@@ -138,7 +138,7 @@ def _among(lines: Sequence[ScriptLine], numbers: Collection[int]) -> list[Script
 
 
 def _span(line: ScriptLine) -> range:
-    """Return the lines of the file that a command takes. One of the protocol has several."""
+    """Return the range of file lines that a command occupies. A RESP command spans several."""
     return range(line.number, line.last + 1)
 
 

@@ -1,4 +1,4 @@
-"""Takes snapshots from running servers, as a replica would, and saves those of a cluster in a folder."""
+"""Takes RDB snapshots from running servers, as a replica would, and saves a cluster's snapshots in a directory."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ DESCRIPTION = "saved.json"
 UNFINISHED = ".part"
 
 PAUSE_SECONDS = 10.0
-"""How long servers pause writes at most, also if this process is killed."""
+"""The maximum time for which servers pause writes, even if this process is killed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,10 +45,10 @@ class Saved:
 
     Args:
         name: the cluster's name.
-        folder: the folder with the files.
+        folder: the directory that contains the files.
         files: the name of each snapshot -> its size in bytes.
-        keys: how many keys the primaries had just before.
-        paused: for how many seconds writes were paused; None if they were not.
+        keys: how many keys the primaries had just before the snapshots.
+        paused: how many seconds writes were paused for; None if they were not paused.
     """
 
     name: str
@@ -85,9 +85,9 @@ async def take_snapshots(
     timeout: float,
     pausing: bool = False,
 ) -> float | None:
-    """Take a snapshot of each server. With `pausing`, return for how long writes were paused.
+    """Take a snapshot of each server. With `pause_writes`, return how long writes were paused.
 
-    `store` gets the name of a server and the next piece of its snapshot, in a thread.
+    `store` is called in a worker thread with the name of a server and the next chunk of its snapshot.
     """
     await _await_own_saves(clients, phase, timeout)
     waiting = set(clients.names)
@@ -144,14 +144,14 @@ def _store(files: Mapping[str, IO[bytes]], name: str, piece: bytes) -> None:
 
 
 def _write(file: IO[bytes], piece: bytes) -> None:
-    # The file has no buffer, which would fail once more when it is closed.
+    # The file is unbuffered, because flushing a buffer on close would fail a second time.
     rest = memoryview(piece)
     while rest:
         rest = rest[file.write(rest) :]
 
 
 async def _await_own_saves(clients: Clients, phase: PhaseReporter, timeout: float) -> None:
-    """Wait until no server writes its data. It would let a snapshot wait, or send one that began earlier."""
+    """Wait for background saves and AOF rewrites. A busy server would delay the snapshot, or send an older one."""
     busy = list(clients.names)
     with anyio.move_on_after(timeout):
         while True:
@@ -167,14 +167,14 @@ async def _await_own_saves(clients: Clients, phase: PhaseReporter, timeout: floa
 
 
 async def refuse_moved(cluster: Deployment, clients: Clients, before: Mapping[str, NodeView]) -> None:
-    """Raise `Conflict` if slots have other owners by now: then snapshots may lack their keys."""
+    """Raise `Conflict` if slots have changed owners, because the snapshots may then lack their keys."""
     now = await slot_owners(cluster, clients)
     if {view.slots for view in now.values()} != {view.slots for view in before.values()}:
         raise Conflict("slots moved while the snapshots were taken", code="busy", hint="run the same command again")
 
 
 async def save(deployment: Deployment, folder: Path, reporter: Reporter, *, same_moment: bool, timeout: float) -> Saved:
-    """Write a snapshot of each primary, and a description. Only then do the snapshots get their names."""
+    """Write a snapshot of each primary and a manifest, then rename the snapshots to their final names."""
     async with begin_operation(deployment, Intent("save"), reporter) as ctx:
         clients = ctx.clients
         cluster = ctx.deployment
@@ -183,7 +183,7 @@ async def save(deployment: Deployment, folder: Path, reporter: Reporter, *, same
         command = f"valkey-bootstrap save FOLDER -c {cluster.name}"
         with ExitStack() as stack:
             primaries = clients.only(owners)
-            # This refuses to go on while another `save` of these servers writes its files.
+            # This raises an error if another `save` of these servers is in progress.
             await read_journals(primaries)
             await in_thread(_clear_killed_save, folder, clients.names)
             files = await in_thread(_open_parts, folder, paths, stack)
@@ -211,15 +211,15 @@ def _path_of(node: str, folder: Path) -> Path:
 
 
 def _clear_killed_save(folder: Path, nodes: Collection[str]) -> None:
-    """Empty a folder that has only what a killed `save` of these nodes has left. Any other folder stays as it is."""
+    """Empty a directory if it contains only the leftovers of a killed `save` of these nodes."""
     snapshots = {_path_of(node, folder) for node in nodes}
     parts = {path.with_suffix(UNFINISHED) for path in snapshots}
-    # If it cannot be read, `_open_parts` says so.
+    # If the directory is unreadable, `_open_part_files` reports it.
     with suppress(OSError):
         found = set(folder.iterdir())
         own = parts
         if folder / DESCRIPTION in found:
-            # It was killed while the snapshots got their names.
+            # The `save` was killed while renaming the snapshots.
             own = parts | snapshots | {folder / DESCRIPTION}
         if found & parts and found <= own:
             for path in sorted(found, key=lambda path: path in parts):
@@ -244,7 +244,7 @@ def _open_parts(folder: Path, paths: Mapping[str, Path], stack: ExitStack) -> di
 
 
 def _finish(saved: Saved, files: Mapping[Path, IO[bytes]]) -> list[str]:
-    """Check the snapshots, and give them their names. Return why `load` cannot read some, although they are whole."""
+    """Verify the snapshots and give them their final names. Return why `load` cannot read some intact ones."""
     unreadable = []
     for path, file in files.items():
         try:
@@ -263,7 +263,7 @@ def _finish(saved: Saved, files: Mapping[Path, IO[bytes]]) -> list[str]:
 
 
 def _read_back(snapshot: Snapshot) -> None:
-    """Read as much of a snapshot as may hold something unknown. All keys take about a second for each million."""
+    """Read as much of a snapshot as may contain unknown data. A full read takes about a second per million keys."""
     if not snapshot.is_whole():
         raise snapshot.unusable("is cut off or damaged: its checksum is wrong")
     if snapshot.format in FULLY_KNOWN_FORMATS:

@@ -1,4 +1,4 @@
-"""Reads a server that sends no snapshot key by key, with `SCAN` and `DUMP`, and writes these as a snapshot."""
+"""Builds a snapshot key by key, with `SCAN` and `DUMP`, from a server that refuses to send one."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ from valkey_bootstrap.reconcile.nodes import RawCommand, Reply, ServerError
 from valkey_bootstrap.reconcile.rules.views import parse_info
 
 KEYS_AT_ONCE = 250
-"""How many values are asked for in one round trip. All of them are in memory together."""
+"""How many values are requested per round trip. All of them are held in memory at the same time."""
 _NO_EXPIRY = -1
 _GONE = -2
 
 
 @dataclass(slots=True)
 class Scan:
-    """Copies all keys and function libraries of one server into a temporary file. `database` may name the only one."""
+    """Copies a server's keys and function libraries into a temporary file. `database` can limit it to one database."""
 
     node: str
     clients: Clients
@@ -38,7 +38,7 @@ class Scan:
     _copied: int = 0
 
     async def run(self) -> None:
-        # Another primary may have begun to send its snapshot.
+        # The file may hold a partial snapshot if it was another primary that refused.
         await in_thread(self._begin_anew)
         (keyspace,) = await self._ask(("INFO", "keyspace"))
         for database in (int(name.removeprefix("db")) for name in parse_info(keyspace.decode())):
@@ -58,7 +58,7 @@ class Scan:
 
     def _finish(self) -> None:
         write_piece(self.node, self.file, writer.TRAILER)
-        # Only the values have told their format.
+        # Rewrite the header: the RDB version is only known from the dumped values.
         self.file.seek(0)
         write_piece(self.node, self.file, writer.header(self._format))
 
@@ -70,7 +70,7 @@ class Scan:
         cursor = b"0"
         while True:
             ((cursor, names),) = await self._ask(("SCAN", cursor, "COUNT", str(KEYS_AT_ONCE)))
-            # A key comes twice if the server resizes its table meanwhile.
+            # SCAN can return a key twice if the server resizes its hash table during the scan.
             new = [name for name in dict.fromkeys(names) if name not in seen]
             seen.update(new)
             await self._copy_keys(new)

@@ -10,11 +10,11 @@ from valkey_bootstrap.planning.slots import format_ranges, merge
 from valkey_bootstrap.reconcile.nodes import Reply
 
 _MISSING = b"none"
-"""What `TYPE` says of a key that does not exist."""
+"""The reply of `TYPE` for a key that does not exist."""
 
 
 def large_groups(lines: Sequence[ScriptLine], keys: Mapping[int, Keys]) -> Iterator[list[ScriptLine]]:
-    """Yield the lines with keys together. A line without a key is alone, so that it waits for all before it."""
+    """Group consecutive lines that have keys. A keyless line gets its own group, so it waits for all earlier lines."""
     group: list[ScriptLine] = []
     for line in lines:
         if keys[line.number]:
@@ -31,7 +31,7 @@ def large_groups(lines: Sequence[ScriptLine], keys: Mapping[int, Keys]) -> Itera
 def careful_groups(
     lines: Sequence[ScriptLine], keys: Mapping[int, Keys], types: dict[bytes, Reply]
 ) -> Iterator[list[ScriptLine]]:
-    """Yield lines in groups of which only the last one can fail. `types` follows what the commands do."""
+    """Yield groups in which only the last line can fail. `types` is updated to track the commands' effects."""
     for large in large_groups(lines, keys):
         group = []
         for line in large:
@@ -56,7 +56,7 @@ def _can_fail(line: ScriptLine, keys: Keys, types: dict[bytes, Reply]) -> bool:
 
 
 def _forget_types(types: dict[bytes, Reply], keys: Keys) -> None:
-    """Forget the types that a command with these keys may change. One without keys, as `FLUSHALL`, may change all."""
+    """Forget the types that a command with these keys may change. A keyless one, like `FLUSHALL`, may change all."""
     if not keys:
         types.clear()
     for key in keys:
@@ -64,6 +64,6 @@ def _forget_types(types: dict[bytes, Reply], keys: Keys) -> None:
 
 
 def lines_text(numbers: Collection[int]) -> str:
-    """Return a text such as ``line 7`` or ``lines 3-5,9``."""
+    """Return a string such as ``line 7`` or ``lines 3-5,9``."""
     noun = "line" if len(numbers) == 1 else "lines"
     return f"{noun} {format_ranges(merge(numbers))}"

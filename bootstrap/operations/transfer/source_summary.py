@@ -1,4 +1,4 @@
-"""Reads all files of some sources once, and says what they hold and what is doubtful about them."""
+"""Reads all source files once, summarizes their contents, and warns about anything suspicious."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ from valkey_bootstrap.planning.slots import SLOTS, SlotRange, format_ranges, gap
 from valkey_bootstrap.planning.text import listing, plural
 
 _SMALLEST_SHARD = SLOTS // 50
-"""Fewer slots without keys are not taken for a missing shard."""
+"""A shorter range of empty slots is not treated as a missing shard."""
 _IMPOSSIBLE = 1e-12
-"""The chance below which slots are not without keys by accident. Names of keys are less random than that assumes."""
+"""The probability below which empty slots are not a coincidence. Key names are less random than the model assumes."""
 
 _END_MARK_BYTES = 40
-"""`valkey-cli --rdb -` leaves this mark behind a snapshot."""
+"""The length of the EOF marker that `valkey-cli --rdb -` leaves after a snapshot."""
 
 
 @dataclass(frozen=True, slots=True)
 class SnapshotGroup:
-    """Snapshots that follow each other among the sources. They are loaded together, as the shards of one cluster."""
+    """Consecutive snapshots among the sources. They are loaded together, as the shards of one cluster."""
 
     files: Mapping[Snapshot, SnapshotSummary]
 
@@ -44,7 +44,7 @@ class CommandFile:
 
 @dataclass(frozen=True, slots=True)
 class SourceData:
-    """The parts of some sources in the order in which they are loaded."""
+    """The parts of the sources, in load order."""
 
     parts: Sequence[SnapshotGroup | CommandFile]
     warnings: Sequence[str] = ()
@@ -77,7 +77,7 @@ def survey(files: Sequence[Snapshot | Script], complete: Collection[Snapshot]) -
 
 
 def _survey_snapshots(snapshots: Sequence[Snapshot]) -> SnapshotGroup:
-    # Of a single file, it is enough to know that no shard is missing.
+    # For a single file, it is enough to know that no shard is missing.
     enough_slots = SLOTS if len(snapshots) > 1 else SLOTS - _SMALLEST_SHARD
     files = {snapshot: survey_snapshot(snapshot, enough_slots=enough_slots) for snapshot in snapshots}
     for one, other in combinations(files, 2):
@@ -113,7 +113,7 @@ def _left_out(snapshot: Snapshot, contents: SnapshotSummary) -> Iterator[str]:
 
 
 def missing_shards(used: Collection[int]) -> list[SlotRange]:
-    """Return the ranges of slots that are too long to have no key by chance, if keys are in so many `used` slots."""
+    """Return the empty slot ranges that are too long to be a coincidence, given the number of `used` slots."""
     found = []
     for first, last in gaps(merge(used)):
         size = last - first + 1

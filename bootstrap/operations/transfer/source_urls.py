@@ -1,4 +1,4 @@
-"""Tells what the word for a source means: a path, standard input, or a server with its login."""
+"""Parses a source argument: a path, standard input, or a server with its credentials."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ _URL_FORM = "redis://HOST:PORT/DATABASE, with `USER:PASSWORD@` before the host i
 
 @dataclass(frozen=True, slots=True)
 class RemoteSource:
-    """A server that is a source.
+    """A server to load data from.
 
     Args:
-        name: how a command names it, without its login.
-        database: the only database that is loaded. None stands for all.
+        name: the source as written in a command, without credentials.
+        database: the only database to load. None means all.
     """
 
     name: str
@@ -34,7 +34,7 @@ class RemoteSource:
     password: str | None = field(default=None, repr=False)
 
     def login(self, given: Credentials) -> Credentials:
-        """Return the login of the URL, completed by that of the flags."""
+        """Return the URL's credentials, with missing values taken from `defaults`, which come from the flags."""
         login = replace(given, user=self.user or given.user, tls=self.tls or given.tls)
         if self.password:
             return replace(login, password=self.password, password_file="")
@@ -42,7 +42,7 @@ class RemoteSource:
 
 
 def server_at(place: str) -> RemoteSource | None:
-    """Return the server that a word names, None if it is a path. Raises `UsageError` for a URL that cannot be used."""
+    """Return the server that a source refers to, or None for a path. Raises `UsageError` for an invalid URL."""
     if os.path.lexists(place):
         return None
     if "://" in place:
@@ -69,7 +69,7 @@ def _from_url(url: str) -> RemoteSource:
         address = Address.parse(host if has_port else f"{host}:{_DEFAULT_PORT}")
         number = int(database) if database else None
     except ValueError:
-        # Without its `@`, a login would be taken for the host.
+        # Do not echo the URL: if the `@` is missing, the credentials are parsed as the host.
         raise unusable(f"{scheme}://...", "has no valid host, port or database", f"write {_URL_FORM}") from None
     user, password = _split_login(login)
     return RemoteSource(
@@ -83,7 +83,7 @@ def _from_url(url: str) -> RemoteSource:
 
 
 def _split_login(login: str) -> tuple[str, str]:
-    """Return the user and the password. As for `valkey-cli -u`, a single word is the password."""
+    """Return the user and the password. As in `valkey-cli -u`, a value without a colon is the password."""
     if ":" not in login:
         return "", unquote(login)
     user, _, password = login.partition(":")
@@ -95,7 +95,7 @@ def is_standard_input(place: str) -> bool:
 
 
 def full_name(place: str) -> str:
-    """Return a place as a command in any folder has to name it, without a login."""
+    """Return a source in a form that works from any directory, without credentials."""
     server = server_at(place)
     if server is not None:
         return server.name

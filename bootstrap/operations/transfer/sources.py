@@ -1,4 +1,4 @@
-"""Reads and checks the sources of data, all of them before anything is loaded."""
+"""Reads and checks all data sources before anything is loaded."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ from valkey_bootstrap.reconcile.deployment import Access
 
 @dataclass(slots=True)
 class Sources:
-    """Paths of files and folders, or HOST:PORT and URLs of servers, to which `access` connects.
+    """Paths of files and directories, or HOST:PORT addresses and URLs of servers, which `access` connects to.
 
-    `was_loaded` says that their cluster has taken the data before, so that it needs no checks the next time.
+    `was_loaded` is whether the cluster has accepted this data before, in which case the next load skips the checks.
     """
 
     places: Sequence[str] = field(repr=False)
@@ -32,11 +32,11 @@ class Sources:
     _data: SourceData | None = None
 
     async def full_names(self) -> tuple[str, ...]:
-        """Return the places as a command in any folder has to name them."""
+        """Return the sources in a form that works from any directory."""
         return tuple([await in_thread(full_name, place) for place in self.places])
 
     async def read(self, reporter: Reporter, timeout: float) -> SourceData:
-        """Return the data. It is read once: later calls return what the sources had then."""
+        """Return the data. The sources are read once, and later calls return the cached result."""
         if self._data is None:
             opened = await self._open(reporter, timeout)
             files = plural(len(opened.files), "file")
@@ -70,11 +70,11 @@ class Sources:
 
 @dataclass(slots=True)
 class _Opened:
-    """The files of some sources, in the order in which they are loaded.
+    """The opened files of the sources, in load order.
 
     Args:
         complete: the snapshots that are known to come with all other shards of their cluster.
-        unreadable: why files could not be read.
+        unreadable: the reasons why files could not be read.
     """
 
     files: list[Snapshot | Script] = field(default_factory=list)
@@ -107,7 +107,7 @@ class _Opened:
     def _add_file(self, path: Path) -> None:
         try:
             self.files.append(open_file(path))
-        except (OSError, ValueError) as error:  # the latter for a name with a null byte
+        except (OSError, ValueError) as error:  # ValueError: the name contains a null byte
             self._note_unreadable(str(path), error)
 
     def _note_unreadable(self, place: str, error: Exception) -> None:

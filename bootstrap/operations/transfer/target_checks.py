@@ -1,4 +1,4 @@
-"""Decides whether a cluster can take some data, before any of it is written. All functions are pure."""
+"""Checks whether a cluster can accept the data, before any of it is written. All functions are pure."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ LIMITS = {
 """The settings that decide whether data fits a cluster, with their defaults."""
 
 _COMMAND_OVERHEAD = 256
-"""The bytes that a command has beside its largest value, apart from other long words."""
+"""The bytes that a command needs in addition to its largest value, not counting other long arguments."""
 
 
 class Target(NamedTuple):
-    """What decides whether a primary can take some data."""
+    """The properties of a primary that determine which data it can accept."""
 
     server: ServerInfo
     settings: Mapping[str, str]
@@ -41,7 +41,7 @@ class Target(NamedTuple):
 
 
 def refuse_unfit(data: SourceData, target: Target) -> None:
-    """Raise `UsageError` if such a primary could not take all keys and commands."""
+    """Raise `UsageError` if the target cannot accept all keys and commands."""
     for snapshot, contents in data.snapshots.items():
         _refuse_foreign_keys(snapshot, contents, target)
         _refuse_database(snapshot, max(contents.keys, default=0), target)
@@ -72,7 +72,7 @@ def _refuse_large(file: MappedFile, where: str, size: int, target: Target) -> No
 
 
 def _refuse_foreign_keys(snapshot: Snapshot, contents: SnapshotSummary, target: Target) -> None:
-    """A snapshot of another server is judged by the types that it holds: most of them are the same everywhere."""
+    """Reject keys that the target cannot read. This goes by value type, since most are the same on all servers."""
     formats = {kind: first_format(kind) for kind in contents.kinds}
     unreadable = [kind for kind, written in formats.items() if not reads_format(target.server, written)]
     found = [_described(_type_in_words(kind), contents.kinds[kind]) for kind in unreadable]

@@ -1,10 +1,10 @@
-"""Proves that the keys of snapshots have arrived in a cluster, without reading all of them back.
+"""Verifies that the keys of snapshots have arrived in a cluster, without reading all of them back.
 
-1. No primary has evicted a key meanwhile. This also holds for files of commands.
-2. Each database has at least as many keys as were sent to it, and cannot have expired.
-3. A sample of the written keys has the types and the expiry times of the source.
+1. No primary has evicted a key during the load. This is also checked for command files.
+2. Each database has at least as many keys as were sent to it, not counting those that may have expired.
+3. A sample of the written keys has the same types and expiry times as in the source.
 
-If the user allows evictions, they are only counted. Once a key was evicted, 2 and 3 cannot hold, and are not checked.
+If the user allows evictions, they are only counted. Once a key is evicted, 2 and 3 cannot hold, and are not checked.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from valkey_bootstrap.reconcile.nodes import RawCommand, Reply
 from valkey_bootstrap.reconcile.rules.views import NodeView, parse_info, responding_servers
 
 SAMPLES = 100
-"""How many keys are asked for their type and expiry time at the end."""
+"""How many keys have their type and expiry time checked at the end."""
 
 _CLOCK_MARGIN_SECONDS = 60
 """How far the clocks of the servers may be ahead."""
@@ -41,7 +41,7 @@ _SHOWN_NAME_BYTES = 80
 
 
 class _ExpiryGroup(NamedTuple):
-    """The keys of a database that expire in the same minute since 1970. It is `_NEVER` if they last a day or more."""
+    """The keys of a database that expire in the same Unix minute. `minute` is `_NEVER` if they live a day or more."""
 
     database: int
     minute: int
@@ -77,7 +77,7 @@ class Evictions:
             raise _keys_missing([describe_evictions(evicted)], hint="raise `maxmemory` or pass --allow-eviction")
 
     async def warn_of_new_ones(self, reporter: Reporter) -> None:
-        """Do what `refuse_new_ones` does, after another error."""
+        """Report new evictions as a warning, for use after another error."""
         try:
             await self.refuse_new_ones()
         except NodeFailed as error:
@@ -94,9 +94,9 @@ def _keys_missing(problems: Sequence[str], *, hint: str) -> NodeFailed:
 
 
 class KeyVerifier:
-    """Collects what the cluster must have while keys are sent, and checks it at the end.
+    """Collects the expected keys while they are sent, and verifies them at the end.
 
-    `expected_key_counts` has the number of keys in each group. The cluster must have them until they expire.
+    `expected_key_counts` holds the number of keys in each group. The cluster must have these keys until they expire.
     """
 
     def __init__(self, primaries: Primaries, total_keys: int) -> None:
@@ -128,7 +128,7 @@ class KeyVerifier:
         self._samples += (_Sample(database, *key) for key in written)
 
     async def check(self, evictions: Evictions) -> None:
-        """Raise `NodeFailed` unless the numbers of keys and the samples are right, or evictions explain them."""
+        """Raise `NodeFailed` unless the key counts and samples match, or evictions explain the difference."""
         views = responding_servers(await self._primaries.clients.poll_patiently())
         soon = (time.time() + _CLOCK_MARGIN_SECONDS) * 1000
         problems = self._check_key_counts(list(views.values()), soon)
@@ -139,7 +139,7 @@ class KeyVerifier:
             raise _keys_missing(problems, hint=hint)
 
     def _check_key_counts(self, views: Sequence[NodeView], soon: float) -> list[str]:
-        """Describe the databases that have too few keys. Keys that expire before `soon` may be missing."""
+        """Describe the databases that have too few keys. Keys that expire before `cutoff` may be missing."""
         needed: Counter[int] = Counter()
         for group, count in self.expected_key_counts.items():
             if not _expires_before(group.minute * _MINUTE_MILLISECONDS, soon):
@@ -152,7 +152,7 @@ class KeyVerifier:
         return problems
 
     async def _check_samples(self, soon: float) -> list[str]:
-        """Describe the samples that differ from their source. Those that may be gone by `soon` are not asked for."""
+        """Describe the samples that differ from their source. Skip those that may be gone by `cutoff`."""
         samples: defaultdict[str, list[_Sample]] = defaultdict(list)
         for key in self._samples:
             if not _expires_before(key.expiry, soon) and key.kind not in EXPIRING_FIELDS:
@@ -160,7 +160,7 @@ class KeyVerifier:
         questions = {name: _questions_about(keys) for name, keys in samples.items()}
         problems = []
         for name, replies in (await self._primaries.send(questions)).items():
-            # Each key has three replies, see `_questions_about`.
+            # Each key has three replies, see `_sample_queries`.
             types = replies[1::3]
             expiries = replies[2::3]
             for key, found_type, found_expiry in zip(samples[name], types, expiries, strict=True):
@@ -183,7 +183,7 @@ def _questions_about(keys: Sequence[_Sample]) -> list[RawCommand]:
 def _differs(key: _Sample, found_type: Reply, found_expiry: Reply) -> bool:
     if found_expiry != (key.expiry or _NO_EXPIRY_REPLY):
         return True
-    # The type of a module's value has no name that is known here.
+    # The type names of module values are not known here.
     expected_type = type_name(key.kind).encode()
     return bool(expected_type) and found_type != expected_type
 
