@@ -1,1 +1,1 @@
-"""Holds the things that users can do with a cluster, in packages by purpose. Most of them take a `Deployment`."""
+"""Contains the user-facing operations, grouped into packages by purpose. Most of them take a `Deployment`."""

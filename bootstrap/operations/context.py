@@ -1,13 +1,13 @@
-"""Defines `OperationContext`, and the steps that every command takes when it changes a cluster.
+"""Defines `OperationContext`, and the steps shared by all commands that change a cluster.
 
-1. Lock the cluster, so that no other command changes it meanwhile.
+1. Lock the cluster, so that no other command changes it concurrently.
 2. Read its state, and check it against the nodes.
-3. Ask the table whether the command may begin. If it may not, nothing has been changed.
-4. Run the command's own steps. After its own checks, it ends what the table says it has to end first.
-5. Verify that the keys are still there, and say how many were evicted.
+3. Look up in `POLICY_TABLE` whether the command may run. If it may not, nothing has been changed.
+4. Run the command's own steps. After its own checks, it resolves the pending state whose policy is `FINISH`.
+5. Check for data loss, and report how many keys were evicted.
 
-The command records what it leaves *before* it does it, and takes that back when it is done. So the state is right
-wherever the command is killed.
+A command records pending state *before* it causes it, and clears it on completion. The recorded state is therefore
+correct no matter when the command is killed.
 """
 
 from __future__ import annotations
@@ -51,12 +51,12 @@ from valkey_bootstrap.runtimes.stored_state import InjectedFault, StoredState
 D = TypeVar("D", bound=Deployment)
 
 DEFAULT_TIMEOUT = 60.0
-"""Seconds that a wait may take in commands without a timeout option."""
+"""The timeout in seconds for commands without a timeout option."""
 
 
 @dataclass(slots=True)
 class Deadline:
-    """A point in time, and the seconds that were allowed until then, for the error message."""
+    """A point in time, and the timeout it was derived from, which error messages quote."""
 
     at: float
     seconds: float
@@ -70,7 +70,7 @@ class Deadline:
         return self.at - anyio.current_time()
 
     def begin_again(self) -> None:
-        """Allow all seconds from now on."""
+        """Restart the full timeout from now."""
         self.at = anyio.current_time() + self.seconds
 
 
@@ -90,11 +90,11 @@ class OperationContext(Generic[D]):
     `refreshed`, `with_plan` and `for_step` return copies, which share the state and the connections.
 
     Attributes:
-        cluster: the deployment, with its record as it was read last.
+        deployment: the deployment, with its most recently read record.
         dry_run: the command only runs its checks, and does not hold the lock.
-        fresh: the cluster is new, so that its servers have never run before.
-        all_clients: the connections to all nodes, Sentinels included. They exist within `connected`.
-        running: the nodes that ran when the record was read, updated by the steps that start and kill nodes.
+        fresh: the cluster is new, so its servers have never run before.
+        all_clients: the connections to all nodes, including Sentinels. Available inside `connected`.
+        running: the nodes that were running when the record was read, updated by the steps that start and kill nodes.
         secrets: the secret files, None until `load_secrets` is called.
     """
 
@@ -121,7 +121,7 @@ class OperationContext(Generic[D]):
         return cast("ManagedContext", self)
 
     def locked(self: ManagedContext) -> AbstractAsyncContextManager[None]:
-        """Hold the lock during a check that needs it. Except in a dry run, the command has it already."""
+        """Hold the lock during a check that needs it. Except in a dry run, the command already holds it."""
         return self.deployment.runtime.claim(self.deployment.name) if self.dry_run else nullcontext()
 
     # Connections.
@@ -144,7 +144,7 @@ class OperationContext(Generic[D]):
         self.all_clients = await self._shared.connections.enter_async_context(self.deployment.all_clients())
 
     async def switch_to(self, cluster: D) -> None:
-        """Continue with a newer record, or with other credentials. Clients are replaced if they no longer fit."""
+        """Continue with a newer record. The clients are replaced if the nodes or the credentials have changed."""
         clients_fit = cluster.nodes == self.deployment.nodes and cluster.logins == self.deployment.logins
         self.deployment = cluster
         self.running = set(cluster.running_nodes)
@@ -161,13 +161,13 @@ class OperationContext(Generic[D]):
         return self._plan
 
     async def load_plan(self: ManagedContext) -> Plan:
-        """Plan the recorded cluster, once."""
+        """Build and cache the plan of the recorded cluster."""
         if self._plan is None:
             self._plan = await self.plan_with()
         return self._plan
 
     async def plan_with(self: ManagedContext, **changes: Unpack[SpecFields]) -> Plan:
-        """Plan the cluster with other values. Except in a dry run, this also creates what its nodes lack."""
+        """Build a plan with changed spec fields. Except in a dry run, also create the resources its nodes lack."""
         from valkey_bootstrap.operations.plan_inputs import prepared, survey
         from valkey_bootstrap.planning.build import build_plan
 
@@ -182,7 +182,7 @@ class OperationContext(Generic[D]):
         return plan if self.dry_run else await prepared(plan, cluster.runtime)
 
     async def load_secrets(self: ManagedContext, starting: Collection[str] = ()) -> Secrets:
-        """Load the secret files, once, with valid certificates for the `starting` nodes. A wrong password raises."""
+        """Load and cache the secrets, with valid certificates for the `starting` nodes. Raises on a wrong password."""
         if self.dry_run:
             return checked_secrets(
                 self.plan, self.deployment, await self.deployment.runtime.stored_secrets(self.deployment.name)
@@ -193,16 +193,16 @@ class OperationContext(Generic[D]):
             )
         return self.secrets
 
-    # Copies for single steps.
+    # Copies for individual steps.
 
     async def refreshed(self) -> Self:
-        """Return a copy with the record as it is now."""
+        """Return a copy with a reloaded record."""
         other = copy(self)
         await other.switch_to(await self.deployment.refreshed())
         return other
 
     def with_plan(self, plan: Plan, cluster: D | None = None) -> Self:
-        """Return a copy that starts servers as this plan says. `cluster` may have a runtime with another binary."""
+        """Return a copy that starts servers from this plan. The runtime of `deployment` may use another binary."""
         other = copy(self)
         other._plan = plan  # noqa: SLF001 - a copy of this object
         other.deployment = cluster or self.deployment
@@ -210,7 +210,7 @@ class OperationContext(Generic[D]):
         return other
 
     def for_step(self, *, quiet: bool = False) -> Self:
-        """Return a copy that has the whole timeout from now on. A `quiet` one reports only warnings."""
+        """Return a copy with a new deadline of the full timeout. A `quiet` copy reports only warnings."""
         other = copy(self)
         other.deadline = Deadline.after(self.timeout)
         if quiet:
@@ -222,11 +222,11 @@ class OperationContext(Generic[D]):
     async def wait_until(
         self, names: Collection[str], find_missing: Callable[[Views], str], tell: ProgressCallback
     ) -> Views:
-        """Poll some nodes until `find_missing` finds nothing, and return their views.
+        """Poll the named nodes until `find_missing` returns "", and return their views.
 
         Raises:
-            NodeFailed: one of them has ended, or refuses the password.
-            NotConverged: the deadline has passed, or waiting cannot help.
+            NodeFailed: one of them has exited, or rejects the password.
+            NotConverged: the deadline has passed, or the failure is permanent.
         """
         stalls = StallDetector()
 
@@ -239,7 +239,7 @@ class OperationContext(Generic[D]):
             last = await poll_until(clients, find_missing, self.deadline.remaining, tell, between=check)
         if not last.missing:
             return last.views
-        # Without their primary, the replicas that were waited for would seem to have none.
+        # Poll all running nodes. Otherwise the awaited replicas would appear to have no primary.
         views = await self.all_clients.only(self.running).poll()
         raise NotConverged(
             f'"{self.deployment.name}" was not ready after {self.timeout:g} s: {last.missing}',
@@ -248,7 +248,7 @@ class OperationContext(Generic[D]):
         )
 
     def failing_early(self, stalls: StallDetector, names: Collection[str]) -> AbstractAsyncContextManager[None]:
-        """End the block with `NotConverged` if it stalls, and waiting cannot cure what holds up these nodes."""
+        """Abort the block with `NotConverged` if these nodes stall because of a permanent failure."""
         return background_task(partial(self._fail_on_permanent_cause, names, stalls))
 
     async def _fail_on_permanent_cause(self, names: Collection[str], stalls: StallDetector) -> None:
@@ -285,7 +285,7 @@ class OperationContext(Generic[D]):
         return self._shared.admission
 
     async def admit(self, intent: Intent) -> None:
-        """Do steps 2 and 3. Raises `Conflict` if the command may not begin."""
+        """Read the state and apply the policy table (steps 2 and 3). Raises `Conflict` if the command may not run."""
         cluster = self.deployment
         refuse_in_mode(intent.row, cluster.name, cluster.discovery.mode)
         self._shared.state = await read_state(cluster)
@@ -309,28 +309,29 @@ class OperationContext(Generic[D]):
         self._shared.state = describe_state(cluster, stored, has_commands=self.state.has_commands)
 
     async def _record_checked_state(self, cluster: Deployment) -> None:
-        """Record what the check has found. Otherwise a fault that is over would be back when its node stops again."""
+        """Store the checked state. Otherwise a resolved fault would reappear when its node next stops."""
         if not isinstance(cluster, ManagedDeployment):
             return
         outdated = self.stored != cluster.record.state or self.state.old_files
-        # Containers may have been pruned with their parts of the record. These are planned again, and must not be lost.
+        # Pruned containers take their part of the record with them. Their nodes are planned again, and must not be
+        # lost.
         if outdated and len(cluster.nodes) >= cluster.spec.nodes + cluster.spec.sentinel_count:
             checked = replace(self.state, old_files=())
             await self.record(checked.stored)
             self._shared.state = checked
 
     async def note_data_loaded(self) -> None:
-        """Record that the cluster has its seed data, if the command has repeated that interrupted work."""
+        """Record that the seed data is loaded, if this command repeated the interrupted load."""
         if Condition.LOADING in self.admission.repeats:
             await self.record(replace(self.stored, loading=None))
 
     async def finish_other_work(self) -> list[InjectedFault]:
-        """End the faults that the table says this command has to end first, and return them."""
+        """Undo the faults whose policy for this command is `FINISH`, and return them."""
         conditions = self.admission.finish_first
         return await self._end([fault for fault in self.stored.faults if KINDS[fault.kind].condition in conditions])
 
     async def end_faults_of(self, nodes: Collection[str]) -> None:
-        """End the faults that only these nodes have, before their servers are started or restarted."""
+        """Undo the faults that affect only these nodes, before their servers are started or restarted."""
         await self._end([fault for fault in self.stored.faults if set(fault.nodes) <= set(nodes)])
 
     async def _end(self, faults: list[InjectedFault]) -> list[InjectedFault]:
@@ -338,21 +339,21 @@ class OperationContext(Generic[D]):
         if not faults or not isinstance(cluster, ManagedDeployment):
             return []
         async with cluster.clients() as clients:
-            # Newer faults end first. So nodes answer again before they get their oldest settings back.
+            # Undo newer faults first, so that nodes respond again before their original settings are restored.
             for fault in sorted(faults, key=lambda fault: (KINDS[fault.kind].ends_first, fault.at), reverse=True):
                 await KINDS[fault.kind](cluster, clients).undo(fault)
         await self.record(replace(self.stored, faults=tuple(each for each in self.stored.faults if each not in faults)))
         return faults
 
     async def final_state(self) -> ClusterState:
-        """Return the state at the end of the command. A step such as a restart may have ended a fault."""
+        """Return the state at the end of the command. A step such as a restart may have cleared a fault."""
         if self.state.lasting or self.stored.faults:
             cluster = await self.deployment.refreshed()
             self._shared.state = await read_state(cluster)
             await self._record_checked_state(cluster)
         return self.state
 
-    # The check for lost keys.
+    # The data loss check.
 
     @property
     def key_proof(self) -> DataLossCheck | None:
@@ -367,7 +368,7 @@ class OperationContext(Generic[D]):
             await self.key_proof.check(self.deployment)
 
     async def prove_keys(self) -> None:
-        """Do step 5."""
+        """Check for data loss, and report evictions (step 5)."""
         if self.key_proof is not None:
             try:
                 await self.key_proof.check(self.deployment)
@@ -375,11 +376,11 @@ class OperationContext(Generic[D]):
                 self.key_proof.warn_of_evictions(self.reporter)
 
     async def warn_of_keys(self, failure: BootstrapError) -> None:
-        """Do step 5 after a command has failed. Its next run could not tell any more what was lost."""
+        """Run step 5 after a command has failed. The next run could no longer detect the loss."""
         try:
             await self.prove_keys()
         except BootstrapError as error:
-            # If the nodes cannot be asked, the command's own error says why.
+            # If the nodes cannot be queried, the command's own error explains why.
             if error.code == "keys-lost" and failure.code != error.code:
                 self.reporter.warn(error.message)
 
@@ -397,7 +398,7 @@ async def begin_operation(
     wait_for_lock: bool = False,
     dry_run: bool = False,
 ) -> AsyncIterator[OperationContext[D]]:
-    """Provide the context of a command that changes a cluster. Raises `Conflict` if the command may not begin."""
+    """Provide the context of a command that changes a cluster. Raises `Conflict` if the command may not run."""
     deadline = Deadline.after(timeout)
     async with AsyncExitStack() as stack:
         if deployment.runtime is not None and not dry_run:

@@ -1,4 +1,4 @@
-"""Makes plans for this machine: for new clusters, and again for recorded ones."""
+"""Builds plans for this machine, for both new and recorded clusters."""
 
 from __future__ import annotations
 
@@ -27,15 +27,15 @@ async def plan_here(
     given: frozenset[str] | None = None,
     busy: Mapping[int, str] | None = None,
 ) -> Plan:
-    """Plan a new cluster, or the recorded one if it is what the user asks for. Nothing is changed.
+    """Plan a new cluster, or the recorded one if it matches the request. Nothing is changed.
 
     Args:
-        given: see `differences`.
+        explicit_fields: the spec fields that the user set, which must match the record. None compares all fields.
         busy: ports that turned out to be in use, each with its holder. The plan avoids them, too.
     """
     if record is not None:
         await in_thread(refuse_differences, spec, record, given)  # it looks for the server's binary
-        # Fields that the user did not give keep their recorded values.
+        # Fields that the user did not set keep their recorded values.
         spec = spec_of(record)
     site = await survey(spec, runtime, record)
     site = replace(site, taken_ports={**(busy or {}), **site.taken_ports})
@@ -43,7 +43,7 @@ async def plan_here(
 
 
 async def plan_with(cluster: ManagedDeployment, **changes: Unpack[SpecFields]) -> Plan:
-    """Return the plan of an existing cluster, with other values in its specification."""
+    """Return the plan of an existing cluster, with changed spec fields."""
     spec = replace(cluster.spec, **changes)
     site = await survey(spec, cluster.runtime, cluster.record)
     return build_plan(spec, site, kept=cluster.record.kept)
@@ -54,12 +54,12 @@ async def survey(spec: ClusterSpec, runtime: Runtime, record: Record | None) -> 
 
 
 async def prepared(plan: Plan, runtime: Runtime) -> Plan:
-    """Create what the nodes of a plan need before they start, and return the plan with its symbols filled in."""
+    """Create the resources that a plan's nodes need to start, and return the plan with its symbols resolved."""
     return fill_symbols(plan, await runtime.prepare(plan))
 
 
 def refuse_differences(spec: ClusterSpec, record: Record, given: frozenset[str] | None = None) -> None:
-    """Raise `Conflict` that lists every field in which an existing cluster differs from what the user gave."""
+    """Raise a `Conflict` that lists every field in which an existing cluster differs from the requested spec."""
     found = differences(spec, record, given)
     if not found:
         return
@@ -80,7 +80,7 @@ def _command_that_changes(spec: ClusterSpec, record: Record, differing: Mapping[
         return ""
     if fields <= {"nodes", "replicas"}:
         nodes = spec.nodes if "nodes" in fields else len(record.nodes)
-        # `scale` alone would keep the number of replicas, which may be another one than a new cluster would have.
+        # Without --replicas, `scale` would keep the replica count, which may differ from that of a new cluster.
         return f"valkey-bootstrap scale {record.name} --nodes {nodes} --replicas {spec.replicas_each}"
     if fields in ({"image"}, {"server"}):
         (field,) = fields

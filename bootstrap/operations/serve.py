@@ -1,4 +1,4 @@
-"""Keeps a cluster of local processes in the foreground: starts it, watches it, and stops it at the end."""
+"""Runs a cluster of local processes in the foreground: starts it, monitors it, and stops it on exit."""
 
 from __future__ import annotations
 
@@ -52,24 +52,24 @@ from valkey_bootstrap.runtimes.daemons import reap_orphans
 from valkey_bootstrap.runtimes.records import differences, identity
 
 _SHAPE = frozenset({"nodes", "replicas", "extra_replica_of"})
-"""Fields that count for a new cluster only: `scale` may have changed them, but a container keeps its arguments."""
+"""Fields that apply only to a new cluster: `scale` may have changed them, but a container keeps its arguments."""
 
 _STORAGE = FILE_SETTINGS | {"appendonly"}
 
 POLL_SECONDS = 1.0
-"""The time between two polls of the cluster. A poll of six nodes takes about 7 ms of processor time."""
+"""The interval between polls of the cluster. A poll of six nodes takes about 7 ms of CPU time."""
 
 
 @asynccontextmanager
 async def served(
     spec: ClusterSpec, access: Access, *, observer: Observer | None, options: CreateOptions
 ) -> AsyncIterator[CreateResult]:
-    """Create a cluster for the block, or start it again. At the end of the block stop its servers, and keep their data.
+    """Create or restart a cluster for the duration of the block. On exit, stop its servers and keep their data.
 
-    A cluster that is started again keeps its number of nodes, and gets the announced host, the modules and the settings
-    of this specification. An interrupted upgrade is finished. If a change of its nodes was interrupted, its servers
-    are only started as they are recorded, so that the change can be finished. If only some of its servers can be
-    started, a warning says why. The servers are stopped side by side, also while another command works on the cluster.
+    A restarted cluster keeps its node count, and takes the announced host, the modules and the settings from `spec`. An
+    interrupted upgrade is finished. After an interrupted topology change, the servers are only started as recorded, so
+    that the change can be finished. If only some servers can be started, a warning explains why. The servers are
+    stopped concurrently, even while another command is working on the cluster.
     """
     runtime = (await choose_runtime(spec)).runtime
     async with AsyncExitStack() as stack:
@@ -117,12 +117,12 @@ async def _bring_up(
         if upgrades_first:
             from valkey_bootstrap.operations.maintain.upgrade import finish_upgrade
 
-            # The old server may not be able to read the files of the nodes that have the new one.
+            # The old binary may be unable to read the files of nodes that are already upgraded.
             await finish_upgrade(ctx.deployment, reporter, timeout=options.timeout)
             return await start(cluster, observer, timeout=options.timeout)
     except (NodeFailed, NotConverged) as error:
-        # With the servers that run, users can find out what is wrong, and repair it. Some may only need more time to
-        # load their data.
+        # Keep the running servers up, so that users can diagnose and repair the problem. Some servers may only need
+        # more time to load their data.
         if record is None or not (await existing_record(spec.name, runtime)).running:
             raise
         reporter.warn(f"{error.message}; see why: `valkey-bootstrap doctor {spec.name}`")
@@ -143,7 +143,7 @@ async def _stop_others(spared: frozenset[str], runtime: Runtime, access: Access,
 
 
 def _keep_shape(spec: ClusterSpec, record: Record, reporter: Reporter, options: CreateOptions) -> CreateOptions:
-    """Return options with which an existing cluster keeps its nodes. Warn if the user asks for others."""
+    """Return options that preserve the topology of an existing cluster. Warn if the user requests a different one."""
     given = frozenset(SPEC_FLAGS) if options.given is None else options.given
     if not record.underway:
         _warn_of_other_shape(spec, record, given & _SHAPE, reporter)
@@ -161,7 +161,7 @@ def _warn_of_other_shape(spec: ClusterSpec, record: Record, fields: frozenset[st
 async def _reconfigure(
     spec: ClusterSpec, cluster: ManagedDeployment, reporter: Reporter, options: CreateOptions
 ) -> None:
-    """Record what may be new at each start of a cluster: its announced host, its modules and most settings."""
+    """Record the values that may change on each start: the announced host, the modules and most settings."""
     record = cluster.record
     runtime = cluster.runtime
     old = cluster.spec
@@ -188,7 +188,7 @@ async def _reconfigure(
 
 
 async def _weigh_settings(cluster: ManagedDeployment, new: ClusterSpec, reporter: Reporter, timeout: float) -> None:
-    """Weigh the settings that differ from the last start. Those that the cluster ran with only cause warnings."""
+    """Check the risks of the settings that changed since the last start. Unchanged settings only cause warnings."""
     old_values = as_servers_read(cluster.spec.settings)
     new_values = as_servers_read(new.settings)
     kept = [key for key in new.settings if new_values[usual_name(key)] == old_values.get(usual_name(key))]
@@ -212,7 +212,7 @@ async def _start_as_recorded(ctx: ManagedContext) -> None:
 
 
 async def _as_it_is(name: str, runtime: Runtime, access: Access, reporter: Reporter) -> CreateResult:
-    """Return a cluster of which servers run, but which may not be ready."""
+    """Return the result for a cluster that has running servers, but may not be ready."""
     record = await existing_record(name, runtime)
     deployment = await open_deployment(record, runtime, access)
     plan = await plan_with(deployment)
@@ -235,7 +235,7 @@ async def _as_it_is(name: str, runtime: Runtime, access: Access, reporter: Repor
 class Poll:
     """The result of one poll of a running cluster.
 
-    `ended` names the nodes whose servers do not run. `problem` says why clients cannot write to every slot, or is "".
+    `exited` names the nodes that are not running. `problem` explains why clients cannot write to every slot, or is "".
     """
 
     nodes: tuple[Node, ...]
@@ -244,7 +244,7 @@ class Poll:
 
 
 async def watch(deployment: Deployment, report: Callable[[Poll], None]) -> NoReturn:
-    """Poll a cluster every second, over connections that stay open, until none of its servers runs."""
+    """Poll a cluster every second over persistent connections, until none of its servers is running."""
     runtime = managed(deployment).runtime
     before: Views = {}
     while True:
@@ -266,13 +266,13 @@ async def watch(deployment: Deployment, report: Callable[[Poll], None]) -> NoRet
 
 
 async def _running_record(name: str, runtime: Runtime) -> Record:
-    """Return the record of a cluster. Raises `NodeFailed` if none of its servers runs."""
+    """Return the record of a cluster. Raises `NodeFailed` if none of its servers is running."""
     while True:
         record = await record_of(name, runtime)
         if record is not None and record.running:
             return record
         try:
-            # A command that restarts the only server holds the claim until that server runs again.
+            # A command that restarts the only server holds the lock until that server is running again.
             async with runtime.claim(name):
                 record = await record_of(name, runtime)
         except Conflict:

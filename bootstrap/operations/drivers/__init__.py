@@ -1,1 +1,1 @@
-"""Has the steps of commands that differ between modes. `base.py` defines them, and `dispatch.py` picks the driver."""
+"""Contains the mode-specific steps of commands. `base.py` defines them, and `dispatch.py` selects the driver."""

@@ -18,7 +18,7 @@ from valkey_bootstrap.reconcile.rules.views import Views
 
 
 class FormResult(NamedTuple):
-    """What `ModeDriver.form` found and did."""
+    """The result of `ModeDriver.form`."""
 
     views: Views
     changed: bool  # the deployment was not complete before
@@ -35,19 +35,19 @@ class ModeDriver(Protocol):
     # Lifecycle. Commands call `start` and `stop` through `dispatch.py`, which adds the safeguards.
 
     async def start(self, ctx: ManagedContext, names: Collection[str], *, disposable: bool) -> int:
-        """Start or resume those of the nodes that do not run, wait until they answer, and return their number.
+        """Start or resume the named nodes that are not running, wait until they respond, and return their count.
 
-        `disposable` says that the data will be deleted anyway.
+        `disposable` means that the data will be deleted anyway.
         """
 
     async def form(self, ctx: ManagedContext) -> FormResult:
-        """Make the running nodes work together, and wait until they agree. Earlier failovers are kept."""
+        """Connect the running nodes to each other, and wait for convergence. Earlier failovers are preserved."""
 
     async def verify(self, ctx: ManagedContext, formed: FormResult) -> Views:
         """Check that a formed deployment is ready for clients, and return the views of the last poll."""
 
     async def join(self, ctx: ManagedContext, names: Collection[str]) -> None:
-        """Wait until these started nodes take part again. Other nodes may be stopped, or may not answer."""
+        """Wait until these started nodes have rejoined. Other nodes may be stopped or unresponsive."""
 
     async def stop(self, ctx: ManagedContext, names: Sequence[str]) -> None:
         """Stop these running nodes. Servers save their data first."""
@@ -61,18 +61,18 @@ class ModeDriver(Protocol):
         tell: ProgressCallback,
         may_remain: Collection[HealthIssueKind],
     ) -> Views:
-        """Give the servers the roles of a layout without losing a write, and wait until all nodes agree.
+        """Apply the roles of a layout without losing a write, and wait for convergence.
 
-        None keeps the present roles. `may_remain` are doubts that need not be waited for.
+        A `layout` of None keeps the current roles. Health issues of the `tolerated` kinds are not waited for.
         """
 
     async def promote(self, ctx: OperationContext[Deployment], ref: str | int) -> Status:
         """Promote a replica, or the best replica of a primary, which may be dead."""
 
     async def restore_plan(self, ctx: ManagedContext, views: Views | None) -> Views:
-        """Give running servers their planned roles. Their keys are deleted if that is faster.
+        """Restore the planned roles of running servers. Their keys are deleted if that is faster.
 
-        `views` are from the last poll, None if servers were started since.
+        `views` are from the last poll, or None if servers have been started since.
         """
 
     async def stored_primaries(self, ctx: ManagedContext) -> Collection[str]:
@@ -81,20 +81,20 @@ class ModeDriver(Protocol):
     # Settings.
 
     def fast_gossip(self, ctx: ManagedContext, clients: Clients) -> AbstractAsyncContextManager[object]:
-        """Let servers that are in use notice each other sooner during a block."""
+        """Speed up gossip during a block, on servers that clients may be using."""
 
     async def update_credentials(self, ctx: ManagedContext) -> None:
-        """Pass the stored credentials to the nodes that cannot change them while they run."""
+        """Apply the stored credentials to the nodes that cannot change them at run time."""
 
     # Injected faults.
 
     def require_successor(self, ctx: ManagedContext, victims: FaultTargets) -> None:
-        """Raise `Conflict` unless a replica can take over from each primary among the victims."""
+        """Raise `Conflict` unless each primary among the targets has a replica that can be promoted."""
 
     async def persist_roles(self, ctx: ManagedContext) -> None:
-        """Make sure that the present roles are on disk, whatever has changed them."""
+        """Ensure that the current roles are on disk, regardless of what changed them."""
 
     async def await_failover(
         self, ctx: ManagedContext, kind: FaultKind, victims: FaultTargets, tell: ProgressCallback
     ) -> Mapping[str, str]:
-        """Wait until clients are served without the victims. Return each lost primary -> its successor."""
+        """Wait until clients are served without the targets. Return a mapping of lost primary to successor."""

@@ -1,4 +1,4 @@
-"""Picks the driver for a mode, and runs the safeguards of all modes before it starts or stops nodes."""
+"""Selects the driver for a mode, and runs the common safeguards before nodes start or stop."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def driver_for(deployment: Deployment) -> ModeDriver:
 
 
 async def start_nodes(ctx: ManagedContext, names: Collection[str] | None = None, *, disposable: bool = False) -> int:
-    """Do `ModeDriver.start` for these nodes, or for all. The record of the context must be up to date."""
+    """Call `ModeDriver.start` for the named nodes, by default all. The context's record must be up to date."""
     assert not ctx.dry_run, "a dry run starts no server"
     if names is None:
         names = [node.name for node in ctx.plan.nodes]
@@ -37,12 +37,12 @@ async def start_nodes(ctx: ManagedContext, names: Collection[str] | None = None,
 async def start_if_stopped(
     ctx: ManagedContext, names: Collection[str] | None = None, *, disposable: bool = False
 ) -> int:
-    """Read the record again, and do `start_nodes`."""
+    """Reload the record, and call `start_nodes`."""
     return await start_nodes(await ctx.refreshed(), names, disposable=disposable)
 
 
 async def stop_nodes(ctx: ManagedContext, names: Sequence[str]) -> None:
-    """Do `ModeDriver.stop` for those of the nodes that run. The record of the context must be up to date."""
+    """Call `ModeDriver.stop` for the named nodes that are running. The context's record must be up to date."""
     running = [name for name in names if name in ctx.running]
     await before_stop(ctx, running)
     await ctx.all_clients.only(running).disconnect()
@@ -50,7 +50,7 @@ async def stop_nodes(ctx: ManagedContext, names: Sequence[str]) -> None:
 
 
 async def stop_if_running(ctx: ManagedContext, names: Sequence[str]) -> None:
-    """Read the record again, and do `stop_nodes`."""
+    """Reload the record, and call `stop_nodes`."""
     await stop_nodes(await ctx.refreshed(), names)
 
 
@@ -60,5 +60,5 @@ async def converge(
     tell: ProgressCallback = tell_nothing,
     may_remain: Collection[HealthIssueKind] = (),
 ) -> Views:
-    """Do `ModeDriver.converge`, with the whole timeout."""
+    """Call `ModeDriver.converge` with the full timeout."""
     return await driver_for(ctx.deployment).converge(ctx.for_step(), layout, tell, may_remain)

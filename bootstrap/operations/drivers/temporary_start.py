@@ -19,7 +19,7 @@ _SYNC_SECONDS = 4.0
 
 
 async def trial_server(ctx: ManagedContext) -> str:
-    """Return the server to start if any one is enough: a replica, if there is one."""
+    """Return the server to start when any one will do, preferring a replica."""
     plan = await ctx.load_plan()
     names = [node.name for node in (*plan.replicas, *plan.primaries)]
     if not (plan.replicas and relies_on_snapshots(plan.spec.settings)):
@@ -33,10 +33,10 @@ async def trial_server(ctx: ManagedContext) -> str:
 async def temporarily_started(
     ctx: ManagedContext, names: Sequence[str], *, in_sync: bool = False
 ) -> AsyncIterator[None]:
-    """Let stopped servers run during the block, as the plan of the context says. `names` may be empty.
+    """Run stopped servers for the duration of the block, using the context's plan. `names` may be empty.
 
-    With `in_sync`, replicas get a moment to catch up, so that they report no keys that were deleted since. Servers that
-    rely on RDB snapshots always get it: their snapshots can only be compared if they share a replication id.
+    With `in_sync`, replicas get a moment to catch up, so that they do not report keys that have since been deleted.
+    Servers that rely on RDB snapshots always do: their snapshots can only be compared if they share a replication id.
     """
     if not names:
         yield

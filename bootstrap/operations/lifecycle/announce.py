@@ -35,10 +35,10 @@ from valkey_bootstrap.runtimes.base import Record
 async def announce(
     cluster: Deployment, ports: Sequence[int], observer: Observer | None, *, host: str | None, timeout: float
 ) -> CreateResult:
-    """Make the nodes send clients to other ports, for example those at which a container engine published them.
+    """Make the nodes redirect clients to other ports, such as those that a container engine has published.
 
-    The nodes still connect to each other at the real ports. The new addresses are recorded, so that servers keep them
-    when they are started again. `ports` are in the order of the nodes. Without `host`, the present one stays.
+    The nodes still connect to each other on the real ports. The new addresses are recorded, so they survive a restart.
+    `ports` are in node order. Without `host`, the current host is kept.
     """
     reporter = Reporter(cluster.name, observer)
     async with begin_operation(managed(cluster), Intent("announce"), reporter, timeout=timeout) as ctx:
@@ -95,7 +95,7 @@ async def _renew_certificates(ctx: ManagedContext) -> None:
     """Make the running servers load certificates that are valid for the new addresses."""
     plan = ctx.plan
     stored = await ctx.load_secrets()
-    # `start` renews the certificates of all others.
+    # `start` renews the certificates of the other nodes.
     answering = responding_servers(await ctx.clients.poll_patiently())
     secrets = await certify(stored, [node for node in plan.nodes if node.name in answering])
     await renew(ctx, secrets, stored)
@@ -103,7 +103,7 @@ async def _renew_certificates(ctx: ManagedContext) -> None:
 
 
 async def _announce(plan: Plan, clients: Clients, reporter: Reporter, timeout: float) -> Views:
-    """Set the addresses on the running servers, and wait until each server sends clients to the new ones."""
+    """Set the addresses on the running servers, and wait until each server redirects clients to them."""
     views = await clients.poll_patiently()
     running = clients.only(responding_servers(views))
     commands = {}

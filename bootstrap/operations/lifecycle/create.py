@@ -1,6 +1,6 @@
-"""Creates a cluster: plan, start, form, verify, load. `_Creation.run` has these steps.
+"""Creates a cluster: plan, start, form, verify, load. See `_ClusterCreator.run` for these steps.
 
-An existing cluster takes the same steps, and so is started, completed or only verified.
+An existing cluster goes through the same steps, which start it, complete it or just verify it.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ if TYPE_CHECKING:
     from valkey_bootstrap.operations.transfer.sources import Sources
 
 PORT_TRIES = 5
-"""How many times a creation is tried if another program takes a planned port or the planned subnet first."""
+"""The maximum number of attempts if another process takes a planned port or the planned subnet first."""
 
 
 def _never() -> bool:
@@ -62,21 +62,21 @@ def _never() -> bool:
 
 @dataclass(frozen=True, slots=True)
 class CreateOptions:
-    """The options of a creation that are not part of the cluster's specification.
+    """The options of `create` that are not part of the cluster's specification.
 
     Args:
-        timeout: seconds that the creation may take. Fetching an image does not count.
+        timeout: the time limit in seconds. Pulling an image does not count.
         retain: keep what was created if the creation fails or is interrupted.
-        owner: the id of the process that the cluster belongs to. The cluster is an orphan when that process has ended.
-            An orphan of this name is deleted first. None for a cluster that stays: it takes over an orphan.
+        owner: the id of the process that owns the cluster. The cluster becomes an orphan when that process exits. An
+            orphan of the same name is deleted first. None creates a persistent cluster, and adopts such an orphan.
         login: the password or ACL file that protects the cluster.
-        given: the fields of the specification that the user gave. An existing cluster is compared with these only. None
-            compares all.
-        certificates: the certificates to use if `ClusterSpec.tls` is set. None uses those that are stored for the
-            cluster, or creates new ones.
-        sources: the data that a new cluster gets before it counts as ready.
-        command: the command that is at work, as the table of commands and states names it.
-        in_use: says whether clients may have written to the cluster by now. Then an interruption does not remove it.
+        given: the spec fields that the user set explicitly. An existing cluster is compared on these fields only. None
+            compares all fields.
+        certificates: the certificates to use if `ClusterSpec.tls` is set. None uses the cluster's stored certificates,
+            or creates new ones.
+        sources: the seed data, which is loaded before a new cluster counts as ready.
+        command: the running command, as named in `POLICY_TABLE`.
+        in_use: returns whether clients may have written to the cluster. If so, an interruption does not remove it.
     """
 
     timeout: float = 60.0
@@ -112,11 +112,11 @@ async def create(
     try:
         async with runtime.claim(spec.name):
             result = await create_claimed(spec, access, runtime, reporter, options)
-        # Releasing the claim cannot be cancelled. If that was tried meanwhile, it has to happen inside this block.
+        # Releasing the lock is shielded. A cancellation that arrived meanwhile must be raised inside this block.
         await anyio.lowlevel.checkpoint()
     except BaseException:
         if result is not None and result.made and not (options.retain or options.in_use()):
-            # The call was cancelled while it released the claim. The caller never learns of the new cluster.
+            # The call was cancelled while releasing the lock, so the caller never learns of the new cluster.
             reporter.mention("rollback.started", reason="interrupted")
             await run_shielded(partial(delete_temporary, result.deployment))
             reporter.mention("rollback.finished", left=(), logs="")
@@ -127,7 +127,7 @@ async def create(
 async def create_claimed(
     spec: ClusterSpec, access: Access, runtime: Runtime, reporter: Reporter, options: CreateOptions
 ) -> CreateResult:
-    """Do the work of `create`, while the caller holds the claim on the cluster's name."""
+    """Implement `create`. The caller must hold the cluster's lock."""
     record = await record_of(spec.name, runtime)
     if record is not None and record.orphan and options.owner is not None:
         reporter.emit("note.made", message=f'replacing the cluster "{spec.name}" of a program that was killed')
@@ -135,7 +135,7 @@ async def create_claimed(
         record = None
     creation = _Creation(spec, access, runtime, reporter, options, Deadline.after(options.timeout))
     ctx = await creation.admit(record) if record else None
-    # The time that this takes depends on the image registry and the connection, so the deadline begins afterwards.
+    # The pull time depends on the image registry and the connection, so the timeout starts afterwards.
     await runtime.fetch(record, reporter)
     creation.deadline.begin_again()
     return await creation.run_on_free_ports(ctx)
@@ -155,15 +155,15 @@ async def plan_creation(
 
 @dataclass(frozen=True, slots=True)
 class _Planned:
-    """What a creation has decided before it changes anything.
+    """Everything that `create` determines before it makes any change.
 
     Args:
         record: the record of the cluster, None if there is none yet.
-        fresh: whether no server of the cluster has ever run. Such a creation begins anew, also if it has a record:
-            it was killed early, so that its password and keys may be missing.
+        fresh: whether no server of the cluster has ever run. Creation then starts from scratch even if there is a
+            record: the earlier attempt was killed early, so its password and keys may be missing.
         old_secrets: the secret files that the cluster had before.
-        secrets: those that it gets.
-        data: what it still has to load.
+        secrets: the secret files that it will have.
+        data: the seed data that remains to be loaded.
     """
 
     plan: Plan
@@ -180,9 +180,9 @@ class _Planned:
 
 @dataclass(frozen=True, slots=True)
 class _Creation:
-    """Carries out one call of `create`, while the caller holds the claim on the cluster's name.
+    """Carries out one call of `create`. The caller holds the cluster's lock.
 
-    The methods take the context of a cluster that exists, and None for a new one.
+    The methods take the context of an existing cluster, or None for a new one.
     """
 
     spec: ClusterSpec
@@ -193,7 +193,7 @@ class _Creation:
     deadline: Deadline
 
     async def run(self, ctx: ManagedContext | None, busy_ports: Mapping[int, str]) -> CreateResult:
-        """Plan, start, form, verify and load. If a step fails, a new cluster is removed again."""
+        """Plan, start, form, verify and load. If a step fails, a new cluster is rolled back."""
         planned = await self._plan(ctx, busy_ports)
         undo = Rollback(made=planned.new, retain=self.options.retain, in_use=self.options.in_use)
         async with rollback(self.runtime, self.spec.name, self.reporter, undo):
@@ -222,7 +222,7 @@ class _Creation:
         return await sources.full_names() if sources else ()
 
     async def run_on_free_ports(self, ctx: ManagedContext | None) -> CreateResult:
-        """Call `run`. If another program takes a planned port or subnet first, call it again with a new plan."""
+        """Call `run`. If another process takes a planned port or subnet first, retry with a new plan."""
         busy_ports: dict[int, str] = {}
         for _ in range(PORT_TRIES - 1):
             try:
@@ -230,8 +230,8 @@ class _Creation:
             except Taken as error:
                 record = await record_of(self.spec.name, self.runtime)
                 if record is not None:
-                    # An existing cluster keeps its ports and subnet. But its own servers may be what uses them: a
-                    # killed command started them a moment ago. The next try finds them running.
+                    # An existing cluster keeps its ports and subnet. But its own servers may be holding them, if a
+                    # killed command has just started them. The next attempt finds them running.
                     if not _taken_by_own_servers(error, record):
                         raise
                     ctx = await self.admit(record)
@@ -239,14 +239,14 @@ class _Creation:
                 if isinstance(error, PortTaken):
                     if _user_chose(error.ports, self.spec):
                         raise
-                    # The next survey may miss them again: it does not see all programs on the engine's machine.
+                    # The next survey may miss them again: it cannot see all processes on the engine's host.
                     busy_ports |= error.ports
                 self.reporter.emit("note.made", message=f"{error.message}: taking another one")
-        # The error of the last try reaches the user.
+        # The error of the last attempt propagates to the user.
         return await self.run(ctx, busy_ports)
 
     async def _plan(self, ctx: ManagedContext | None, busy_ports: Mapping[int, str]) -> _Planned:
-        """Make the plan, and check the login, the certificates and the data. Nothing is changed."""
+        """Build the plan, and validate the credentials, the certificates and the seed data. Nothing is changed."""
         options = self.options
         record = ctx.deployment.record if ctx else None
         fresh = record is None or record.blank
@@ -257,7 +257,7 @@ class _Creation:
         if fresh:
             plan = replace(plan, sources=await self._source_names())
         if spec.allow_eviction:
-            # An existing cluster gains this, too: its seed data may have outgrown the memory.
+            # This also applies to an existing cluster, whose seed data may have outgrown its memory.
             plan = replace(plan, spec=replace(plan.spec, allow_eviction=True))
         known = replace(old_secrets, files={**old_secrets.files, **values.files})
         secrets = protect(plan.spec, options.login, options.certificates, known, exists=not fresh)
@@ -271,7 +271,7 @@ class _Creation:
         return _Planned(plan, record, fresh, old_secrets, secrets, data)
 
     async def _missing_data(self, plan: Plan, *, fresh: bool, half_loaded: bool) -> SourceData | None:
-        """Return the checked data that the cluster still has to get."""
+        """Read and validate the seed data that remains to be loaded, if any."""
         sources = self.options.sources
         if sources is None:
             return None
@@ -305,7 +305,7 @@ class _Creation:
         return ctx
 
     async def _record_cluster(self, planned: _Planned) -> Plan:
-        """Record the cluster, and create its folder or network. Return the plan with what is known only now."""
+        """Record the cluster, and create its directory or network. Return the plan with its symbols resolved."""
         plan = planned.plan
         if planned.new and plan.network is not None:
             name = plan.network.name
@@ -322,7 +322,7 @@ class _Creation:
         return plan
 
     async def _issue_secrets(self, planned: _Planned, plan: Plan) -> Secrets:
-        """Return the secrets with a valid certificate for each node. Those of a fresh cluster are stored at once."""
+        """Return the secrets with a valid certificate for each node. For a fresh cluster, store them immediately."""
         secrets = await certify(planned.secrets, plan.nodes)
         if has_new_certificate(secrets, planned.old_secrets):
             await check_own_certificate(secrets, plan)
@@ -331,7 +331,7 @@ class _Creation:
         return secrets
 
     async def _open(self, ctx: ManagedContext | None, plan: Plan, secrets: Secrets) -> ManagedContext:
-        """Return the context of the cluster as it is recorded now, with the login of these secrets."""
+        """Return a context with the cluster's current record, and the credentials from these secrets."""
         record = await existing_record(self.spec.name, self.runtime)
         cluster = await open_deployment(record, self.runtime, self.access.with_login(credentials_of(secrets)))
         if ctx is None:
@@ -340,13 +340,13 @@ class _Creation:
         return ctx.with_plan(plan)
 
     async def _record_sources(self, ctx: ManagedContext, planned: _Planned) -> None:
-        """Record the sources before a server starts: after a kill, no command may call the cluster ready."""
+        """Record the sources before any server starts, so that a killed creation is never reported as ready."""
         sources = self.options.sources
         if sources is not None and planned.fresh:
             await ctx.record(replace(ctx.stored, loading=await sources.full_names()))
 
     async def _start(self, ctx: ManagedContext, planned: _Planned) -> bool:
-        """Bring the running servers up to date, and start the other ones. Return whether there were any."""
+        """Update the running servers, and start the others. Return whether any were started."""
         plan = ctx.plan
         if not ctx.fresh:
             secrets = await ctx.load_secrets()
@@ -355,7 +355,7 @@ class _Creation:
             # New certificates are stored only after the running servers use them. If this command is killed before
             # that, the next one finds the old certificates and replaces them again.
             await self.runtime.store_secrets(plan.name, secrets.files)
-            ctx.secrets = secrets  # `renew` may have dropped them
+            ctx.secrets = secrets  # `reload_certificates` may have cleared them
         await ctx.finish_other_work()
         return await start_nodes(ctx) > 0
 
@@ -378,7 +378,7 @@ class _Creation:
             await ctx.note_data_loaded()
 
     async def _report(self, ctx: ManagedContext, views: Views, *, new: bool, changed: bool) -> CreateResult:
-        """Report that the cluster is ready, unless a part of its first data is still missing. Return the result."""
+        """Report that the cluster is ready, unless seed data is still missing. Return the result."""
         await ctx.prove_keys()
         unprotected = await warn_if_open(ctx.deployment, views, self.reporter)
         state = await ctx.final_state()
@@ -402,7 +402,7 @@ class _Creation:
 
 
 def _user_chose(ports: Collection[int], spec: ClusterSpec) -> bool:
-    """Return whether the user gave all ports of the nodes, or one of these."""
+    """Return whether the user specified one of these ports, or the ports of all nodes."""
     given = given_ports(spec)
     if len(given) == spec.nodes + spec.sentinel_count:
         return True

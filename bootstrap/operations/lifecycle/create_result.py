@@ -1,4 +1,4 @@
-"""What `create` and `form` tell their caller: the plan at the beginning, and the result."""
+"""The result of `create` and `form`, and the events that report their plan."""
 
 from __future__ import annotations
 
@@ -20,17 +20,17 @@ else:
 
 @dataclass(frozen=True, slots=True)
 class CreateResult:
-    """What `create` or `form` did.
+    """The result of `create` or `form`.
 
     Args:
-        views: what every node reported at the last poll, which showed that the cluster is ready.
+        views: what every node reported in the last poll, which showed that the cluster is ready.
         made: whether this call created the cluster.
-        changed: whether this call changed something.
+        changed: whether this call changed anything.
         seconds: how long the call took.
-        proven: whether the cluster was proven ready. It is not if a part of its first data is missing, or if
-            `serve` goes on with the servers that it could start.
-        sources: the data that the cluster begins with.
-        state: what still lasts in the cluster.
+        proven: whether the cluster was verified to be ready. False if seed data is missing, or if `serve` continues
+            with only the servers that it could start.
+        sources: the cluster's seed data.
+        state: the cluster's pending state.
         unprotected: see `Status`.
     """
 
@@ -53,7 +53,7 @@ class CreateResult:
 
 
 def announce_plan(plan: Plan, reporter: Reporter, *, exists: bool) -> None:
-    """Report the plan: its numbers of nodes, the choices that were made for the caller, and the warnings."""
+    """Report the plan: its node counts, the choices made on the caller's behalf, and its warnings."""
     server = str(plan.server)
     if plan.network:
         server = f"{plan.server.path} ({plan.server})"

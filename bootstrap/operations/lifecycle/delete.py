@@ -25,7 +25,7 @@ async def delete(runtime: Runtime, name: str) -> bool:
 
 
 async def delete_orphan(runtime: Runtime, name: str) -> bool:
-    """Delete a cluster that was listed as an orphan, unless a command has taken it over or replaced it since then."""
+    """Delete a cluster that was listed as an orphan, unless a command has since adopted or replaced it."""
     async with runtime.claim(name):
         if not any(record.orphan for record in await runtime.inventory(name)):
             return False
@@ -33,7 +33,7 @@ async def delete_orphan(runtime: Runtime, name: str) -> bool:
 
 
 async def delete_claimed(runtime: Runtime, name: str) -> bool:
-    """Do the work of `delete`, while the caller holds the claim on the cluster's name."""
+    """Implement `delete`. The caller must hold the cluster's lock."""
     existed = bool(await runtime.inventory(name))
     left = await runtime.remove(name)
     if left:
@@ -46,10 +46,10 @@ async def delete_claimed(runtime: Runtime, name: str) -> bool:
 
 
 async def delete_own(deployment: Deployment, *, until: float = 0.0) -> bool:
-    """Delete the cluster that a handle stands for.
+    """Delete the cluster that a handle refers to.
 
-    If it was deleted before, and another cluster has its name by now, that one stays. `until` says how long to wait for
-    another operation on the cluster, see `claim_in_turn`.
+    If it has already been deleted and another cluster now has its name, that cluster is kept. `until` is the deadline
+    for acquiring the lock; see `acquire_cluster_lock`.
     """
     cluster = managed(deployment, "delete them")
     runtime = cluster.runtime
@@ -61,9 +61,9 @@ async def delete_own(deployment: Deployment, *, until: float = 0.0) -> bool:
 
 
 async def delete_temporary(deployment: Deployment) -> bool:
-    """Delete a cluster that existed only for a block or a command, also if this task is cancelled meanwhile.
+    """Delete a cluster that existed only for a block or a command, even if this task is cancelled.
 
-    If another operation is still working on the cluster, wait for its end first.
+    If another operation is still working on the cluster, wait for it to finish first.
     """
     with anyio.move_on_after(DELETE_SECONDS, shield=True):
         return await delete_own(deployment, until=inf)

@@ -1,4 +1,4 @@
-"""Forms a cluster from external servers: servers that run already, and that this tool did not start."""
+"""Forms a cluster from external servers: servers that are already running, and that this tool did not start."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ _HANDSHAKE_SECONDS = 2.0
 
 
 def plan_form(targets: Sequence[ServerAddress], replicas: int | None) -> Plan:
-    """Plan the cluster by the addresses alone, without asking any server. `form --dry-run` prints this plan."""
+    """Plan the cluster from the addresses alone, without querying any server. `form --dry-run` prints this plan."""
     members = [(external_addresses(target.address, target.address.host), target.place) for target in targets]
     assumed = ServerInfo("valkey", ASSUMED_SERVER, "")
     plan = plan_members(members, replicas, assumed, shard_of=_shard_of(targets))
@@ -56,10 +56,10 @@ async def form(
     timeout: float = 60.0,
     wait: bool = False,
 ) -> CreateResult:
-    """Form a cluster of these servers, and prove that it is ready.
+    """Form a cluster from these servers, and verify that it is ready.
 
-    If an earlier call for the same servers was interrupted, this call continues its work. `wait` lets servers that
-    are not there yet appear until the deadline.
+    If an earlier call for the same servers was interrupted, this call resumes it. With `wait`, servers that are not up
+    yet are awaited until the deadline.
     """
     problems = ClusterSpec(nodes=len(targets), replicas=replicas).problems()
     if problems:
@@ -126,7 +126,7 @@ def _command(targets: Sequence[ServerAddress], plan: Plan) -> str:
 
 
 async def _await_servers(clients: Clients, reporter: Reporter, deadline: Deadline) -> None:
-    """Wait until the name of every server resolves, and it answers. Other faults are left to `_survey`."""
+    """Wait until every server resolves and responds. Other problems are left to `_plan_from_servers`."""
     total = len(clients.names)
     absent = dict.fromkeys(clients.names, "does not answer")
     with reporter.phase("appear", "Waiting for the servers", "All servers are there", total=total) as phase:
@@ -154,7 +154,7 @@ async def _survey(
     names = {str(target.address): target for target in targets}
     ips, unresolved = await _resolve(names)
     views = await until_loaded(clients, await clients.poll_patiently(), deadline.remaining)
-    # Until its handshake is complete, a server with keys would count as a stranger.
+    # Until its handshake is complete, a server with keys would not count as a member.
     views, _ = await poll_until(clients, _open_handshake, _HANDSHAKE_SECONDS, first=views)
     shard_of = _shard_of(targets)
     plan = plan_members(
@@ -193,7 +193,7 @@ def _assumptions_about_machines(targets: Sequence[ServerAddress]) -> tuple[str, 
 
 
 def _loopback_warning(plan: Plan) -> str:
-    """Return a warning if a host name leads to a loopback address, as on Debian the machine's own name does, or ""."""
+    """Return a warning if a host name resolves to a loopback address, as Debian's own host name does, or ""."""
     for node in plan.nodes:
         given = node.addresses.host
         found = node.addresses.meet
@@ -204,7 +204,7 @@ def _loopback_warning(plan: Plan) -> str:
 
 
 async def _resolve(names: Mapping[str, ServerAddress]) -> tuple[dict[str, str], tuple[Rejection, ...]]:
-    """Return the servers' IP addresses, since CLUSTER MEET takes no host names, and a fault for each unknown name."""
+    """Return the servers' IP addresses, which CLUSTER MEET requires, and a rejection for each unresolvable name."""
 
     async def resolve_host(name: str) -> str:
         try:

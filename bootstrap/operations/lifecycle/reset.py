@@ -1,7 +1,7 @@
-"""Resets a managed cluster to the state after its creation, so that a test does not see data of an earlier test.
+"""Resets a managed cluster to its initial state, so that a test does not see data from an earlier test.
 
-Afterwards every server runs, every node has its planned role, and no data is left. Settings that were changed at run
-time are not reset.
+Afterwards every server is running, every node has its planned role, and no data is left. Settings that were changed at
+run time are not reset.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ FOLLOW_MILLISECONDS = 1500
 """How long replicas may take to apply the flush of their primary. It is shorter than the timeout of a client."""
 
 _CommandCheck = Callable[[Views], Awaitable[bool]]
-"""Checks seed data on a server that has answered a poll. Returns False if there is none."""
+"""Validates seed data on a server that responded to the poll. Returns False if no server did."""
 
 
 async def reset(
@@ -58,14 +58,14 @@ async def reset(
     allow_eviction: bool = False,
     preview: Preview | None = None,
 ) -> Deployment:
-    """Make a cluster what its plan says: all servers run, all nodes have their planned roles, and no data is left.
+    """Restore a cluster to its plan: all servers are running, all nodes have their planned roles, and no data is left.
 
     A healthy cluster needs one poll and one round of commands. If slots have moved, the same servers are formed into a
-    new cluster, and get new node ids. Nodes that were added are removed with their data, and removed ones are created
-    again, also if that change was interrupted. Without `plan`, the record counts.
+    new cluster, and get new node ids. Added nodes are removed with their data, and removed nodes are recreated, even if
+    that change was interrupted. Without `plan`, the record is used.
 
-    `sources` are read and checked before anything is deleted, and loaded at the end. The servers may evict their keys
-    with `allow_eviction`, or if the cluster was created with it.
+    `sources` are read and validated before anything is deleted, and loaded at the end. The servers may evict these keys
+    if `allow_eviction` is set, or if the cluster was created with it.
     """
     cluster = managed(deployment, "delete their data")
     intent = Intent("reset" if plan else "reset after attach")
@@ -95,7 +95,7 @@ async def reset(
 
 
 async def _refuse_taken_ports(cluster: ManagedDeployment, plan: Plan | None) -> None:
-    """Raise `PortTaken` if a node could not start again. By then, the other nodes would have left the cluster."""
+    """Raise `PortTaken` if a node could not restart. Any later, the other nodes would have left the cluster."""
     if plan is not None:
         planned = {node.name for node in plan.nodes}
         staying = tuple(node for node in cluster.record.nodes if node.name in planned)
@@ -117,7 +117,7 @@ async def _deleting_steps(ctx: ManagedContext) -> list[PreviewStep]:
 
 
 async def _check_sources(ctx: ManagedContext, sources: Sources) -> list[PreviewStep]:
-    """Raise an error for seed data that the cluster could not take. Return the steps that load it."""
+    """Raise an error if the cluster could not load the seed data. Return the preview steps for loading it."""
     from valkey_bootstrap.operations.lifecycle.seed_data import read_for_plan
     from valkey_bootstrap.operations.transfer.load import LoadOptions, check_commands, loading_steps
 
@@ -133,7 +133,7 @@ async def _check_sources(ctx: ManagedContext, sources: Sources) -> list[PreviewS
 
 
 async def _check_if_possible(ctx: ManagedContext, check: _CommandCheck) -> None:
-    # A server whose writes are paused answers the poll, but not the check.
+    # A server whose writes are paused responds to the poll, but not to the check.
     with suppress(Unreachable):
         if await check(await ctx.clients.only(ctx.running).poll_patiently()):
             return
@@ -141,7 +141,7 @@ async def _check_if_possible(ctx: ManagedContext, check: _CommandCheck) -> None:
 
 
 async def _recover_and_check(ctx: ManagedContext, check: _CommandCheck) -> None:
-    """Let a server check the commands of the seed data. No data file is given up for that."""
+    """Validate the commands of the seed data on a server, without discarding any data file."""
     cluster = ctx.deployment
 
     async def check_on(names: Collection[str]) -> bool:
@@ -193,7 +193,7 @@ async def _load(
 
 
 async def _restore_nodes(ctx: ManagedContext, plan: Plan | None) -> Plan:
-    """Record the planned nodes again, and remove added ones. What `set` and `upgrade` have changed stays."""
+    """Restore the planned nodes in the record, and remove added ones. Changes by `set` and `upgrade` are kept."""
     if plan is None:
         return await ctx.load_plan()
     cluster = ctx.deployment
@@ -211,12 +211,12 @@ async def _empty_and_repair(ctx: ManagedContext) -> None:
     cluster = ctx.deployment
     plan = ctx.plan
     clients = ctx.all_clients
-    # Stopped servers are not polled. On a network of containers, that would only end with a timeout.
+    # Do not poll stopped servers: on a container network, the poll would block until it times out.
     servers = await cluster.runtime.inspect(cluster.name)
     if all(server.state == "running" for server in servers.values()):
         views = await clients.poll()
         if _is_as_planned(plan, cluster.topology.agree(views)):
-            # If this fails, a failover may have ended since the poll. The repair shows whether something else is wrong.
+            # This can fail if a failover has completed since the poll. The repair reveals any other problem.
             with suppress(NodeFailed):
                 await _empty(plan, clients, views)
                 return
@@ -236,7 +236,7 @@ def _is_configured_as_planned(cluster: ManagedDeployment, plan: Plan) -> bool:
 
 
 async def _undo_changes(plan: Plan, record: Record, runtime: Runtime) -> bool:
-    """Remove added nodes, and record the planned ones again. Return whether a command had changed them."""
+    """Remove added nodes, and restore the planned ones in the record. Return whether a command had changed them."""
 
     def members(nodes: Sequence[PlannedNode]) -> set[object]:
         return {(node.name, node.port, node.primary, node.slots) for node in nodes}
@@ -255,7 +255,7 @@ def _is_as_planned(plan: Plan, found: HealthReport) -> bool:
 
 
 async def _empty(plan: Plan, clients: Clients, views: Views) -> None:
-    """Delete all keys, functions and scripts, also on the replicas."""
+    """Delete all keys, functions and scripts, including on the replicas."""
     replica_counts = {shard.primary: len(shard.replicas) for shard in plan.layout.shards}
     commands: dict[str, list[Command]] = {}
     for name in plan.layout.nodes:
@@ -273,12 +273,12 @@ async def _empty(plan: Plan, clients: Clients, views: Views) -> None:
 
 
 def _commands_for_primary(view: View, replicas: int) -> list[Command]:
-    """Return the commands that empty a primary, and wait for its replicas."""
+    """Return the commands that flush a primary and wait for its replicas."""
     databases = {"db0"}
     if isinstance(view, NodeView):
         databases.update(view.keys)
     commands = list(CLEAR_PRIMARY)
-    # Flush each database by itself. Where snapshots are configured, FLUSHALL writes one to disk before it answers.
+    # Flush each database separately. If RDB snapshots are configured, FLUSHALL writes one to disk before it replies.
     for database in sorted(databases):
         commands.append(("SELECT", database.removeprefix("db")))
         commands.append(("FLUSHDB", "SYNC"))
@@ -289,7 +289,7 @@ def _commands_for_primary(view: View, replicas: int) -> list[Command]:
 
 
 def _late_replicas(replica_counts: Mapping[str, int], replies: Mapping[str, object]) -> dict[str, str]:
-    """Return the primaries that have late replicas, each with the number of replicas that were in time."""
+    """Return the primaries with lagging replicas, each with a message on how many replicas acknowledged in time."""
     found = {}
     for name, replicas in replica_counts.items():
         answers = replies[name]

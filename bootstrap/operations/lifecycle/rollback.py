@@ -21,17 +21,17 @@ ROLLBACK_SECONDS = 15.0
 """How long cleaning up after a failure or an interruption may take."""
 
 _ON_THE_CLUSTER = re.compile("`valkey-bootstrap (?!create)")
-"""A command in a hint that needs an existing cluster."""
+"""Matches a command in a hint that requires an existing cluster."""
 
 
 @dataclass(frozen=True, slots=True)
 class Rollback:
-    """Says whether a cluster is removed if a command does not end well.
+    """Determines whether a cluster is removed when a command fails or is interrupted.
 
     Args:
-        made: whether this command has created it. Any other cluster stays.
-        retain: it stays, and only the command that deletes it is reported.
-        in_use: says whether clients may have written to it by now. Then it is only removed after an error.
+        created: whether this command created the cluster. A pre-existing cluster is always kept.
+        retain: keep the cluster, and only report the command that deletes it.
+        in_use: returns whether clients may have written to the cluster. If so, it is removed only after an error.
     """
 
     made: bool
@@ -41,7 +41,7 @@ class Rollback:
 
 @asynccontextmanager
 async def rollback(runtime: Runtime, name: str, reporter: Reporter, undo: Rollback) -> AsyncIterator[None]:
-    """Remove the cluster if the block raises or is cancelled, as far as `undo` says so."""
+    """Remove the cluster if the block raises or is cancelled, subject to `policy`."""
     try:
         yield
     except BaseException as error:
@@ -55,7 +55,7 @@ async def rollback(runtime: Runtime, name: str, reporter: Reporter, undo: Rollba
                 important=True,
             )
         elif not (isinstance(error, Conflict) and error.code == "busy"):
-            # If another command holds the name, that command cleans up.
+            # If another command holds the lock, that command cleans up.
             await run_shielded(partial(_undo_in_time, runtime, name, reporter, error))
         raise
 
@@ -65,7 +65,7 @@ async def _undo_in_time(runtime: Runtime, name: str, reporter: Reporter, error: 
         try:
             await _undo(runtime, name, reporter, error)
         except BootstrapError as undone:
-            # The original error is raised. If the removal fails, for example because the engine is gone, that is a
+            # The original error propagates. A failed removal, for example because the engine is gone, only causes a
             # warning.
             again = f"{undone.message}; try again: {delete_command(name)}"
             reporter.mention("warning.raised", message=f'"{name}" could not be deleted: {again}')
@@ -102,10 +102,10 @@ async def _undo(runtime: Runtime, name: str, reporter: Reporter, error: BaseExce
 
 
 async def save_logs(runtime: Runtime, name: str, folder: str = "", *, told: Mapping[str, str] | None = None) -> str:
-    """Write the log of every node to a folder, by default a temporary one, and return the folder.
+    """Write every node's log to a directory, by default a temporary one, and return its path.
 
-    `told` has the text that the user sees of each node anyway. If that contains all logs, nothing is written, and the
-    result is "".
+    `shown` holds the output that the user already sees for each node. If that includes all logs, nothing is written,
+    and the result is "".
     """
     names = [node.name for record in await runtime.inventory(name) for node in record.nodes]
     logs, _ = await run_per_node(names, lambda node: runtime.logs(name, node))

@@ -1,4 +1,4 @@
-"""Reads the data with which a cluster begins: at its creation, and after a reset."""
+"""Reads the seed data that a cluster loads on creation and after a reset."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from valkey_bootstrap.planning.server_versions import is_untested
 from valkey_bootstrap.runtimes.base import Record, Runtime
 
 _PIPE = re.compile(r"-$|/proc/\d+/fd/|/dev/fd/")
-"""How the full names of standard input and of pipes begin."""
+"""Matches the full source names of standard input and pipes."""
 
 
 def recorded_sources(record: Record) -> tuple[str, ...]:
@@ -32,7 +32,7 @@ def recorded_sources(record: Record) -> tuple[str, ...]:
 async def read_for_plan(
     sources: Sources, plan: Plan, runtime: Runtime, reporter: Reporter, timeout: float
 ) -> SourceData:
-    """Return the data of some sources. Raises `UsageError` unless the planned servers, which need not run, take it."""
+    """Read the sources. Raises `UsageError` unless the planned servers, which need not be running, can load them."""
     data = await sources.read(reporter, timeout)
     server = plan.server
     if data.snapshots and is_untested(server):

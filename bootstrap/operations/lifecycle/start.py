@@ -1,4 +1,4 @@
-"""Starts the servers of a managed cluster that do not run. The record says how the cluster was created."""
+"""Starts the stopped servers of a managed cluster, using the specification in its record."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.reconcile.deployment import Deployment, existing_record, managed
 
 NOTHING_GIVEN = frozenset[str]()
-"""The user gave no field of the specification, so an existing cluster keeps all of its recorded values."""
+"""The user set no spec field explicitly, so an existing cluster keeps all of its recorded values."""
 
 
 async def start(deployment: Deployment, observer: Observer | None, *, timeout: float) -> CreateResult:
-    """Start all servers of a cluster that do not run, and prove that the cluster is ready.
+    """Start all stopped servers of a cluster, and verify that the cluster is ready.
 
-    This also completes a creation that was interrupted, since the record has the requested specification.
+    This also completes an interrupted creation, since the record contains the requested specification.
     """
     runtime = managed(deployment).runtime
     name = deployment.name
@@ -36,14 +36,14 @@ async def start(deployment: Deployment, observer: Observer | None, *, timeout: f
         )
         created = await create_claimed(ClusterSpec(name=name), access, runtime, Reporter(name, observer), options)
         record = await existing_record(name, runtime)
-        # The caller may use another login than the cluster's own.
+        # The caller's credentials may differ from the cluster's own.
         return replace(created, deployment=await open_deployment(record, runtime, access))
 
 
 async def start_some(
     deployment: Deployment, refs: Sequence[str | int], reporter: Reporter, *, timeout: float
 ) -> Status:
-    """Start some servers, and wait until they are part of the cluster again. Other servers may stay stopped."""
+    """Start the selected servers, and wait until they have rejoined the cluster. Other servers may stay stopped."""
     intent = Intent("start --node")
     async with begin_operation(managed(deployment), intent, reporter, timeout=timeout) as ctx:
         cluster = ctx.deployment

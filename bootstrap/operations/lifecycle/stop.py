@@ -1,4 +1,4 @@
-"""Stops servers of a managed cluster. Their data stays, and `start` starts them again."""
+"""Stops servers of a managed cluster. Their data is kept for the next `start`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Makes servers respond again that a test has left paused, busy, frozen or stopped."""
+"""Recovers servers that a test has left paused, busy, frozen or stopped."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ async def recover_servers(ctx: ManagedContext, servers: Mapping[str, Server], *,
     """Make all servers respond. Return the views of the last poll, or None if servers were started since."""
     cluster = ctx.deployment
     running = {name for name, server in servers.items() if server.state == "running"}
-    # This refuses a wrong password, with which healthy servers would seem to hang.
+    # This rejects a wrong password, which would make healthy servers appear to hang.
     await ctx.load_secrets()
     # `start` would wait for a blocked server at each of its polls.
     views = await _unblock(ctx.all_clients.only(running), cluster)
     started = await start_if_stopped(ctx, disposable=disposable)
     frozen = [name for name, server in servers.items() if server.state == "paused"]
     if started or frozen:
-        # A server that was frozen may be blocked, too. One that refuses the password counts only once others answer.
+        # A server that was frozen may be blocked, too. One that rejects the password counts only once others respond.
         views = await _unblock(ctx.all_clients, cluster)
         if _hanging(views):
             started += await start_if_stopped(ctx, disposable=disposable)
@@ -32,9 +32,9 @@ async def recover_servers(ctx: ManagedContext, servers: Mapping[str, Server], *,
 
 
 async def _unblock(clients: Clients, cluster: ManagedDeployment) -> Views:
-    """End scripts and `CLIENT PAUSE`, and kill the servers that still hang. Return the views of the last poll."""
+    """Kill scripts, lift `CLIENT PAUSE`, and kill the servers that still hang. Return the views of the last poll."""
     views = await _end_scripts(clients)
-    # No command ends `CLIENT PAUSE ALL`, or a script that has written.
+    # No command can interrupt `CLIENT PAUSE ALL`, or a script that has already written.
     await run_per_node(_hanging(views), lambda name: cluster.runtime.control(cluster.name, name, "kill"))
     # A paused replica applies no writes, so it would never be in sync.
     await end_write_pauses(clients, views)
@@ -46,7 +46,7 @@ async def end_write_pauses(clients: Clients, views: Views) -> None:
 
 
 async def _end_scripts(clients: Clients) -> Views:
-    """End the scripts that keep servers busy, and return the views of the last poll."""
+    """Kill the scripts that keep servers busy, and return the views of the last poll."""
     views = await clients.poll_patiently()
     busy = [name for name, view in views.items() if isinstance(view, PollFailure) and view.code == "busy"]
     if not busy:
@@ -57,9 +57,9 @@ async def _end_scripts(clients: Clients) -> Views:
 
 
 def _hanging(views: Views) -> list[str]:
-    """Return the servers that cannot be asked, and have to start again. Those that still load their data need time.
+    """Return the servers that cannot be queried and need a restart. Servers that are still loading only need time.
 
-    If all servers refuse the caller, for example for a wrong password, the servers are not at fault.
+    If all servers reject the caller, for example because of a wrong password, the servers are not at fault.
     """
     silent = {name: view for name, view in views.items() if isinstance(view, PollFailure)}
     if len(silent) == len(views) and not any(view.code in ("busy", *LATE) for view in silent.values()):

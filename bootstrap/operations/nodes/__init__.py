@@ -1,1 +1,1 @@
-"""Starts and stops nodes without a loss of data, in the same way in every mode."""
+"""Starts and stops nodes without data loss. Shared by all modes."""

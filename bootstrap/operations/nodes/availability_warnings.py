@@ -1,4 +1,4 @@
-"""Warns before a command begins if the servers' settings keep it from doing what it usually does."""
+"""Warns before a command runs if the servers' settings would block writes or prevent a failover."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ _NO_FAILOVER = "cluster-replica-no-failover"
 
 
 def replicas_left(layout: Layout, away: Collection[str], *, in_turn: bool = False) -> int | None:
-    """Return the fewest replicas that a shard keeps while some nodes are away, all at once or one after the other.
+    """Return the lowest replica count of any affected shard while nodes are `down`, together or one at a time.
 
-    The result is None if no shard with slots is concerned that still has a primary then.
+    Only shards that own slots and still have a primary count. Return None if there is no such shard.
     """
     counts = []
     for shard in layout.shards:
@@ -32,7 +32,7 @@ def replicas_left(layout: Layout, away: Collection[str], *, in_turn: bool = Fals
 
 
 async def warn_of_refused_writes(replicas: int | None, when: str, clients: Clients, reporter: Reporter) -> None:
-    """Warn if a primary with so few replicas refuses writes. `when` says when it has them."""
+    """Warn if a primary with this few replicas refuses writes. `when` describes the period, for the message."""
     if replicas is None:
         return
     values = await _values_of(_MIN_REPLICAS, clients)
@@ -43,13 +43,13 @@ async def warn_of_refused_writes(replicas: int | None, when: str, clients: Clien
 
 
 async def warn_of_no_takeover(replicas: Clients, reporter: Reporter) -> None:
-    """Warn if some of these replicas may not take over when their primary is lost."""
+    """Warn if any of these replicas is configured not to fail over when its primary is lost."""
     barred = [name for name, value in (await _values_of(_NO_FAILOVER, replicas)).items() if value == "yes"]
     if barred:
         reporter.warn(f"{listing(barred)} will not take over: {_NO_FAILOVER} is yes")
 
 
 async def _values_of(setting: str, clients: Clients) -> Mapping[str, str]:
-    """Return node name -> its present value. Nodes that do not tell it are left out."""
+    """Return each node's current value of a setting. Nodes that do not report it are omitted."""
     found, _ = await run_per_node(clients.names, partial(read_settings, clients=clients, keys=[setting]))
     return {name: values[setting] for name, values in found.items() if values}

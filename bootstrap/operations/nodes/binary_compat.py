@@ -1,6 +1,6 @@
-"""Compares the program that is about to start nodes with the one that wrote their files, and with those that run.
+"""Checks that the binary about to start nodes is compatible with their data files and with the running servers.
 
-A package manager may have replaced or removed the recorded program, and the name of an image may stand for another one.
+A package manager may have replaced or removed the recorded binary, and an image tag may now refer to another image.
 """
 
 from __future__ import annotations
@@ -34,13 +34,13 @@ from valkey_bootstrap.runtimes.base import Record, Runtime
 
 @dataclass(frozen=True, slots=True)
 class VersionCheck:
-    """A program that is to start some nodes of a cluster, and what it finds there.
+    """Compares the binary that is about to start nodes with the cluster's existing servers and files.
 
     Args:
-        new: that program, with the format that it writes.
-        replaced: node name -> the other program that it ran last. New nodes are left out.
-        running: what the running nodes report, with their formats.
-        stored: the name of a stopped node -> the format of its files.
+        new: that binary, with the RDB version that it writes.
+        replaced: node name -> the different binary that it last ran. New nodes are omitted.
+        running: the views of the running nodes, with their RDB versions.
+        stored: the name of a stopped node -> the RDB version of its files.
     """
 
     record: Record
@@ -53,7 +53,7 @@ class VersionCheck:
     async def ask(
         cls, new: ServerInfo, names: Collection[str], record: Record, runtime: Runtime, clients: Clients
     ) -> Self:
-        """Ask the program, the running servers and the files of the stopped ones for their formats."""
+        """Collect the RDB versions of the binary, the running servers and the stopped servers' files."""
         running = clients.only(record.running)
         nodes = await with_formats(responding_servers(await running.poll_patiently()), running)
         with_files = record.with_files
@@ -63,15 +63,15 @@ class VersionCheck:
         return cls(record, await with_format(new, runtime), replaced, nodes, stored)
 
     def unreadable(self) -> dict[str, str]:
-        """Return the nodes whose keys the new program cannot read, each with the servers that can."""
+        """Return the nodes whose data the new binary cannot read, each with the server versions that can."""
         found = {name: readers_of(each) for name, each in self.stored.items() if not reads_format(self.new, each)}
         for name, view in self.running.items():
             if not reads_keys_of(view, self.new):
                 found[name] = readers_of(key_format(view))
         if is_untested(self.new):
             return found
-        # The table counts, too. A server only tells the format of single keys, which may be older than that of its
-        # files. And the beginning of append-only files says nothing about the commands that were appended later.
+        # Also consult the table of known versions. A server only reports the format of individual keys, which may be
+        # older than that of its files. And the start of an AOF says nothing about the commands appended later.
         for name in (*self.stored, *self.running):
             writer = _last_program(name, self.record, self.running)
             if not reads_keys_of(writer, self.new):
@@ -79,7 +79,7 @@ class VersionCheck:
         return found
 
     def refuse_shared_bus(self) -> None:
-        """Raise `Conflict` if the new program would meet a server with which it must not."""
+        """Raise `Conflict` if the new binary would share the cluster bus with an incompatible server."""
         if len(self.record.nodes) == 1 and self.replaced.keys() == {self.record.nodes[0].name}:
             return
         for name, other in self._present().items():
@@ -91,7 +91,7 @@ class VersionCheck:
                 )
 
     def _present(self) -> dict[str, Release]:
-        """Return the programs that run or are replaced, by their names. Those that run have told their formats."""
+        """Return the running and the replaced releases, by name. The running ones have reported their RDB versions."""
         replaced: dict[str, Release] = {str(program): program for program in self.replaced.values()}
         return replaced | {view.server: view for view in self.running.values()}
 
@@ -107,7 +107,7 @@ class VersionCheck:
 
 
 def _last_program(name: str, record: Record, running: Mapping[str, NodeView]) -> ServerInfo:
-    """Return the program that a node runs or ran last. Earlier versions of this tool started others without a note."""
+    """Return the binary that a node runs or last ran. Earlier versions of this tool did not record every change."""
     noted = record.program_of(name)
     if name in running and running[name].server != str(noted):
         return ServerInfo(running[name].flavor, running[name].version, noted.path)
@@ -119,7 +119,7 @@ async def with_format(program: ServerInfo, runtime: Runtime) -> ServerInfo:
 
 
 async def stored_format(name: str, record: Record, runtime: Runtime) -> int:
-    """Return the format of the snapshot that a stopped node would load, 0 if it has none or that is damaged."""
+    """Return the RDB version of the snapshot that a stopped node would load, or 0 if it is missing or corrupt."""
     if record.network is not None and name not in record.programs:
         # Without a container, its volume cannot be read.
         return listed_format(record.program_of(name))
@@ -130,9 +130,9 @@ async def stored_format(name: str, record: Record, runtime: Runtime) -> int:
 async def check_program(
     plan: Plan, names: Collection[str], record: Record, runtime: Runtime, clients: Clients, reporter: Reporter
 ) -> None:
-    """Refuse to start nodes with another program that does not fit, and warn of one that does.
+    """Refuse to start nodes with a different binary if it is incompatible, and warn if it is compatible.
 
-    `upgrade` does its own check, since the user has asked for another program there.
+    `upgrade` does its own check, since there the user has asked for a different binary.
     """
     if record.upgrading:
         return
@@ -154,7 +154,7 @@ async def check_program(
 
 
 async def _changing_program(program: ServerInfo, names: Collection[str], record: Record, clients: Clients) -> list[str]:
-    """Return those of the nodes that ran another program. New nodes count if any node did."""
+    """Return the named nodes that last ran a different binary. New nodes are included if any node did."""
     # A container keeps its image.
     names = [name for name in names if record.network is None or name not in record.programs]
     with_files = record.with_files
@@ -166,7 +166,7 @@ async def _changing_program(program: ServerInfo, names: Collection[str], record:
 
 
 async def refuse_intact_files(plan: Plan, names: Collection[str], record: Record, runtime: Runtime) -> None:
-    """Raise `Conflict` if servers have failed to read files that are not damaged, but have another format."""
+    """Raise `Conflict` if servers failed to load their files because of the RDB version, not because of corruption."""
     program = await with_format(plan.server, runtime)
     formats = {name: await stored_format(name, record, runtime) for name in names}
     unreadable = {name: readers_of(written) for name, written in formats.items() if not reads_format(program, written)}
@@ -175,7 +175,7 @@ async def refuse_intact_files(plan: Plan, names: Collection[str], record: Record
 
 
 def unreadable_error(program: ServerInfo, unreadable: Mapping[str, str], record: Record) -> Conflict:
-    """Return the error for a program that cannot read the keys of some nodes. `unreadable` names those that can."""
+    """Return the error for a binary that cannot read some nodes' data. `unreadable` maps them to versions that can."""
     name, readers = next(iter(unreadable.items()))
     writer = record.program_of(name)
     flag, placeholder = ("--server", "PATH") if record.network is None else ("--image", "IMAGE")
@@ -198,7 +198,7 @@ def unreadable_error(program: ServerInfo, unreadable: Mapping[str, str], record:
 
 
 def _described(program: ServerInfo, other: ServerInfo) -> str:
-    """Return as much of a program as tells it from another one."""
+    """Describe a binary in just enough detail to distinguish it from `other`."""
     if program.path != other.path:
         return f"{program} ({program.path})"
     if str(program) == str(other):

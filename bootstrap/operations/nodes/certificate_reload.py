@@ -1,4 +1,4 @@
-"""Gives running servers new certificates."""
+"""Reloads the certificates of running servers."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _TLS_FILES = ("tls-ca-cert-file", CA_FILE, "tls-cert-file", CERTIFICATE_FILE, "t
 async def renew(ctx: ManagedContext, secrets: Secrets, stored: Secrets) -> None:
     """Make running servers load the certificates in `secrets` that differ from the stored ones.
 
-    Servers that cannot be told to load their certificate are stopped, unless they would lose their keys.
+    Servers that cannot reload their certificate are stopped, unless that would lose their data.
     """
     plan = ctx.plan
     runtime = ctx.deployment.runtime
@@ -31,7 +31,7 @@ async def renew(ctx: ManagedContext, secrets: Secrets, stored: Secrets) -> None:
     renewed = {name: files for name, files in wanted.items() if files != certificate_files(name, stored)}
     if not renewed:
         return
-    # The servers still show their old certificates, perhaps those of another authority.
+    # The servers still present their old certificates, possibly from a different CA.
     trusted = f"{access.credentials.ca}\n{credentials_of(stored).ca}"
     connect = access.with_login(replace(access.credentials, ca=trusted)).connect
     with ctx.reporter.phase("renew", "Renewing certificates", f"Renewed {plural(len(renewed), 'certificate')}"):
@@ -50,7 +50,7 @@ async def renew(ctx: ManagedContext, secrets: Secrets, stored: Secrets) -> None:
 
 
 async def _reload_certificate(name: str, clients: Clients) -> bool:
-    """Make a server read its certificate again. Return False if the old one is not accepted: it may have expired."""
+    """Make a server reload its certificate. Return False if the old one is rejected, for example as expired."""
     try:
         # The names of the files do not change, but setting them makes the server read the files again.
         await clients.run_checked({name: [("CONFIG", "SET", *_TLS_FILES)]})

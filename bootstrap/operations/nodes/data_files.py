@@ -71,7 +71,7 @@ async def _inspect_aof(runtime: Runtime, cluster: str, manifest_path: str, node:
 
     beginning = await runtime.read_beginning(cluster, node, base, HEAD_BYTES) if base else b""
     if base.endswith(".rdb") and not beginning:
-        # A server takes an empty base file for one without keys, and starts.
+        # A server treats an empty base file as an empty dataset, and starts.
         return replace(files, corruption=f"{base} is empty or gone")
     written_at = await runtime.changed_at(cluster, node, listed[-1])
     files = replace(files, rdb_version=format_of(beginning), written_at=written_at)
@@ -102,7 +102,7 @@ def _parse_manifest(path: str, content: bytes) -> _Manifest:
 
 
 async def read_files(runtime: Runtime, cluster: str, names: Iterable[str], file: str) -> Mapping[str, bytes]:
-    """Return the same file of several nodes, by node. One that does not exist is empty."""
+    """Read the same file from several nodes, keyed by node. A missing file is returned as empty."""
     return await _for_each_node(names, lambda node: runtime.read(cluster, node, file))
 
 

@@ -1,4 +1,4 @@
-"""Protects data files when servers start, in every mode. `reconcile/rules/choose_primary.py` decides."""
+"""Protects data files when servers start, in every mode. The rules are in `reconcile/rules/choose_primary.py`."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ async def with_data_files(
 async def keep_endangered_files(
     ctx: ManagedContext, shard: ShardState, primary: str, starting: Collection[str]
 ) -> None:
-    """Copy the data files that may have writes which the chosen primary lacks, and warn of them."""
+    """Back up the data files that may contain writes the chosen primary lacks, and warn about them."""
     for name in files_to_keep(shard, primary, starting):
         location = await _copy_files(ctx.deployment, name, shard.files[name])
         if shard.aof_enabled:
@@ -63,7 +63,7 @@ async def keep_endangered_files(
 
 
 async def _copy_files(cluster: ManagedDeployment, node: str, files: DataFiles) -> str:
-    """Copy a snapshot or an AOF directory within the node's directory. Return where the copy is, in words."""
+    """Copy an RDB snapshot or an AOF directory within the node's directory. Return its location, for a message."""
     prefix = f"kept-{int(files.written_at)}-"
     for path in files.paths:
         content = await cluster.runtime.read(cluster.name, node, path)
@@ -77,7 +77,7 @@ async def _copy_files(cluster: ManagedDeployment, node: str, files: DataFiles) -
 async def start_readable(
     ctx: ManagedContext, names: Sequence[str], start: Callable[[Sequence[str]], Awaitable[None]]
 ) -> dict[str, NodeFailed]:
-    """Start servers. Return those that cannot read their data files, each with the error that has its log."""
+    """Start servers. Return those that cannot read their data files, each with the error that contains its log."""
     corrupt: dict[str, NodeFailed] = {}
     while True:
         try:
@@ -96,6 +96,6 @@ async def start_readable(
 
 
 async def give_empty_files(ctx: ManagedContext, names: Iterable[str]) -> None:
-    """Let servers start without keys. A corrupt AOF stays beside the new one."""
+    """Write empty data files, so that the servers start without keys. A corrupt AOF is kept next to the new one."""
     for name in names:
         await ctx.deployment.runtime.put(ctx.deployment.name, name, empty_data_files(ctx.plan.spec.settings))

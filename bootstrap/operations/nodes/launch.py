@@ -1,4 +1,4 @@
-"""Launches the processes or containers of nodes, and waits until they answer. This is the same in all modes."""
+"""Launches the processes or containers of nodes, and waits until they respond. Shared by all modes."""
 
 from __future__ import annotations
 
@@ -19,16 +19,16 @@ from valkey_bootstrap.reconcile.nodes import ServerError, Unreachable
 from valkey_bootstrap.runtimes.base import Runtime
 
 LISTEN_SECONDS = 10.0
-"""How long a server that already runs may refuse connections, and still count as starting."""
+"""How long a running server may refuse connections and still count as starting."""
 
 _PING_SECONDS = 0.02
-"""The pause before a starting server is asked again."""
+"""The interval between pings to a starting server."""
 
 _LIVENESS_SECONDS = 0.1
-"""The time between two checks whether a starting server has died."""
+"""The interval between liveness checks of a starting server."""
 
 _PORT_RETRY_SECONDS = 0.5
-"""The pause before a server is started again, if its port will be free soon."""
+"""The delay before retrying to start a server whose port will be free soon."""
 
 _NodeStep = Callable[[PlannedNode], Awaitable[None]]
 
@@ -41,12 +41,12 @@ async def launch(
     on_started: _NodeStep | None = None,
     progress: Callable[[int, str], None] | None = None,
 ) -> None:
-    """Start nodes side by side. Each one is asked as soon as it has started, without waiting for the others.
+    """Start nodes concurrently. Each one is pinged as soon as it has started, without waiting for the others.
 
     Args:
         spawn: starts the process or the container of a node.
-        on_started: called for each node as soon as it answers.
-        progress: gets the number of nodes that have answered, and the reason for a long wait.
+        on_started: called for each node as soon as it responds.
+        progress: called with the number of nodes that have responded, and the reason for a long wait.
     """
     plan = ctx.plan
     runtime = ctx.deployment.runtime
@@ -102,26 +102,26 @@ async def launch(
         await run_concurrently([*(partial(bring_up, node) for node in nodes), watch_for_deaths])
     if scope.cancelled_caught:
         raise await _no_answer(runtime, plan.name, waiting, deadline)
-    # Another server may have taken a port first, and have answered there. Then the planned server has died.
+    # Another server may have bound a port first and replied in place of the planned server, which has then exited.
     await check_alive(plan, {node.name for node in nodes}, runtime, fresh=ctx.fresh)
 
 
 async def _answers(clients: Clients, name: str) -> bool:
-    """Return whether a server that was started has loaded its data, and takes commands."""
+    """Return whether a started server has loaded its data and accepts commands."""
     try:
         [reply] = await clients.run(name, ("PING",))
     except Unreachable as error:
         if error.code == "login-failed":
-            # The server has just started with the stored password. Only an ACL file can have another one.
+            # The server has just started with the stored password. Only an ACL file can set a different one.
             error.hint = "give `valkey-bootstrap create` the password that the ACL file has, with --password-file"
             raise
         return False
-    # A server that still loads its data answers with an error, and is not ready.
+    # A server that is still loading its data replies with an error, and is not ready.
     return not (isinstance(reply, ServerError) and reply.text.startswith("LOADING"))
 
 
 async def _no_answer(runtime: Runtime, cluster: str, late: Sequence[str], deadline: Deadline) -> NotConverged:
-    """Return the error for servers that did not answer before the deadline. It shows the ends of their logs."""
+    """Return the error for servers that did not respond before the deadline, with the tails of their logs."""
     logs = {name: await log_excerpt(runtime, cluster, name) for name in late}
     return NotConverged(
         f"{plural(len(late), 'server')} did not answer within {deadline.seconds:g} s",
@@ -132,9 +132,9 @@ async def _no_answer(runtime: Runtime, cluster: str, late: Sequence[str], deadli
 
 
 async def await_listening(ctx: ManagedContext, running: Collection[str]) -> None:
-    """Wait for servers that run, but do not listen yet: a killed command may have started them a moment ago.
+    """Wait for servers that are running but not listening yet: a killed command may have just started them.
 
-    This raises no error. The steps that follow need these servers, and say what is wrong with them.
+    This does not raise. The following steps need these servers, and report what is wrong with them.
     """
     with anyio.move_on_after(min(LISTEN_SECONDS, ctx.deadline.remaining)):
         starting = await _refusing_connections(ctx.all_clients, running)

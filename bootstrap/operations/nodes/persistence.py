@@ -1,4 +1,4 @@
-"""Lets running servers write all their keys to disk, and says at once if one cannot."""
+"""Makes running servers persist their data to disk, and fails fast if one cannot."""
 
 from __future__ import annotations
 
@@ -24,17 +24,17 @@ WRITE_SECONDS = 300.0
 _POLL_SECONDS = 0.05
 
 _LOG_LINES = 20
-"""How many of the last lines of a log are searched for the reason why a server could not save."""
+"""How many trailing log lines are searched for the reason why a server could not save."""
 
 _FULL_DISK = ("No space left on device", "Disk quota exceeded")
-"""What the system says of a full disk. Servers repeat it in replies and logs."""
+"""The OS error messages for a full disk. Servers quote them in replies and logs."""
 
 _AT_WORK = ("in progress", "Another child process")
-"""Words with which a server refuses to save while it is saving."""
+"""Fragments of the error replies that mean a background save is already in progress."""
 
 
 class Persistence(NamedTuple):
-    """A kind of data files: the command that writes them anew, and the field of INFO that says how that ended."""
+    """A persistence method: the command that rewrites its files, and the INFO field that reports the result."""
 
     command: str
     status: str
@@ -45,10 +45,10 @@ APPEND_ONLY = Persistence("BGREWRITEAOF", "aof_last_bgrewrite_status")
 
 
 async def write_anew(files: Persistence, cluster: ManagedDeployment, clients: Clients, reporter: Reporter) -> None:
-    """Let servers write the keys that they have now, and wait for that. Raises `NodeFailed` if one cannot."""
+    """Make servers write their current data to disk, and wait for it. Raises `NodeFailed` if one cannot."""
 
     async def write(name: str) -> None:
-        # Files that a server has begun earlier show an older moment.
+        # A save that is already in progress captures an older state.
         while True:
             await _await_idle(name, clients)
             replies = await clients.run_checked({name: [(files.command,)]}, tolerate=_AT_WORK)
@@ -61,7 +61,7 @@ async def write_anew(files: Persistence, cluster: ManagedDeployment, clients: Cl
 
 
 async def switch_on_appending(cluster: ManagedDeployment, clients: Clients, reporter: Reporter) -> None:
-    """Let servers save every write, and wait until their files have all keys. Servers read no snapshot then."""
+    """Enable the AOF, and wait until it contains all keys. A server with AOF enabled ignores its RDB snapshot."""
     await clients.run_checked({name: [("CONFIG", "SET", "appendonly", "yes")] for name in clients.names})
     await _on_each_server(partial(_await_written, APPEND_ONLY, cluster=cluster, clients=clients), clients, reporter)
 
@@ -92,7 +92,7 @@ async def _await_written(files: Persistence, name: str, cluster: ManagedDeployme
 
 
 async def _await_idle(name: str, clients: Clients) -> Mapping[str, str]:
-    """Wait until a server writes no data files. Return the fields of `INFO persistence`."""
+    """Wait until a server is not writing data files. Return the fields of `INFO persistence`."""
     while True:
         replies = await clients.run_checked({name: [("INFO", "persistence")]}, patient=True)
         if name in replies:
@@ -103,7 +103,7 @@ async def _await_idle(name: str, clients: Clients) -> Mapping[str, str]:
 
 
 def is_saving(persistence: Mapping[str, str]) -> bool:
-    """Return whether a server is writing data files, or is about to. One that only repeats a failed attempt is not."""
+    """Return whether a server is writing data files, or is about to. A scheduled retry after a failure is ignored."""
     about_to = persistence.get("aof_rewrite_scheduled") == "1" and persistence.get(APPEND_ONLY.status) == "ok"
     return about_to or "1" in (persistence.get("rdb_bgsave_in_progress"), persistence.get("aof_rewrite_in_progress"))
 

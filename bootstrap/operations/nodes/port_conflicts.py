@@ -43,9 +43,9 @@ async def find_taken_host_ports(deployment: Deployment, *, bus: bool = False) ->
 async def _find_other_holders(
     runtime: Runtime, name: str, nodes: Mapping[int, str], *, if_unknown: bool
 ) -> dict[int, str]:
-    """Return the holders of the ports whose nodes do not run. `nodes` maps each port to its node.
+    """Return the holders of the ports whose nodes are not running. `nodes` maps each port to its node.
 
-    `if_unknown` includes the nodes of which the runtime cannot tell, such as one whose directory was deleted.
+    `include_unknown` includes nodes whose state the runtime cannot determine, such as one whose directory was deleted.
     """
     if not nodes:
         return {}
@@ -64,5 +64,5 @@ def _uses_host_port(plan: Plan, node: PlannedNode) -> bool:
 
 
 def taken_ports_error(taken: Mapping[int, str], connecting: str) -> PortTaken:
-    """Return the error for what must not connect to these ports: ``the Sentinels``, ``a replica``, ``a client``."""
+    """Return the error for taken ports. `connecting` is ``the Sentinels``, ``a replica`` or ``a client``."""
     return PortTaken(f"{taken_error(taken).message}; {connecting} would connect there", ports=taken)

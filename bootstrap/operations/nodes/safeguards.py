@@ -1,6 +1,6 @@
 """Protects data whenever nodes start or stop.
 
-`drivers/dispatch.py` calls `before_start` and `before_stop`. So what is added to these holds in every mode.
+`drivers/dispatch.py` calls `before_start` and `before_stop`, so a safeguard added to them applies in every mode.
 """
 
 from __future__ import annotations
@@ -22,26 +22,26 @@ from valkey_bootstrap.runtimes.base import Record
 
 
 async def before_start(ctx: ManagedContext, names: Collection[str], *, disposable: bool) -> None:
-    """Raise an error if these nodes must not start. Some may run already. `disposable` data needs no protection."""
-    # This refuses a wrong password, and renews expired certificates.
+    """Raise an error if these nodes must not start. Some may be running. `disposable` data needs no protection."""
+    # This rejects a wrong password, and renews expired certificates.
     await ctx.load_secrets([name for name in names if name not in ctx.running])
     if not disposable:
         await _refuse_deleted_files(ctx.deployment.record, ctx.all_clients)
 
 
 async def before_stop(ctx: ManagedContext, names: Collection[str]) -> None:
-    """Prepare running nodes for their stop. This also runs in clean-ups, so it refuses nothing."""
+    """Prepare running nodes for shutdown. This also runs during cleanup, so it never refuses."""
     if relies_on_snapshots(ctx.deployment.spec.settings):
         servers = ctx.clients.only(names)
-        # A server that cannot be asked saves as usual.
+        # A server that cannot be queried saves as usual.
         await run_per_node(servers.names, partial(_keep_unchanged_snapshot, ctx.deployment, servers))
 
 
 async def _refuse_deleted_files(record: Record, clients: Clients) -> None:
-    """Raise `Conflict` if a server runs without its directory. It saves nothing, and exits if the cluster changes.
+    """Raise `Conflict` if a running server's directory was deleted. It cannot save, and exits if the cluster changes.
 
-    The record shows such a server as stopped, since a process is found by its directory. So it is asked for the path
-    of its log, which no other server has. In containers, this cannot happen.
+    The record shows such a server as stopped, since processes are found by their directory. It is identified by
+    querying its log path, which is unique. This cannot happen in containers.
     """
     gone = [node.name for node in record.nodes if record.folder and node.name in record.empty - record.running]
     answers, _ = await run_per_node(
@@ -57,7 +57,7 @@ async def _refuse_deleted_files(record: Record, clients: Clients) -> None:
 
 
 async def save_again(ctx: ManagedContext) -> None:
-    """Let running servers whose data files were deleted write them again, before a server stops."""
+    """Rewrite the AOF of running servers whose data files were deleted. Call this before stopping a server."""
     cluster = ctx.deployment
     record = cluster.record
     await _refuse_deleted_files(record, ctx.clients)

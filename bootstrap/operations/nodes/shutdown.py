@@ -1,4 +1,4 @@
-"""Stops servers, and deletes those of single nodes."""
+"""Stops servers, and deletes individual nodes."""
 
 from __future__ import annotations
 
@@ -21,20 +21,20 @@ from valkey_bootstrap.reconcile.tuning import read_settings
 from valkey_bootstrap.runtimes.base import STOP_SECONDS, Runtime
 
 _ASK_SECONDS = 1.0
-"""The pause before a server that has not ended yet is asked why."""
+"""The interval between checks of why a server has not exited yet."""
 
 _AT_SIGNAL = "shutdown-on-sigterm"
-"""The setting with the words of `SHUTDOWN` that the signal to stop stands for."""
+"""The setting that holds the `SHUTDOWN` arguments applied on SIGTERM."""
 
 _SAFE = "safe"
-"""With this word, a primary with slots refuses to stop."""
+"""With this argument, a primary that owns slots refuses to stop."""
 
 
 async def stop_servers(cluster: ManagedDeployment, running: Sequence[str], reporter: Reporter) -> None:
     """Stop running servers concurrently.
 
     Raises:
-        NodeFailed: a server refuses to stop, for example because its disk is full, or has not ended in time.
+        NodeFailed: a server refuses to stop, for example because its disk is full, or has not exited in time.
     """
     left = list(running)
 
@@ -57,17 +57,17 @@ async def stop_servers(cluster: ManagedDeployment, running: Sequence[str], repor
 
 
 async def _watch_for_refusal(name: str, cluster: ManagedDeployment, clients: Clients) -> None:
-    """Raise `NodeFailed` as soon as a server refuses to stop. It only logs that, and goes on serving its clients."""
+    """Raise `NodeFailed` as soon as a server refuses to stop. The server itself only logs this, and keeps serving."""
     while True:
         await anyio.sleep(_ASK_SECONDS)
-        # A server answers nothing while it saves, and closes the connection when it ends.
+        # A server does not respond while it saves, and closes the connection when it exits.
         with suppress(Unreachable):
             if await _has_reason_to_wait(name, clients):
                 continue
             settings = await read_settings(name, clients, [_AT_SIGNAL])
             if not settings:
                 continue
-            # Unlike the signal, the command is answered.
+            # Unlike the signal, the command gets a reply.
             words = [word for word in settings[_AT_SIGNAL].split() if word != "default"]
             [reply] = await clients.run(name, ("SHUTDOWN", "NOW", *words))
             refused = isinstance(reply, ServerError) and "Errors trying to SHUTDOWN" in reply.text
@@ -76,7 +76,7 @@ async def _watch_for_refusal(name: str, cluster: ManagedDeployment, clients: Cli
 
 
 async def _has_reason_to_wait(name: str, clients: Clients) -> bool:
-    """Return whether a server runs a script, waits for its replicas, or writes data files."""
+    """Return whether a server is running a script, waiting for its replicas, or writing data files."""
     [reply] = await clients.run(name, ("INFO", "server", "persistence"))
     if isinstance(reply, ServerError):
         return True
@@ -107,7 +107,7 @@ def _not_stopped(cluster: str, errors: Mapping[str, BootstrapError]) -> NodeFail
 
 
 async def delete_nodes(runtime: Runtime, cluster: str, nodes: Sequence[str]) -> None:
-    """Delete the servers of some nodes with their data."""
+    """Delete the servers of these nodes, including their data."""
     if not nodes:
         return
     left = await runtime.remove(cluster, nodes)

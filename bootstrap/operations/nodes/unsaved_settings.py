@@ -1,4 +1,4 @@
-"""Finds the settings that running servers have got from `CONFIG SET`, and would lose when they stop."""
+"""Finds the settings that were changed with `CONFIG SET`, which running servers would lose when they stop."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from valkey_bootstrap.reconcile.tuning import read_settings
 from valkey_bootstrap.redaction import is_secret_name
 
 _ACTS_AT_ONCE = ("appendonly", "maxmemory", "repl-backlog-size")
-"""Settings that a server must not have even for a moment: it would begin to write files, or to free memory."""
+"""Settings that must not be applied even briefly: the server would start to write files, or to free memory."""
 
 
 async def present_settings(
@@ -36,11 +36,11 @@ async def present_settings(
 ) -> dict[str, dict[str, str]]:
     """Return each node's values of the configured settings, and of all others that differ from the server's defaults.
 
-    No command tells these defaults. But `CONFIG REWRITE` writes what differs from them into the configuration file,
-    which is put back afterwards. Nodes that do not answer, or refuse that, are left out.
+    No command reports these defaults, but `CONFIG REWRITE` writes all non-default values to the config file, which is
+    restored afterwards. Nodes that do not respond or refuse the command are omitted.
 
     Raises:
-        NodeFailed: the command `needs_disk`, and a server had no room even for this small file.
+        NodeFailed: `needs_disk` is set, and a server has no disk space even for this small file.
     """
     runtime = cluster.runtime
     configured = {*cluster.default_settings, *cluster.spec.settings, *also}
@@ -63,7 +63,7 @@ async def present_settings(
 async def outdated_nodes(
     cluster: ManagedDeployment, running: Clients, wanted: Mapping[str, str], keys: Collection[str]
 ) -> list[str]:
-    """Return the nodes that would have another value for one of these keys after a start with the `wanted` settings."""
+    """Return the nodes on which a restart with the `wanted` settings would change the value of one of these keys."""
     if not keys:
         return []
     present = await present_settings(cluster, running, also=wanted)
@@ -78,7 +78,7 @@ async def outdated_nodes(
 async def set_by_hand(
     cluster: ManagedDeployment, state: ClusterState, clients: Clients, *, needs_disk: bool = False
 ) -> dict[str, dict[str, str]]:
-    """Return node name -> the values that it would lose. Those that a command of this tool has left do not count."""
+    """Return the manually changed settings that each node would lose. Values left by this tool are excluded."""
     configured = {**cluster.default_settings, **cluster.spec.settings}
     found = {}
     for name, present in (await present_settings(cluster, clients, needs_disk=needs_disk)).items():
@@ -101,9 +101,9 @@ async def set_by_hand(
 
 
 async def _has_value(name: str, clients: Clients, key: str, value: str) -> bool:
-    """Return whether a server has what it makes of a value: ``hz 1000`` becomes 500, ``Ex`` becomes ``xE``.
+    """Return whether a server has this value after normalisation: ``hz 1000`` becomes 500, ``Ex`` becomes ``xE``.
 
-    It takes the value within a transaction, which gives it the present one back. So no client sees a change.
+    The value is set and the current one restored in a single transaction, so no client sees a change.
     """
     if key in _ACTS_AT_ONCE:
         return False
@@ -114,7 +114,7 @@ async def _has_value(name: str, clients: Clients, key: str, value: str) -> bool:
         trial = [config_set({key: unquoted_value(key, value)}), ("CONFIG", "GET", key), ("CONFIG", "SET", *present)]
         *_, replies = await clients.read(name, ("MULTI",), *trial, ("EXEC",))
         match replies:
-            # A setting that only counts at the start cannot have been changed since.
+            # An immutable setting cannot have changed since startup.
             case [ServerError(), _, ServerError()]:
                 return True
             case [taken, normalized, _]:
@@ -125,7 +125,7 @@ async def _has_value(name: str, clients: Clients, key: str, value: str) -> bool:
 
 
 async def _hides_its_state(name: str, clients: Clients) -> bool:
-    """Return whether a killed creation or reset has left a server as `hide_state` makes it."""
+    """Return whether a killed `create` or `reset` has left the server's state hidden by `hide_state`."""
     views = responding_servers(await clients.only([name]).poll())
     return any(view.state == HIDDEN for view in views.values())
 
@@ -133,12 +133,12 @@ async def _hides_its_state(name: str, clients: Clients) -> bool:
 async def warn_of_losses(
     ctx: ManagedContext, stopping: Clients, replaced: Collection[str] = (), *, restarts: bool = True
 ) -> None:
-    """Name the settings and users that servers lose when they stop, without the settings that are `replaced` anyway.
+    """Warn about the settings and users that servers lose when they stop, except for the `replaced` settings.
 
     Raises:
-        NodeFailed: the command `restarts` servers, and one could not start again, because its disk is full.
+        NodeFailed: `restarts` is set, and a server could not start again because its disk is full.
     """
-    # The servers rewrite their configuration files to show their settings, which no other command must meet.
+    # Reading the settings temporarily rewrites the config files, which no other command may see.
     async with ctx.locked():
         found = await set_by_hand(ctx.deployment, ctx.state, stopping, needs_disk=restarts)
         if not ctx.dry_run:
@@ -160,11 +160,11 @@ def _warn_of_lost_settings(
 
 
 async def _save_as_recorded(ctx: ManagedContext, clients: Clients, by_hand: Mapping[str, Mapping[str, str]]) -> None:
-    """Make servers write the files that they will start with, whatever was set by hand."""
+    """Make servers write the data files that they will start from, regardless of manual changes."""
     recorded = ctx.deployment.spec.settings
     not_appending = [name for name, values in by_hand.items() if values.get("appendonly") == "no"]
     if not_appending:
-        # These servers would start with the keys that they had when it was switched off.
+        # Otherwise these servers would start with the data they had when the AOF was disabled.
         await switch_on_appending(ctx.deployment, clients.only(not_appending), ctx.reporter)
     if relies_on_snapshots(recorded):
         unsaved = [name for name, values in by_hand.items() if saves_nothing({**values, "appendonly": "no"})]

@@ -1,4 +1,4 @@
-"""Finds the users that were changed by hand on running servers, which lose these changes when they stop."""
+"""Finds manual changes to ACL users, which running servers would lose when they stop."""
 
 from __future__ import annotations
 
@@ -21,18 +21,18 @@ from valkey_bootstrap.reconcile.rules.users import AclRules, Users, differing_na
 from valkey_bootstrap.reconcile.users import try_rules, users_of
 
 LOST_USERS_FILE = "lost-users.acl"
-"""The file among the secrets with the users that a server had before it last lost changes."""
+"""The secret file that backs up the users as they were before the most recent loss of changes."""
 
 
 @dataclass(frozen=True, slots=True)
 class NodeUsers:
-    """The users of a server.
+    """The ACL users of a server.
 
     Args:
-        present: those that it has.
-        saved: those that it would start with, as it would list them.
-        written: the same, as its files have them.
-        harmless: the users whose changes do not count.
+        live: the users that it has now.
+        saved: the users that it would start with, as the server would list them.
+        written: the same users, as written in its files.
+        ignored: the users whose changes do not count.
     """
 
     present: Users
@@ -46,9 +46,9 @@ class NodeUsers:
 
     @property
     def to_store(self) -> dict[str, AclRules]:
-        """The present users, with their permissions as they were written if these are unchanged.
+        """The live users, with unchanged permissions in their originally written form.
 
-        Redis 7.0 lists ``-@dangerous`` as the commands that it knows. After an upgrade, that would allow new ones.
+        Redis 7.0 expands ``-@dangerous`` to the commands that it knows. After an upgrade, that would allow new ones.
         """
         users = dict(self.present)
         for name, rules in self.present.items():
@@ -66,7 +66,7 @@ async def saved_users(cluster: ManagedDeployment, node: str) -> dict[str, AclRul
 
 
 async def compare_users(cluster: ManagedDeployment, node: str, clients: Clients) -> NodeUsers:
-    """Ask a running node for its users. Raises `NodeFailed` if it does not tell them."""
+    """Return a running node's live and saved users. Raises `NodeFailed` if it does not report them."""
     present = await users_of(node, clients)
     written = await saved_users(cluster, node)
     spelled_otherwise = {name: rules for name, rules in written.items() if rules != present.get(name)}
@@ -80,7 +80,7 @@ async def compare_users(cluster: ManagedDeployment, node: str, clients: Clients)
 
 
 async def compare_all(cluster: ManagedDeployment, clients: Clients) -> dict[str, NodeUsers]:
-    """Return `compare_users` for each node. Nodes that do not answer, or refuse that, are left out."""
+    """Run `compare_users` on each node. Nodes that do not respond or refuse the query are omitted."""
     found, _ = await run_per_node(clients.names, lambda name: compare_users(cluster, name, clients))
     return {name: found[name] for name in clients.names if name in found}
 
@@ -88,7 +88,7 @@ async def compare_all(cluster: ManagedDeployment, clients: Clients) -> dict[str,
 async def warn_of_lost_users(
     cluster: ManagedDeployment, stopping: Clients, reporter: Reporter, *, dry_run: bool = False
 ) -> None:
-    """Name the changes of users that servers lose when they stop. A dry run does not save them to a file."""
+    """Warn about the user changes that servers lose when they stop. A dry run does not back them up."""
     losing = {name: users for name, users in (await compare_all(cluster, stopping)).items() if users.changed}
     if not losing:
         return
@@ -106,7 +106,7 @@ def _loss_text(losing: Mapping[str, NodeUsers]) -> str:
 async def warn_of_replaced_users(
     cluster: ManagedDeployment, compared: Mapping[str, NodeUsers], new: Users, reporter: Reporter
 ) -> None:
-    """Name the changes of users that the `new` users undo."""
+    """Warn about the user changes that the `new` users overwrite."""
     losing = {}
     for node, users in compared.items():
         kept = {name for name in users.changed if users.present.get(name) == new.get(name)}
@@ -117,7 +117,7 @@ async def warn_of_replaced_users(
 
 
 async def _warn(cluster: ManagedDeployment, losing: Mapping[str, NodeUsers], advice: str, reporter: Reporter) -> None:
-    """The changes are gone by the time the warning is read. So they are written to a file, which brings them back."""
+    """Back up the changes to a file, and warn. By the time the warning is read, the servers have lost them."""
     lost = b"# The users before some changes were lost\n" + file_with(_with_all_changes(cluster, losing))
     try:
         await cluster.runtime.store_secrets(cluster.name, {LOST_USERS_FILE: lost})
@@ -129,9 +129,9 @@ async def _warn(cluster: ManagedDeployment, losing: Mapping[str, NodeUsers], adv
 
 
 def _with_all_changes(cluster: ManagedDeployment, by_node: Mapping[str, NodeUsers]) -> Users:
-    """Return the users with the changes of all nodes. If nodes have changed the same user, the last one counts."""
+    """Merge the user changes of all nodes. If several nodes have changed the same user, the last one wins."""
     merged = next(iter(by_node.values())).to_store
-    # Without this line, the file still fits after a change of the password.
+    # Omit the cluster's own user, so that the file remains valid after a password change.
     merged.pop(cluster.spec.user or DEFAULT_USER, None)
     for users in by_node.values():
         for name in users.changed:
@@ -143,7 +143,7 @@ def _with_all_changes(cluster: ManagedDeployment, by_node: Mapping[str, NodeUser
 
 
 async def restoring_advice(cluster: ManagedDeployment) -> str:
-    """Say how to get the users back that servers have lost last. Return "" if none were lost."""
+    """Return a hint on how to restore the most recently lost users, or "" if none were lost."""
     stored = await cluster.runtime.stored_secrets(cluster.name)
     if not stored.files.get(LOST_USERS_FILE):
         return ""
@@ -160,6 +160,6 @@ def kind_of_change(users: NodeUsers, name: str) -> str:
 
 
 def describe_changes(by_node: Mapping[str, NodeUsers]) -> str:
-    """Return a text such as ``billing was added by hand, intern was deleted by hand``."""
+    """Return a summary such as ``billing was added by hand, intern was deleted by hand``."""
     kinds = {name: kind_of_change(users, name) for users in by_node.values() for name in users.changed}
     return listing([f"{name} was {kind} by hand" for name, kind in sorted(kinds.items())], most=10)

@@ -1,4 +1,4 @@
-"""Tells the user what a command waits for, if that takes long or cannot be interrupted."""
+"""Tells the user what a command is waiting for, if the wait is long or cannot be interrupted."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from valkey_bootstrap.events import HEARTBEAT_SECONDS, Reporter
 
 
 def noting_if_slow(reporter: Reporter, message: str) -> AbstractAsyncContextManager[None]:
-    """Report a note if the block takes more than `HEARTBEAT_SECONDS`."""
+    """Report a message if the block takes longer than `HEARTBEAT_SECONDS`."""
 
     async def note() -> None:
         await anyio.sleep(HEARTBEAT_SECONDS)
@@ -23,7 +23,7 @@ def noting_if_slow(reporter: Reporter, message: str) -> AbstractAsyncContextMana
 
 
 async def finish_anyway(call: Callable[[], Coroutine[Any, Any, object]], reporter: Reporter, until: str) -> None:
-    """Run a call to its end. If the command is interrupted meanwhile, a note says that it waits `until` then."""
+    """Run a call shielded from cancellation. On an interruption, report the awaited event, described by `until`."""
     finished = False
 
     async def note_interruption() -> None:

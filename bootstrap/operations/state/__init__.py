@@ -1,1 +1,1 @@
-"""Knows what lasts in a cluster between two commands, and decides whether a change may begin."""
+"""Tracks the pending state of a cluster between commands, and decides whether a change may run."""

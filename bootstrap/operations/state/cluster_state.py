@@ -1,4 +1,4 @@
-"""Reads what lasts in a cluster, and checks it against the nodes: unfinished work, faults, a second password."""
+"""Reads a cluster's pending state (unfinished work, faults, a second password), and checks it against the nodes."""
 
 from __future__ import annotations
 
@@ -22,19 +22,19 @@ from valkey_bootstrap.runtimes.stored_state import InjectedFault, StoredState, U
 
 _OLD_FAULTS_FILE = "faults"
 _OLD_LOADING_FILE = "filling"
-"""The files among the secrets in which e9f1d8c noted faults, and data that is not loaded yet."""
+"""The secret files in which e9f1d8c recorded faults and incompletely loaded seed data."""
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterState:
-    """What lasts in a cluster now. The default is the state of external servers, which have no record.
+    """The current pending state of a cluster. The defaults describe external servers, which have no record.
 
     Args:
-        stored: the recorded state, without what the nodes show to be over.
-        lasting: the same, and an interrupted change of nodes or servers, in the terms of the table.
-        finishing: the command that finishes interrupted work, "" if there is none.
-        old_files: the files among the secrets that still hold a part of the state.
-        has_commands: whether the seed data that is not loaded completely includes files of commands.
+        stored: the recorded state, minus what the nodes show to be resolved.
+        pending: the same, plus any interrupted topology change or upgrade, as conditions of `POLICY_TABLE`.
+        resume_command: the command that finishes interrupted work, "" if there is none.
+        legacy_files: the secret files that still hold part of the state.
+        has_commands: whether the incompletely loaded seed data includes command files.
     """
 
     stored: StoredState = field(default_factory=StoredState)
@@ -53,7 +53,7 @@ class ClusterState:
         return {name for fault in faults for name in fault.nodes}
 
     def explained_settings(self, node: str) -> set[str]:
-        """Return the settings in which a node may differ from the record, although no user has set them by hand."""
+        """Return the settings in which a node may differ from the record without having been changed manually."""
         keys: set[str] = set()
         for unfinished in self.stored.unfinished_sets:
             keys.update(unfinished.given, unfinished.unset)
@@ -63,7 +63,7 @@ class ClusterState:
 
 
 async def read_state(cluster: Deployment) -> ClusterState:
-    """Return the state of a cluster whose record was just read. Nodes are only asked if it mentions them."""
+    """Return the state of a cluster whose record was just read. Nodes are queried only if the state involves them."""
     if not isinstance(cluster, ManagedDeployment):
         return ClusterState()
     secrets = await cluster.runtime.stored_secrets(cluster.name)
@@ -74,7 +74,7 @@ async def read_state(cluster: Deployment) -> ClusterState:
     if cluster.record.spec.get("user") is not None:
         stored = replace(stored, first_password=False)
     newest_password = newest_of_two_passwords(secrets)
-    # Another user of the same container engine has no secrets, and goes by the record.
+    # Another user of the same container engine has no secrets, and relies on the record.
     if secrets.files:
         stored = replace(stored, two_passwords=newest_password is not None)
     old_files = tuple(name for name in (_OLD_FAULTS_FILE, _OLD_LOADING_FILE) if secrets.files.get(name))
@@ -99,10 +99,10 @@ def _with_old_files(stored: StoredState, secrets: Secrets) -> StoredState:
 
 
 async def _checked_against_nodes(stored: StoredState, cluster: ManagedDeployment, clients: Clients) -> StoredState:
-    """Return the state without what is over. Of a node that is stopped or silent, the record is believed."""
+    """Return the state without its resolved entries. For a stopped or unresponsive node, the record is trusted."""
     faults: list[InjectedFault] = []
     silenced: set[str] = set()
-    # Faults that silence nodes come first, so that the checks of the other ones need not wait for these nodes.
+    # Check the faults that make nodes unresponsive first, so that the other checks need not wait for those nodes.
     for fault in sorted(stored.faults, key=lambda fault: not KINDS[fault.kind].silences):
         kind = KINDS[fault.kind](cluster, clients)
         running = cluster.record.running.intersection(fault.nodes)
@@ -122,7 +122,7 @@ async def _checked_against_nodes(stored: StoredState, cluster: ManagedDeployment
 
 
 async def _still_unfinished(unfinished: UnfinishedSet, cluster: ManagedDeployment, answering: Clients) -> bool:
-    """Return whether the record lacks these settings, or a server still runs that was started without them."""
+    """Return whether the record lacks these settings, or a server that was started without them is still running."""
     if not is_recorded(unfinished, cluster):
         return True
     runs = await run_ids(answering)
@@ -131,7 +131,7 @@ async def _still_unfinished(unfinished: UnfinishedSet, cluster: ManagedDeploymen
 
 
 def is_recorded(unfinished: UnfinishedSet, cluster: ManagedDeployment) -> bool:
-    """Return whether the record has the new settings. It gets them after their trial on one node."""
+    """Return whether the record has the new settings. They are recorded after a trial on one node."""
     recorded = cluster.spec.settings
     return with_changes(recorded, unfinished.given, unfinished.unset) == recorded
 
@@ -162,7 +162,7 @@ def _interrupted_work(cluster: ManagedDeployment, stored: StoredState) -> Iterat
         text = f'new settings have not reached all nodes of "{name}"'
         yield PendingState(Condition.SETTING, text, f"finish it: `{command}`"), command
     if stored.first_password:
-        # This takes the stored password.
+        # This command reuses the stored password.
         command = f"valkey-bootstrap set {name} --generate-password"
         text = f'the password has not reached all nodes of "{name}"'
         yield PendingState(Condition.PROTECTING, text, f"finish it: `{command}`"), command

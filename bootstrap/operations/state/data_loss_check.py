@@ -1,4 +1,4 @@
-"""Proves that a change has kept the keys: no shard has become empty, and evictions are counted."""
+"""Checks a change for data loss: verifies that no shard has become empty, and counts evictions."""
 
 from __future__ import annotations
 
@@ -25,20 +25,20 @@ from valkey_bootstrap.reconcile.rules.keyspace_stats import (
 )
 
 EVICT_SECONDS = 5.0
-"""How long evictions are counted after a change. Clients may keep a server above its limit for ever."""
+"""How long evictions are counted after a change. Clients may keep a server above its limit indefinitely."""
 
 _EVICT_POLL_SECONDS = 0.1
 
 
 @dataclass(slots=True)
 class DataLossCheck:
-    """What the nodes held when they were last asked, and what they have evicted since the change began.
+    """Tracks the nodes' latest keyspace statistics, and their evictions since the change began.
 
     Args:
-        silent: the nodes that run, but did not answer. They are not asked again, since that takes seconds.
-        ran: node name -> the commands that it has run since the change began, and `EXPIRY` if keys expired. This lasts
-            beyond a restart, just before which a busy client may delete the last key.
-        allow_eviction: whether the user accepts that a shard loses all keys by eviction.
+        unresponsive: the running nodes that did not respond. They are not queried again, since that takes seconds.
+        executed: node name -> the commands that it has run since the change began, and `EXPIRY` if keys expired. This
+            is kept across a restart, because a busy client may delete the last key just before it.
+        allow_eviction: whether the user accepts that a shard loses all keys to eviction.
     """
 
     census: KeyspaceStats
@@ -49,16 +49,16 @@ class DataLossCheck:
 
     @classmethod
     async def begin(cls, cluster: Deployment, unreachable: Collection[str]) -> Self:
-        """Ask the nodes of a cluster whose record was just read, except those that a fault has made `unreachable`."""
+        """Query the nodes of a cluster whose record was just read, except those that a fault has made `unreachable`."""
         running = set(cluster.running_nodes)
         async with cluster.clients() as clients:
             census = await take_census(clients.only(running.difference(unreachable)))
         return cls(census, running.difference(census))
 
     async def check(self, deployment: Deployment) -> None:
-        """Ask the nodes again. Raises `NodeFailed` if a shard has lost its keys since they were last asked.
+        """Query the nodes again. Raises `NodeFailed` if a shard has lost its keys since the last query.
 
-        Call this before a server stops, too: with its counters, it forgets that clients have deleted keys.
+        Also call this before a server stops, which resets the counters that show that clients have deleted keys.
         """
         before = self.census
         if all(name in before and not before[name].usage.keys for name in deployment.addresses):
@@ -78,7 +78,7 @@ class DataLossCheck:
     async def _explain_empty_shard(
         self, holder: str, owners: list[str], before: KeyspaceStats, clients: Clients
     ) -> None:
-        """Raise `NodeFailed` unless the user or clients wanted the keys of the `holder` to go."""
+        """Raise `NodeFailed` unless clients may have deleted the `holder`'s keys, or the user allowed eviction."""
         after = self.census
         keys = before[holder].usage.keys
         if evictions(before, after).keys().isdisjoint(owners):
@@ -95,7 +95,7 @@ class DataLossCheck:
 
 
 async def _census_after_evictions(clients: Clients) -> KeyspaceStats:
-    """Take a census. A server that is far above its limit evicts keys bit by bit, so wait for the end of that."""
+    """Collect keyspace statistics once evictions have stopped. A server far above its limit evicts incrementally."""
     census = await take_census(clients)
     with anyio.move_on_after(EVICT_SECONDS):
         while any(stock.above_limit for stock in leaders(census).values()):
@@ -107,7 +107,7 @@ async def _census_after_evictions(clients: Clients) -> KeyspaceStats:
 
 
 async def _writing_commands(name: str, clients: Clients, census: KeyspaceStats) -> Collection[str]:
-    """Return the commands that write. If the node does not tell, any command may."""
+    """Return the write commands. If the node does not list them, assume that any command may write."""
     [reply] = await clients.run(name, ("ACL", "CAT", "write"))
     if isinstance(reply, list):
         return {str(command).lower() for command in reply}

@@ -1,4 +1,4 @@
-"""Has one class for each fault that can be caused on purpose: how to check, cause, recognise and undo it."""
+"""Defines one class for each kind of injected fault: how to check, inject, detect and undo it."""
 
 from __future__ import annotations
 
@@ -20,19 +20,19 @@ from valkey_bootstrap.reconcile.tuning import read_settings
 from valkey_bootstrap.runtimes.stored_state import FaultName, InjectedFault
 
 MEMORY_SETTINGS = ("maxmemory", "maxmemory-policy")
-"""The settings that `fill-memory` replaces. One command sets both: under its limit, another policy evicts all keys."""
+"""The settings that `fill-memory` replaces. They are set together: at its limit, another policy evicts all keys."""
 
 _ONE_BYTE = "1"
 
 
 @dataclass(frozen=True, slots=True)
 class FaultTargets:
-    """The nodes that get a fault.
+    """The nodes into which a fault is injected.
 
     Args:
         names: their names.
-        slot: the slot of the key by which the user chose them, None if the user named them.
-        all_views: what they and all other nodes that answer reported just before.
+        slot: the slot of the key by which the user selected them, None if the user named them.
+        all_views: the views of all responding nodes, including the targets, from just before the fault.
     """
 
     names: Sequence[str]
@@ -41,7 +41,7 @@ class FaultTargets:
 
     @property
     def primaries(self) -> list[str]:
-        """Those of them that clients write to."""
+        """The targets that clients write to."""
         return [name for name in self.names if self.all_views[name].slots]
 
 
@@ -53,38 +53,38 @@ class FaultKind(ABC):
     clients: Clients
 
     effect = ""
-    """What the nodes are while they have the fault."""
+    """Describes the affected nodes in messages."""
     condition = Condition.NODES_LOST
     loses_nodes = True
-    """Whether the other nodes take them for dead, so that replicas take over."""
+    """Whether the other nodes consider the targets dead, so that replicas are promoted."""
     silences = True
-    """Whether the nodes do not answer this tool any more."""
+    """Whether the targets stop responding to this tool."""
     ends_first = False
-    """Whether it has to end before other faults can, even newer ones."""
+    """Whether this fault must be undone before all others, even newer ones."""
 
     def check(self) -> None:  # noqa: B027 - most faults are always possible
-        """Raise `UsageError` if this cluster cannot have the fault."""
+        """Raise `UsageError` if this cluster does not support the fault."""
 
     async def settings_to_restore(self, victims: FaultTargets) -> Mapping[str, Mapping[str, str]]:
-        """Return each node's values of the settings that `cause` replaces."""
+        """Return each node's values of the settings that `inject` replaces."""
         del victims
         return {}
 
     @abstractmethod
     async def cause(self, victims: FaultTargets) -> None:
-        """Give the nodes the fault. If this raises `UsageError`, nothing was changed."""
+        """Inject the fault. If this raises `UsageError`, nothing was changed."""
 
     @abstractmethod
     async def recovered(self, fault: InjectedFault, running: Collection[str]) -> Collection[str]:
-        """Return those of these running nodes that show that their fault is over."""
+        """Return the `running` nodes that have recovered from the fault."""
 
     @abstractmethod
     async def undo(self, fault: InjectedFault) -> None:
-        """End the fault, as far as starting all servers and forming the cluster does not."""
+        """Undo the parts of the fault that starting all servers and forming the cluster would not."""
 
 
 class Kill(FaultKind):
-    """The servers end at once, as in a crash."""
+    """The servers exit immediately, as in a crash."""
 
     effect = "stopped"
 
@@ -97,11 +97,11 @@ class Kill(FaultKind):
         return running
 
     async def undo(self, fault: InjectedFault) -> None:
-        """Starting the servers is enough."""
+        """Do nothing: starting the servers is enough."""
 
 
 class Freeze(FaultKind):
-    """The servers accept connections, and answer nothing."""
+    """The servers accept connections, but never reply."""
 
     effect = "frozen"
 
@@ -116,7 +116,7 @@ class Freeze(FaultKind):
 
     async def undo(self, fault: InjectedFault) -> None:
         cluster = self.cluster
-        # Without cluster mode, a deposed primary would take writes again. `ModeDriver.start` knows which one may go on.
+        # Outside cluster mode, a former primary would accept writes again. `ModeDriver.start` decides which may resume.
         thawed = [node.name for node in cluster.nodes if node.in_cluster_mode]
         paused = cluster.record.running.intersection(fault.nodes, thawed)
         await run_per_node(paused, lambda name: cluster.runtime.control(cluster.name, name, "resume"))
@@ -143,12 +143,12 @@ class Cut(FaultKind):
 
 
 class Partition(FaultKind):
-    """The containers and all other ones cannot reach each other. Clients reach both groups."""
+    """The target containers are isolated from the other containers. Clients can reach both groups."""
 
     effect = "kept from the other nodes"
     condition = Condition.PARTITIONED
     silences = False
-    # The engine refuses to connect a container that has routes into its subnet, as these are after a `cut`.
+    # The engine refuses to connect a container that has routes into its subnet, which undoing a `cut` would require.
     ends_first = True
 
     def check(self) -> None:
@@ -158,7 +158,7 @@ class Partition(FaultKind):
         await self.cluster.runtime.partition(self.cluster.record, victims.names)
 
     async def recovered(self, fault: InjectedFault, running: Collection[str]) -> Collection[str]:
-        """No node can show this: links look healthy until the node timeout, and both groups block each other."""
+        """Return no nodes: links look healthy until the node timeout, and both groups block each other."""
         del fault, running
         return ()
 
@@ -194,7 +194,7 @@ class FillMemory(FaultKind):
 
 
 class HoldSlot(FaultKind):
-    """The slot of a key stays in the middle of a move to another primary."""
+    """The slot of a key is held in mid-migration to another primary."""
 
     effect = "in the middle of a slot move"
     condition = Condition.SLOT_HELD
@@ -218,7 +218,7 @@ class HoldSlot(FaultKind):
         return [name for name, view in responding_servers(views).items() if not view.myself.open_slots]
 
     async def undo(self, fault: InjectedFault) -> None:
-        """Forming the cluster finishes the move."""
+        """Do nothing: forming the cluster finishes the migration."""
 
 
 KINDS: Mapping[FaultName, type[FaultKind]] = {
@@ -232,7 +232,7 @@ KINDS: Mapping[FaultName, type[FaultKind]] = {
 
 
 def effect_of(fault: InjectedFault) -> str:
-    """Say what a fault does to its nodes, and since when."""
+    """Describe what a fault does to its nodes, and since when."""
     since = time.strftime("%H:%M:%S", time.localtime(fault.at))
     return f"{KINDS[fault.kind].effect} by `{fault.kind}` at {since}"
 

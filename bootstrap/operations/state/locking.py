@@ -1,4 +1,4 @@
-"""Takes the lock of a cluster, for commands that wait for it."""
+"""Acquires a cluster's lock, waiting if another command holds it."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from valkey_bootstrap.runtimes.base import Runtime
 
 @asynccontextmanager
 async def claim_in_turn(runtime: Runtime, name: str, *, until: float) -> AsyncIterator[None]:
-    """Claim a cluster's name for the block. Wait for another operation until the event loop's time is `until`."""
+    """Hold a cluster's lock during the block. `until` is the deadline for acquiring it, on the event loop's clock."""
     async with AsyncExitStack() as stack:
         while True:
             try:

@@ -9,7 +9,7 @@ from valkey_bootstrap.planning.plan import FORMAT_VERSION
 
 
 class PreviewStep(NamedTuple):
-    """What a command would do to a node, a setting, a user or a source, in words."""
+    """A description of what a command would do to a node, a setting, a user or a source."""
 
     subject: str
     text: str
@@ -17,7 +17,7 @@ class PreviewStep(NamedTuple):
 
 @dataclass(slots=True)
 class Preview:
-    """The steps of a command that has passed its checks, in their order. `name` is that of the cluster.
+    """The ordered steps of a command that has passed its checks. `name` is the cluster's name.
 
     A command that is passed a preview does a dry run: it runs its checks, adds its steps, and returns.
     """

@@ -1,7 +1,7 @@
-"""Decides whether a command may change a cluster in which something lasts. `TABLE` has every command and every state.
+"""Decides whether a command may change a cluster with pending state. `POLICY_TABLE` covers every combination.
 
-The table is about what earlier commands have left. Whether the nodes are healthy enough for a change is up to each
-command, since each needs other nodes.
+The table only concerns state left by earlier commands. Each command checks for itself whether the nodes are healthy
+enough, since each needs different nodes.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from valkey_bootstrap.planning.modes import Mode
 
 
 class Condition(Enum):
-    """The things that can last in a cluster. They are the columns of `TABLE`, in this order."""
+    """The kinds of pending state. They are the columns of `POLICY_TABLE`, in this order."""
 
     RESHAPING = "a change of nodes or slots was interrupted"
     UPGRADING = "an upgrade was interrupted, so nodes may run different servers"
@@ -52,15 +52,15 @@ TABLE: Mapping[str, tuple[Policy, ...]] = {
     # container, so it must not refuse.
     "serve":                    (WARN,   FINISH, WARN,   WARN,   WARN,   GO,     FINISH, FINISH, FINISH, FINISH),
     "stop":                     (GO,     GO,     GO,     GO,     GO,     GO,     GO,     GO,     GO,     GO),
-    # Until the first password is recorded, the servers that already have it refuse the login.
+    # Until the first password is recorded, authentication fails on the servers that already have it.
     "reset":                    (GO,     REFUSE, GO,     REFUSE, GO,     GO,     FINISH, FINISH, FINISH, FINISH),
-    # Without the plan of the creation, only the interrupted command knows which nodes the cluster should have.
+    # Without the original plan, only the interrupted command knows which nodes the cluster should have.
     "reset after attach":       (REFUSE, REFUSE, GO,     REFUSE, GO,     GO,     FINISH, FINISH, FINISH, FINISH),
     "announce":                 (REFUSE, REFUSE, GO,     GO,     GO,     GO,     GO,     GO,     GO,     GO),
 
     "restart":                  (REFUSE, REFUSE, GO,     GO,     GO,     GO,     GO,     GO,     GO,     GO),
-    # Without arguments, `set` lists the settings. `maxmemory` stands for `maxmemory-policy`, too. By themselves, they
-    # need no restart, and a change of the shape may need more memory to be finished.
+    # Without arguments, `set` lists the settings. `maxmemory` also covers `maxmemory-policy`. On their own, these two
+    # need no restart, and finishing a topology change may require more memory.
     "set":                      (GO,     GO,     GO,     GO,     GO,     GO,     GO,     GO,     GO,     GO),
     "set KEY=VALUE":            (REFUSE, REFUSE, GO,     GO,     GO,     GO,     GO,     GO,     GO,     GO),
     "set maxmemory=VALUE":      (GO,     REFUSE, GO,     GO,     GO,     GO,     GO,     GO,     REFUSE, GO),
@@ -76,7 +76,7 @@ TABLE: Mapping[str, tuple[Policy, ...]] = {
     "save":                     (GO,     GO,     GO,     GO,     WARN,   GO,     GO,     GO,     GO,     GO),
     "load":                     (GO,     GO,     GO,     GO,     WARN,   GO,     GO,     GO,     GO,     GO),
 
-    # `scale` describes the whole shape, so it can replace an interrupted change. So can the removal of a dead node,
+    # `scale` describes the whole topology, so it can replace an interrupted change. So can the removal of a dead node,
     # without which no change could be finished.
     "scale":                    (GO,     REFUSE, GO,     GO,     GO,     GO,     GO,     FINISH, FINISH, GO),
     "remove-node --lose-data":  (GO,     REFUSE, GO,     GO,     GO,     GO,     GO,     FINISH, FINISH, GO),
@@ -102,7 +102,7 @@ ONLY_FOR_CLUSTERS = frozenset({
     "scale", "remove-node --lose-data", "remove-node", "remove-node HOST:PORT", "add-node", "rebalance", "reshard",
     "announce", "upgrade", "cut", "partition", "fill-memory", "hold-slot",
 })  # fmt: skip
-"""The rows that are refused in the modes ``standalone`` and ``sentinel``. All other rows hold in every mode."""
+"""The rows that are refused in the modes ``standalone`` and ``sentinel``. All other rows apply in every mode."""
 
 WITHOUT_ROW: Mapping[str, str] = {
     "run": "is `create`, and then `delete`",
@@ -111,7 +111,7 @@ WITHOUT_ROW: Mapping[str, str] = {
     "call": "sends what the user says, and takes no claim",
     **dict.fromkeys(("list", "status", "wait", "logs", "doctor", "export", "completion"), "changes nothing"),
 }
-"""The commands that the table does not decide on, each with the reason."""
+"""The commands that the table does not cover, each with the reason."""
 
 WITHOUT_KEY_PROOF: Mapping[str, str] = {
     **dict.fromkeys(("reset", "reset after attach"), "deletes all keys"),
@@ -122,7 +122,7 @@ WITHOUT_KEY_PROOF: Mapping[str, str] = {
     "set --keep-users": "changes only users",
     "stop": "leaves no server to ask",
 }
-"""The rows whose commands do not prove that the keys are still there, each with the reason."""
+"""The rows whose commands skip the data loss check, each with the reason."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,8 +130,8 @@ class Intent:
     """What a command is about to do.
 
     Args:
-        row: its row in `TABLE`.
-        subject: what it works on. If that is the `PendingState.subject` of something that lasts, it repeats that work.
+        row: its row in `POLICY_TABLE`.
+        subject: what it operates on. If this matches a `PendingState.subject`, the command repeats that work.
     """
 
     row: str
@@ -140,14 +140,14 @@ class Intent:
 
 @dataclass(frozen=True, slots=True)
 class PendingState:
-    """One thing that lasts in a cluster.
+    """One item of state that an earlier command has left in a cluster.
 
     Args:
-        condition: its column in `TABLE`.
-        text: what lasts, as a sentence for users.
-        advice: how to end it, with a command.
-        code: the code of the error that refuses a command because of it.
-        subject: see `Intent`. None if it is not known, so that any subject fits.
+        condition: its column in `POLICY_TABLE`.
+        message: a user-facing description.
+        hint: how to resolve it, including a command.
+        code: the error code if a command is refused because of it.
+        subject: see `Intent`. None if unknown, which matches any subject.
     """
 
     condition: Condition
@@ -159,12 +159,12 @@ class PendingState:
 
 @dataclass(frozen=True, slots=True)
 class Admission:
-    """The decision that a command may begin.
+    """The decision that a command may run.
 
     Args:
-        finish_first: what it has to end first.
-        repeats: the interrupted work that it repeats, and so completes.
-        warnings: what it leaves as it is, in words.
+        finish_first: the conditions that it must resolve first.
+        repeats: the interrupted work that it repeats, and thereby completes.
+        warnings: messages about the pending state that it leaves unresolved.
     """
 
     finish_first: frozenset[Condition] = frozenset()
@@ -173,19 +173,19 @@ class Admission:
 
 
 def verdict_of(row: str, condition: Condition) -> Policy:
-    """Return one cell of `TABLE`."""
+    """Return one cell of `POLICY_TABLE`."""
     return dict(zip(Condition, TABLE[row], strict=True))[condition]
 
 
 def refuse_in_mode(row: str, name: str, mode: Mode) -> None:
-    """Raise `UsageError` if the command of a row does not work in the mode of the deployment with this name."""
+    """Raise `UsageError` if the command of a row is not supported in the mode of the named deployment."""
     if mode != "cluster" and row in ONLY_FOR_CLUSTERS:
         command, *_ = row.split()
         raise UsageError(f'`{command}` is only for clusters, and "{name}" has --mode {mode}', code="only-for-clusters")
 
 
 def decide(intent: Intent, lasting: Iterable[PendingState]) -> Admission:
-    """Decide whether a command may begin. Raises `Conflict` if it may not."""
+    """Decide whether a command may run. Raises `Conflict` if it may not."""
     finish_first = set()
     repeated = set()
     warnings = []

@@ -1,4 +1,4 @@
-"""Refuses servers that cannot be part of a cluster. `reconcile/rules/admission.py` finds the reasons."""
+"""Rejects servers that cannot join a cluster. `reconcile/rules/admission.py` determines the reasons."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from valkey_bootstrap.reconcile.rules.views import Views, responding_servers
 
 
 async def refuse_unfit_servers(ctx: OperationContext[D], views: Views, *, by_shards: bool) -> None:
-    """Raise one error that lists all faults of the planned servers. For `by_shards`, see `admit`."""
+    """Raise a single error that lists every rejection of a planned server. For `by_shards`, see the admission rules."""
     plan = ctx.plan
     suspected = admit(plan, views, managed=ctx.deployment.runtime is not None, by_shards=by_shards)
     faults = await without_forwarded(suspected, plan.nodes, views, ctx.deployment.access.connect)
@@ -32,7 +32,7 @@ async def refuse_unfit_servers(ctx: OperationContext[D], views: Views, *, by_sha
 async def without_forwarded(
     faults: Sequence[Rejection], servers: Iterable[PlannedNode], views: Views, connect: Connect
 ) -> tuple[Rejection, ...]:
-    """Return the faults without those of announced ports that work. Each of these ports is asked for its node id."""
+    """Drop the rejections of announced ports that are forwarded correctly. Each port is queried for its node id."""
     suspects = {fault.node for fault in faults if fault.kind == "port"}
     if not suspects:
         return tuple(faults)
@@ -45,7 +45,7 @@ async def without_forwarded(
 
 
 def refusal(faults: Sequence[Rejection], cluster: str = "") -> Conflict | NodeFailed:
-    """Return one error that lists all faults of all nodes. `cluster` is "" for external servers."""
+    """Return a single error that lists the rejections of all nodes. `cluster` is "" for external servers."""
     texts: dict[str, list[str]] = {}
     for fault in faults:
         texts.setdefault(fault.node, []).append(fault.text)
@@ -55,8 +55,8 @@ def refusal(faults: Sequence[Rejection], cluster: str = "") -> Conflict | NodeFa
         message = f"{node} {text}"
     else:
         message = f"{len(nodes)} servers cannot be used"
-    # The fault whose kind comes first in `_REFUSALS` decides the code and the hint. Nodes that could not be asked come
-    # first, because the other faults may disappear once these nodes answer.
+    # The kind that comes first in `_ERROR_TEMPLATES` determines the code and the hint. Nodes that could not be queried
+    # come first, because the other rejections may disappear once they respond.
     kind = min((fault.kind for fault in faults), key=list(_REFUSALS).index)
     affected = list(dict.fromkeys(fault.node for fault in faults if fault.kind == kind))
     code = _REFUSALS[kind].code
@@ -67,10 +67,10 @@ def refusal(faults: Sequence[Rejection], cluster: str = "") -> Conflict | NodeFa
 
 
 def _refusal_hint(kind: RejectionKind, affected: Sequence[str], cluster: str) -> str:
-    """Return the hint for the nodes that have a fault of this kind. `cluster` is "" for external servers."""
+    """Return the hint for the nodes with this kind of rejection. `cluster` is "" for external servers."""
     usual = _REFUSALS[kind]
     if not cluster:
-        # External servers are named by their addresses, which `status` takes.
+        # External servers are named by their addresses, which `status` accepts.
         return usual.hint.format(node=affected[0])
     node_flags = " ".join(f"--node {node}" for node in affected)
     restart = f"`valkey-bootstrap restart {cluster} {node_flags}`"
@@ -84,7 +84,7 @@ def _refusal_hint(kind: RejectionKind, affected: Sequence[str], cluster: str) ->
 
 
 class _Refusal(NamedTuple):
-    """The code and the hint of an error. In the hint, ``{node}`` stands for the first server that has the fault."""
+    """The code and hint of an error. In the hint, ``{node}`` is replaced by the first affected server."""
 
     code: str
     hint: str

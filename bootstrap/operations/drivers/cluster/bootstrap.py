@@ -2,11 +2,11 @@
 
 1. Every node gets a config epoch, and every primary its slots: `CLUSTER SET-CONFIG-EPOCH`, `CLUSTER ADDSLOTSRANGE`.
 2. The nodes are introduced to each other: `CLUSTER MEET`.
-3. Every replica follows its primary: `CLUSTER REPLICATE`.
+3. Every replica is attached to its primary: `CLUSTER REPLICATE`.
 4. Every node is polled until gossip has converged.
 
-The plan has made all choices: the slot ranges (`planning/slots.py`), the primary of each replica, on another host if
-possible (`planning/placement.py`), and the addresses (`planning/addressing.py`).
+The plan already contains all decisions: the slot ranges (`planning/slots.py`), the primary of each replica, on another
+host if possible (`planning/placement.py`), and the addresses (`planning/addressing.py`).
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 
 async def bootstrap_cluster(loop: ReconcileLoop, goal: Goal, views: Views) -> None:
-    """Form the cluster, and wait until all nodes agree. `views` are from a poll of all servers."""
+    """Form the cluster, and wait for convergence. `views` are from a poll of all servers."""
     nodes = goal.members
     if _are_new(nodes, views):
         # 1. Epochs and slots.
@@ -45,16 +45,16 @@ async def bootstrap_cluster(loop: ReconcileLoop, goal: Goal, views: Views) -> No
         await loop.send_when_known(replicate_commands(nodes, node_ids))
         await loop.pause(goal, agreement, met=True)
 
-    # 4. Convergence: every node shows the same members, slots and roles (`reconcile/rules/convergence.py`).
-    # The loop also sends whatever is missing, as after a lost message, an interrupted run or a restart.
+    # 4. Convergence: every node reports the same members, slots and roles (`reconcile/rules/convergence.py`).
+    # The loop also sends any missing commands, for example after a lost message, an interrupted run or a restart.
     await loop.run(goal)
 
 
 def epoch_and_slot_commands(nodes: Sequence[PlannedNode], reset: Collection[str] = ()) -> list[Step]:
-    """Return step 1. The servers in `reset` get `CLUSTER RESET` first, in the same transaction.
+    """Return the commands of step 1. The servers in `reset` get `CLUSTER RESET` first, in the same transaction.
 
-    Epochs come first, since a node that knows another one refuses them. Each is unique, and replicas have the lower
-    ones. Otherwise some nodes may never learn that a replica is one.
+    Epochs are set first, because a node rejects the command once it knows another node. Each epoch is unique, and
+    replicas get the lower ones. Otherwise some nodes may never learn a replica's role.
     """
     steps: list[Step] = [SetEpoch(node.name, node.epoch) for node in nodes]  # CLUSTER SET-CONFIG-EPOCH 4
     for node in nodes:
@@ -66,9 +66,9 @@ def epoch_and_slot_commands(nodes: Sequence[PlannedNode], reset: Collection[str]
 
 
 def missing_epochs_and_slots(nodes: Sequence[PlannedNode], views: Views) -> list[Step]:
-    """Return step 1 for the servers that have not had it.
+    """Return the commands of step 1 for the servers that still need them.
 
-    `create` sends it to each server as soon as that answers. Its primaries need the reset: they start as replicas of a
+    `create` sends them to each server as soon as it responds. Its primaries need the reset: they start as replicas of a
     placeholder, which saves two seconds (`startup_delay.py`).
     """
     answers = responding_servers(views)
@@ -78,12 +78,12 @@ def missing_epochs_and_slots(nodes: Sequence[PlannedNode], views: Views) -> list
 
 
 def meet_commands(nodes: Sequence[PlannedNode]) -> list[Meet]:
-    """Return step 2. A node is met at the address at which other nodes reach it, which may not be that for clients."""
+    """Return the commands of step 2. They use each node's peer address, which may differ from its client address."""
     return [meet_command(node, peer) for node, peer in meeting_pairs(nodes)]  # CLUSTER MEET 172.28.0.3 6380
 
 
 def replicate_commands(nodes: Sequence[PlannedNode], node_ids: Mapping[str, str]) -> list[Replicate]:
-    """Return step 3. Servers choose their own node ids, so these are not in the plan."""
+    """Return the commands of step 3. Servers generate their own node ids, so the ids are not in the plan."""
     return [
         Replicate(node.name, node.primary, node_ids[node.primary])  # CLUSTER REPLICATE 07c37dfe...
         for node in nodes
@@ -92,7 +92,7 @@ def replicate_commands(nodes: Sequence[PlannedNode], node_ids: Mapping[str, str]
 
 
 def _are_new(nodes: Sequence[PlannedNode], views: Views) -> bool:
-    """Return whether all servers answer, and none has got further than step 1."""
+    """Return whether all servers respond, and none has progressed beyond step 1."""
     return all(_is_unused(views[node.name]) or _has_only_epoch_and_slots(node, views[node.name]) for node in nodes)
 
 

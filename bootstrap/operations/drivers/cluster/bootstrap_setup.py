@@ -38,21 +38,21 @@ from valkey_bootstrap.reconcile.tuning import (
 )
 
 _SOLVED_LATER: tuple[HealthIssueKind, ...] = ("forbidden", "hidden", "open")
-"""What the bootstrap may leave: a hidden `cluster_state`, replicas missing in `CLUSTER SLOTS`, half-moved slots."""
+"""Issues resolved after the bootstrap: a hidden `cluster_state`, replicas missing from `CLUSTER SLOTS`, open slots."""
 
 
 async def form_cluster(ctx: OperationContext[D], command: str = "", *, by_shards: bool = False) -> FormResult:
-    """Form a new cluster, or complete an existing one. A complete one is left as it is.
+    """Form a new cluster, or complete an existing one. A complete cluster is left unchanged.
 
-    Some settings are changed meanwhile. For external servers, `command` restores them if this one is killed. For
-    `by_shards`, see `admit`.
+    Some settings are overridden temporarily. For external servers, `command` is the command line that restores them if
+    this process is killed. For `by_shards`, see the admission rules.
     """
     async with readiness_deadline(ctx) as stalls:
         before = await _poll_when_loaded(ctx.clients, ctx.reporter)
         await refuse_unfit_servers(ctx, before, by_shards=by_shards)
         window = await _window(ctx, command, in_use if _serves(before) else while_forming)
         if not ctx.fresh and _is_complete(ctx.plan, before):
-            # An interrupted command may have left the temporary settings.
+            # An interrupted command may have left the config override in place.
             await restore(window, ctx.clients, ctx.reporter)
             return FormResult(before, changed=False, new=False, allows_test_key=False)
         goal = Goal(ctx.plan.nodes, holders=await _find_slot_holders(ctx, before))
@@ -75,7 +75,7 @@ async def form_cluster(ctx: OperationContext[D], command: str = "", *, by_shards
 
 
 async def _find_slot_holders(ctx: OperationContext[D], views: Views) -> Mapping[int, str]:
-    """Return the primaries that have keys of slots without an owner. Warn of such slots whose keys are gone."""
+    """Return the primaries that hold keys of unassigned slots. Warn about unassigned slots whose keys are gone."""
     nodes = responding_servers(views)
     holders = await read_holders(ctx.clients, views)
     if any(view.keys for view in nodes.values()):
@@ -101,13 +101,13 @@ async def _window(ctx: OperationContext[D], command: str, opening: OverrideFacto
 
 
 async def _finish_moves(ctx: OperationContext[D], views: Views, command: str) -> Views:
-    """Finish slot moves that were interrupted. Return the views of the last poll."""
+    """Finish interrupted slot migrations, and return the views of the last poll."""
     from valkey_bootstrap.reconcile.move_slots import settle
 
     clients = ctx.clients
     reporter = ctx.reporter
     cluster = Deployment(ctx.plan.name, None, ctx.deployment.access, ctx.plan.nodes)
-    await check_writes(ctx, views)  # a move writes keys
+    await check_writes(ctx, views)  # a migration writes keys
     with reporter.phase("settle", "Finishing interrupted moves", "Finished interrupted moves") as phase:
         window = await _window(ctx, command, in_use)
         async with patient_window(window, clients, reporter, views):
@@ -115,12 +115,12 @@ async def _finish_moves(ctx: OperationContext[D], views: Views, command: str) ->
                 if not await settle(cluster, clients, views, phase, timeout=ctx.timeout):
                     break
                 views = await clients.poll()
-    ctx.deadline.begin_again()  # moves have their own limit
+    ctx.deadline.begin_again()  # migrations have their own timeout
     return views
 
 
 async def _poll_when_loaded(clients: Clients, reporter: Reporter) -> Views:
-    """Poll all nodes. If some of them still load their data, wait for them."""
+    """Poll all nodes, waiting for any that are still loading their data."""
     views = await clients.poll_patiently()
     if only_loading(views):
         with reporter.phase("load", "Waiting until all data is loaded", "All data is loaded"):
@@ -129,7 +129,7 @@ async def _poll_when_loaded(clients: Clients, reporter: Reporter) -> Views:
 
 
 async def until_loaded(clients: Clients, views: Views, seconds: float = math.inf) -> Views:
-    """Poll while nodes still load their data, unless others fail to answer. `views` are from the last poll."""
+    """Poll while nodes are loading their data, unless others fail to respond. `views` are from the last poll."""
     last = await poll_until(clients, lambda now: still_loading(now) if only_loading(now) else "", seconds, first=views)
     return last.views
 

@@ -1,4 +1,4 @@
-"""Raises config epochs, so that a former primary cannot take its slots back when it starts again."""
+"""Bumps config epochs, so that a former primary cannot reclaim its slots when it restarts."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ from valkey_bootstrap.reconcile.rules.topology import current_layout
 from valkey_bootstrap.reconcile.rules.views import responding_servers
 
 OUTRANK_SECONDS = 30.0
-"""Seconds for raising config epochs. Nodes hear of each other's epochs by pings, a second or more apart."""
+"""The timeout for bumping config epochs. Nodes learn each other's epochs from pings, a second or more apart."""
 
 
 async def outrank(
     claims: Collection[SlotClaim], clients: Clients, reporter: Reporter, layout: Layout | None = None
 ) -> None:
-    """Give the new owners of slots higher config epochs than the old owners claim, before one of these comes back.
+    """Give the new owners of slots higher config epochs than the old owners claim, before an old owner rejoins.
 
-    `layout` says who will have the slots. None stands for the present owners.
+    `layout` names the future owners of the slots. None means the current owners.
     """
     steps: Sequence[BumpEpoch] = ()
     with anyio.move_on_after(OUTRANK_SECONDS):

@@ -1,4 +1,4 @@
-"""Waits until the nodes of a cluster agree, and explains why if they do not."""
+"""Waits for a cluster to converge, and diagnoses the cause if it does not."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 @asynccontextmanager
 async def readiness_deadline(ctx: OperationContext[D]) -> AsyncIterator[StallDetector]:
-    """Raise an error that says what is missing and why: at the deadline, or earlier if waiting cannot help."""
+    """Abort the block with a diagnosis of what is missing and why: at the deadline, or on a permanent failure."""
     stalls = StallDetector()
 
     async def watch() -> None:
@@ -58,14 +58,14 @@ def _inquiry(ctx: OperationContext[D]) -> TimeoutDiagnoser:
 
 
 def fast_gossip(ctx: ManagedContext, clients: Clients) -> AbstractAsyncContextManager[object]:
-    """Let these servers ping more often during a block. Clients may be using them."""
+    """Make these servers ping more often during a block. Clients may be using them."""
     return fast_window(own_window(ctx.plan, in_use), clients, ctx.reporter)
 
 
 async def converge(
     ctx: ManagedContext, layout: Layout | None, tell: ProgressCallback, may_remain: Collection[HealthIssueKind]
 ) -> Views:
-    """Give the nodes the roles of a layout, and wait until all agree. None keeps the present roles."""
+    """Apply the roles of a layout, and wait for convergence. A `layout` of None keeps the current roles."""
     plan = ctx.plan
     goal = Goal(plan.nodes, layout)
 
@@ -74,7 +74,7 @@ async def converge(
 
     loop = ReconcileLoop(ctx.clients, ctx.reporter, tell_agreement, plan.announced, may_remain=may_remain)
     with anyio.move_on_after(ctx.deadline.remaining):
-        # The settings are changed again after each restart: the restarted server has its configured ones.
+        # Reapply the override after each restart, because a restarted server has its configured settings.
         async with fast_gossip(ctx, ctx.clients), ctx.failing_early(loop.stalls, ctx.clients.names):
             return await loop.run(goal)
     text = f"the nodes did not agree after {ctx.timeout:g} s"
@@ -82,7 +82,7 @@ async def converge(
 
 
 async def join(ctx: ManagedContext, names: Collection[str]) -> None:
-    """Bring started nodes back into their cluster, of which other nodes may be stopped, or may not answer."""
+    """Wait until started nodes have rejoined their cluster. Other nodes may be stopped or unresponsive."""
     plan = ctx.plan
     reporter = ctx.reporter
     deadline = ctx.deadline
@@ -99,7 +99,7 @@ async def join(ctx: ManagedContext, names: Collection[str]) -> None:
             joined.cancel()
 
     loop = ReconcileLoop(clients, reporter, stop_when_joined, plan.announced)
-    # The diagnosis would also blame absent nodes, for which the started ones do not wait.
+    # The diagnosis would also blame absent nodes, which the started nodes do not wait for.
     failing_early = nullcontext() if goal.absent else ctx.failing_early(loop.stalls, names)
     with reporter.phase("join", "Joining", "Joined the cluster"):
         with anyio.move_on_after(deadline.remaining):
@@ -114,9 +114,9 @@ async def join(ctx: ManagedContext, names: Collection[str]) -> None:
 def _still_joining(agreement: HealthReport, names: Collection[str], views: Views) -> bool:
     """Return whether the started nodes are not part of the cluster yet.
 
-    They and the other nodes must know each other and their roles. If each slot has an owner that runs, the cluster must
-    also serve it: a primary refuses to for two seconds after its start (`CLUSTER_WRITABLE_DELAY`), and the other nodes
-    may report it as failing for longer.
+    They and the other nodes must know each other and their roles. If every slot has a running owner, the cluster must
+    also be serving: a primary refuses commands for two seconds after it starts (`CLUSTER_WRITABLE_DELAY`), and the
+    other nodes may report it as failing for longer.
     """
     nodes = responding_servers(views)
     ids = {view.id for view in nodes.values()}

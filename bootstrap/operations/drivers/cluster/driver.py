@@ -69,7 +69,7 @@ class ClusterDriver(ModeDriver):
         return fast_gossip(ctx, clients)
 
     async def update_credentials(self, ctx: ManagedContext) -> None:
-        """Do nothing, since every node of a cluster takes `CONFIG SET`."""
+        """Do nothing, since every cluster node supports `CONFIG SET`."""
 
     def require_successor(self, ctx: ManagedContext, victims: FaultTargets) -> None:
         from valkey_bootstrap.operations.drivers.cluster.faults import require_successor
@@ -78,7 +78,7 @@ class ClusterDriver(ModeDriver):
         require_successor(victims.names, victims.all_views)
 
     async def persist_roles(self, ctx: ManagedContext) -> None:
-        """Do nothing, since every node of a cluster keeps them in its `nodes.conf`."""
+        """Do nothing, since every cluster node stores the roles in its `nodes.conf`."""
 
     async def await_failover(
         self, ctx: ManagedContext, kind: FaultKind, victims: FaultTargets, tell: ProgressCallback

@@ -1,4 +1,4 @@
-"""Promotes a replica of a cluster by `CLUSTER FAILOVER`, also if its primary is dead."""
+"""Promotes a cluster replica with `CLUSTER FAILOVER`, even if its primary is dead."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ async def fail_over(ctx: OperationContext[Deployment], ref: str | int) -> Status
 
 
 def _require_healthy_or_dead_primary(node: str, deployment: Deployment, views: Views) -> dict[str, LostNode]:
-    """Return the `dead_primary` of this node's shard, if it has one. Raises `Conflict` for any other fault."""
+    """Return the dead primary of this node's shard, if any. Raises `Conflict` for any other health issue."""
     agreement = check_converged(views, deployment.announced)
     if agreement.healthy:
         return {}
@@ -71,11 +71,11 @@ def _hint_to_add_replica(primary: str, deployment: Deployment) -> str:
 async def _promote(
     ctx: OperationContext[Deployment], views: Views, replica: str, dead: Mapping[str, LostNode]
 ) -> Status:
-    """Let the replica take over, and return the status when every living node agrees."""
+    """Promote the replica, and return the status once all live nodes have converged."""
     deployment = ctx.deployment
     reporter = ctx.reporter
     goal = _goal(deployment, views, replica, dead)
-    # A dead node is not polled again: on a network of containers, each poll would wait for its timeout.
+    # Do not poll a dead node again: on a container network, each poll would block until it times out.
     living = ctx.clients.only([member.name for member in goal.members])
     with reporter.phase("failover", f"Promoting {replica}", f"Promoted {replica}") as phase:
 
@@ -107,9 +107,9 @@ def _goal(deployment: Deployment, views: Views, replica: str, dead: Mapping[str,
 
 
 def dead_primary(node: str, deployment: Deployment, views: Views) -> dict[str, LostNode]:
-    """Return the dead primary of this node's shard, by name. Empty if it lives, or if the cluster has other faults.
+    """Return the dead primary of this node's shard, keyed by name. Empty if it is alive, or there are other issues.
 
-    The node may be this primary itself. The dead primary has no slots if a replica has taken over already.
+    `node` may be that primary itself. The dead primary has no slots if a replica has already been promoted.
     """
     members = {each.name: as_member(each) for each in deployment.nodes}
     nodes = responding_servers(views)
@@ -124,8 +124,8 @@ def dead_primary(node: str, deployment: Deployment, views: Views) -> dict[str, L
     dead = {name: each for name, each in lost.items() if each.id == primary and each.primary is None}
     doubts = check_converged(without([members[name] for name in dead], views), deployment.announced).doubts
     if any(each.slots for each in dead.values()):
-        # Without this primary the cluster is not ok, and its replicas are not connected. Whether the slots of other
-        # primaries are missing, too, is checked below.
+        # Without this primary, the cluster state is not ok and its replicas are disconnected. Slot coverage by the
+        # other primaries is checked below.
         orphans = {name for name, view in nodes.items() if view.myself.primary == primary}
         doubts = tuple(
             doubt

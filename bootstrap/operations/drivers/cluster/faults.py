@@ -1,4 +1,4 @@
-"""Decides whether a cluster can do without some nodes, and waits until it does."""
+"""Checks that a cluster can survive the loss of some nodes, and waits for the failover."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ def require_successor(names: Collection[str], nodes: Mapping[str, NodeView]) -> 
         if nodes[name].myself.slots and nodes[name].id not in followed:
             raise Conflict(f"{name} has no replica that could take over", code="no-successor", hint=hint)
 
-    # A replica survives, or this would have been refused above. It also knows the primaries that earlier faults have
-    # taken away. They count, but cannot vote.
+    # At least one replica survives, or the loop above would have raised. It also knows the primaries lost to earlier
+    # faults, which count towards the total but cannot vote.
     witness = survivors[0]
     primaries = sum(bool(peer.slots) for peer in witness.peers.values())
     voters = sum(bool(view.myself.slots) for view in survivors)
@@ -35,7 +35,7 @@ def require_successor(names: Collection[str], nodes: Mapping[str, NodeView]) -> 
 async def await_failover(
     kind: FaultKind, victims: FaultTargets, tell: ProgressCallback, timeout: float
 ) -> dict[str, str]:
-    """Wait until the cluster works without the victims. Return each lost primary -> its successor."""
+    """Wait until the cluster works without the targets. Return a mapping of lost primary to successor."""
     lost_ids = {name: victims.all_views[name].id for name in victims.names}
     asked = set(victims.all_views)
     if kind.silences:
@@ -49,9 +49,10 @@ async def await_failover(
 
 
 def missing_effect(lost_ids: Mapping[str, str], views: Views) -> str:
-    """Return what the nodes do not show yet of the loss of some of them (name -> id), "" if they show it all.
+    """Return why the failover from the lost nodes (name -> id) is incomplete, or "" if it is complete.
 
-    All others must serve clients, and send none to a lost node. A lost node that still answers must refuse them.
+    All other nodes must serve clients, and redirect none to a lost node. A lost node that still responds must refuse
+    clients.
     """
     for name, view in views.items():
         if not isinstance(view, NodeView):
@@ -70,6 +71,6 @@ def missing_effect(lost_ids: Mapping[str, str], views: Views) -> str:
 
 
 def _successor(primary: NodeView, survivors: Mapping[str, NodeView]) -> str:
-    """Return the node that has the slots of a lost primary now."""
+    """Return the node that now owns the slots of a lost primary."""
     first_slot, _ = primary.myself.slots[0]
     return owner_of(first_slot, survivors)

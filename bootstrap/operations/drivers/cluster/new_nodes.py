@@ -17,16 +17,17 @@ from valkey_bootstrap.reconcile.users import give_users, users_of
 
 
 async def copy_users(clients: Clients, reporter: Reporter, *, managed: bool) -> None:
-    """Give new nodes the users that most members have. Passwords are copied as hashes.
+    """Copy the users that most members have to the new nodes. Passwords are copied as hashes.
 
-    An external server keeps its other users, since other programs may need them. If it refuses, that is a warning.
+    An external server keeps its other users, since other applications may need them. A server that refuses the change
+    only causes a warning.
     """
     nodes = responding_servers(await clients.poll_patiently())
     newcomers = [name for name, view in nodes.items() if view.blank]
     owners = [name for name, view in nodes.items() if view.myself.slots]
     if not newcomers or not owners:
         return
-    # If as many members have one set of users as another, a primary decides: clients use these.
+    # Primaries come first so that they break ties: theirs are the users that clients use.
     members = dict.fromkeys([*owners, *(name for name in nodes if name not in newcomers)])
     found, errors = await run_per_node(members, partial(users_of, clients=clients))
     if not found:
@@ -58,10 +59,10 @@ async def _add_users(name: str, clients: Clients, wanted: Users, reporter: Repor
 
 
 async def copy_functions(clients: Clients, views: Views, targets: Collection[str]) -> None:
-    """Load the cluster's function libraries on primaries that get their first slots.
+    """Load the cluster's function libraries on primaries that are receiving their first slots.
 
-    These are new, or were replicas: ``CLUSTER RESET`` deletes all data of a replica. By now their own replicas are in
-    sync. Without these, a primary with `min-replicas-to-write` would refuse the libraries.
+    These primaries are new, or were replicas: ``CLUSTER RESET`` deletes all data of a replica. Their own replicas are
+    in sync by now. Otherwise a primary with `min-replicas-to-write` would refuse the libraries.
     """
     nodes = responding_servers(views)
     owners = [name for name, view in nodes.items() if view.myself.slots]
@@ -71,7 +72,7 @@ async def copy_functions(clients: Clients, views: Views, targets: Collection[str
     source = max(owners, key=lambda name: len(nodes[name].functions))
     (libraries,) = await clients.read(source, ("FUNCTION", "LIST", "WITHCODE"))
     loads = [("FUNCTION", "LOAD", "REPLACE", code) for code in library_codes(libraries)]
-    # A replica only counts when it has acknowledged its data.
+    # A replica counts towards `min-replicas-to-write` only once it has acknowledged its data.
     await clients.acknowledge(views)
     await clients.run_checked(dict.fromkeys(bare, loads))
 

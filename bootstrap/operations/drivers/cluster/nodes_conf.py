@@ -12,7 +12,7 @@ from valkey_bootstrap.runtimes.base import Record, Runtime
 
 
 async def restore_identities(runtime: Runtime, record: Record, present: Mapping[str, bytes]) -> dict[str, bytes]:
-    """Replace those `present` files that are damaged or gone, and return the new ones. A damaged one is kept."""
+    """Replace the `current` files that are corrupt or missing, and return the new ones. Corrupt files are backed up."""
     found = await new_nodes_files(runtime, record, present)
     for name, content in found.items():
         damaged = present[name]
@@ -22,14 +22,14 @@ async def restore_identities(runtime: Runtime, record: Record, present: Mapping[
 
 
 async def new_nodes_files(runtime: Runtime, record: Record, present: Mapping[str, bytes]) -> dict[str, bytes]:
-    """Return a `nodes.conf` for each of these servers that has lost only that file, and that another one knows."""
+    """Rebuild the `nodes.conf` of each server that has lost only that file, and is known to another server."""
     damaged = [name for name, content in present.items() if content and not is_whole(content)]
     gone = [name for name, content in present.items() if not content]
     data = await inspect_data(runtime, record, gone)
     lost = {*damaged, *(name for name in gone if not data[name].missing)}
     if not lost:
         return {}
-    # A running server knows of the latest changes, even of those that have raised no epoch.
+    # Prefer running servers: they know the latest changes, even those that did not bump an epoch.
     witnesses = sorted(record.with_files - lost, key=lambda name: (name not in record.running, name))
     files = await read_files(runtime, record.name, witnesses, NODES_FILE)
     others = [files[name] for name in witnesses]
@@ -38,7 +38,7 @@ async def new_nodes_files(runtime: Runtime, record: Record, present: Mapping[str
 
 
 async def read_claims(runtime: Runtime, cluster: str, names: Iterable[str]) -> dict[str, SlotClaim]:
-    """Return what stopped nodes remember of their slots. Nodes without a readable `nodes.conf` are left out."""
+    """Return the slot claims stored by stopped nodes. Nodes without a readable `nodes.conf` are omitted."""
     return parse_claims(await read_files(runtime, cluster, names, NODES_FILE))
 
 

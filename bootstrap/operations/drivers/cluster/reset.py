@@ -1,4 +1,4 @@
-"""Gives the running servers of a cluster their planned roles and slots again."""
+"""Restores the planned roles and slots of a running cluster."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ from valkey_bootstrap.reconcile.rules.topology import current_layout
 from valkey_bootstrap.reconcile.rules.views import Views, responding_servers
 
 AGREE_SECONDS = 0.5
-"""How long nodes may disagree before the cluster is formed again. After a failover, gossip is sometimes late."""
+"""How long nodes may disagree before the cluster is formed again. Gossip sometimes lags after a failover."""
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterRepair:
-    """Repairs a cluster that differs from its plan, while the caller holds the claim on the cluster's name."""
+    """Repairs a cluster that differs from its plan. The caller holds the cluster's lock."""
 
     ctx: ManagedContext
 
@@ -57,7 +57,7 @@ class ClusterRepair:
                 if all_alone or last_try:
                     break
             except NodeFailed as error:
-                # A replica with keys has taken over meanwhile, so that it is a primary now.
+                # A replica with keys was promoted in the meantime.
                 if last_try or "containing keys" not in "".join(error.nodes.values()):
                     raise
         formed = await form_cluster(self.ctx)
@@ -66,19 +66,20 @@ class ClusterRepair:
     async def _start_over(self) -> bool:
         """Give all servers new ids and their planned slots. Return whether none of them knows another node now.
 
-        They are not reset at the same moment. One that is late may meet one that is done, which then keeps the old id
-        as an owner of slots for ever. Servers send MEET by themselves to a node that has not connected for some time.
+        The resets are not simultaneous. A server that has not been reset yet may meet one that has, which then
+        permanently keeps the old id as a slot owner. Servers automatically send MEET to a node that has not connected
+        for some time.
         """
         clients = self.ctx.clients
         # Primaries are emptied first, because a primary with keys refuses CLUSTER RESET. A replica drops its keys.
         await run_per_node(clients.names, self._clear)
         await run_steps(clients, self.ctx.reporter, epoch_and_slot_commands(self.ctx.plan.nodes, reset=clients.names))
-        # A server may accept a connection while it answers the first poll, and read its MEET only afterwards.
+        # A server may accept a connection while it replies to the first poll, and read the MEET only afterwards.
         await clients.poll()
         return all(view.alone for view in responding_servers(await clients.poll_patiently()).values())
 
     async def _clear(self, name: str) -> None:
-        """Delete all data of a primary. A replica refuses that."""
+        """Delete all data of a primary. A replica rejects the writes."""
         node = next(node for node in self.ctx.plan.nodes if node.name == name)
         # With this setting, a primary refuses writes until its replicas are in sync. They may just have been started.
         key = "min-replicas-to-write"
@@ -87,10 +88,10 @@ class ClusterRepair:
         await self.ctx.clients.run(name, allow, *CLEAR_PRIMARY, ("FLUSHALL", "SYNC"), restore)
 
     async def _restore_roles(self, views: Views) -> Views | None:
-        """Restore the planned roles by failovers, and return the views of the last poll.
+        """Restore the planned roles with failovers, and return the views of the last poll.
 
-        The result is None if slots have moved or have no owner, or if nodes do not agree. Then it is faster to form the
-        cluster again.
+        Return None if slots have moved or are unassigned, or if the nodes do not converge. It is then faster to form
+        the cluster again.
         """
         ctx = self.ctx
         plan = ctx.plan

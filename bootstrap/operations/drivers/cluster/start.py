@@ -1,4 +1,4 @@
-"""Starts the servers of a cluster, in an order in which those that have lost their files empty no others."""
+"""Starts the servers of a cluster, in an order that keeps a server with lost files from wiping its replicas."""
 
 from __future__ import annotations
 
@@ -44,9 +44,9 @@ _Launch = Callable[[Sequence[str]], Awaitable[None]]
 
 
 async def start_cluster(ctx: ManagedContext, names: Collection[str], *, disposable: bool) -> int:
-    """Start those of the servers that do not run, primaries first, and wait until they answer. Return their number.
+    """Start the named servers that are stopped, primaries first, and wait until they respond. Return their count.
 
-    Paused servers are resumed. `disposable` says that the data will be deleted anyway, so that none has to be kept.
+    Paused servers are resumed. `disposable` means that the data will be deleted anyway, so it needs no protection.
     """
     plan = ctx.plan
     record = ctx.deployment.record
@@ -80,7 +80,7 @@ async def start_cluster(ctx: ManagedContext, names: Collection[str], *, disposab
 
 
 async def _refuse_foreign_primaries(plan: Plan, runtime: Runtime, record: Record, starting: Collection[str]) -> None:
-    """Raise `PortTaken` if another process has the port from which one of these nodes would replicate."""
+    """Raise `PortTaken` if another process holds the port from which one of these nodes would replicate."""
     taken = await find_taken_ports(plan, runtime, {node.name for node in plan.nodes} - record.running)
     if not taken:
         return
@@ -98,7 +98,7 @@ async def _resume_paused(runtime: Runtime, cluster: str, names: Collection[str])
 
 
 class _StartOrder(NamedTuple):
-    """The servers that start at once. All others wait until a node with their keys has taken over."""
+    """The servers that start immediately. All others wait until a node with their keys has been promoted."""
 
     first: list[str]
     corrupt: dict[str, str]  # node -> what is wrong with its files
@@ -123,7 +123,7 @@ async def _prepare_return(ctx: ManagedContext, idle: Sequence[str]) -> _StartOrd
     await outrank(claims.values(), ctx.clients.only(record.running), ctx.reporter)
 
     outdated: set[str] = set()
-    # A primary with data in its AOF always stays the primary, so that no other node has to be looked at.
+    # A primary with data in its AOF always remains the primary, so no other node has to be inspected.
     if not aof_enabled or any(claim.epoch and not data[name].has_data for name, claim in claims.items()):
         outdated = await _choose_primaries(ctx, returning, claims, data)
     corrupt = {name: files.corruption for name, files in data.items() if files.corruption}
@@ -133,7 +133,7 @@ async def _prepare_return(ctx: ManagedContext, idle: Sequence[str]) -> _StartOrd
 async def _choose_primaries(
     ctx: ManagedContext, returning: Sequence[str], claims: Mapping[str, SlotClaim], data: Mapping[str, DataFiles]
 ) -> set[str]:
-    """Let running replicas with later writes take over. Return the nodes that wait for a stopped one to do so."""
+    """Promote running replicas with newer writes. Return the nodes that must wait for a stopped one's promotion."""
     views = responding_servers(await ctx.clients.only(ctx.running).poll_patiently())
     behind = {name for name, view in views.items() if view.role == "replica" and (not view.synced or view.offset <= 1)}
     views |= {name: replace(views[name], synced=False) for name in behind}
@@ -158,7 +158,7 @@ async def _read_shards(
     returning: Mapping[str, SlotClaim],
     data: Mapping[str, DataFiles],
 ) -> list[ShardState]:
-    """Describe the shards of the `returning` nodes. `data` has the files that were inspected already."""
+    """Return the state of the `returning` nodes' shards. `data` holds the files that were already inspected."""
     runtime = ctx.deployment.runtime
     record = ctx.deployment.record
     settings = ctx.plan.spec.settings
@@ -175,7 +175,7 @@ async def _read_shards(
             answering={name: views[name] for name in members if name in views},
             unresponsive=[name for name in members if name in ctx.running and name not in views],
             files={name: data[name] for name in members if name in data},
-            # A former primary cannot take over. It becomes a replica when it hears of its successor.
+            # A former primary cannot be promoted. It becomes a replica when it learns of its successor.
             ineligible=[name for name in members if claims[name].epoch],
         )
         shards.append(await with_data_files(ctx.deployment, shard, members, returning))
@@ -185,7 +185,7 @@ async def _read_shards(
 async def _start_without_data(
     ctx: ManagedContext, lost: Sequence[str], start: _Launch, damaged: Mapping[str, str]
 ) -> None:
-    """Start servers whose data files are gone or damaged, once other nodes have their keys. They become replicas."""
+    """Start servers with missing or corrupt data files, once other nodes serve their keys. They become replicas."""
     record = ctx.deployment.record
     plan = ctx.plan
     names = set(lost)
@@ -202,7 +202,7 @@ async def _start_without_data(
     for name in damaged:
         ctx.reporter.warn(f"{name} is filled from another node: its own data files are damaged, and are kept")
     await give_empty_files(ctx, damaged)
-    # What is left of deleted files may keep a server from starting, too.
+    # Partially deleted files can also prevent a server from starting.
     unreadable = await start_readable(ctx, lost, start)
     if unreadable:
         await give_empty_files(ctx, unreadable)
@@ -219,9 +219,9 @@ def _last_copy_damaged(record: Record, name: str, logs: Mapping[str, str]) -> No
 
 
 async def _keep_last_copies(ctx: ManagedContext, names: Sequence[str], others: Collection[str]) -> Views:
-    """Let replicas take over from nodes that lost data, before these nodes start again. Return the last views.
+    """Promote the replicas of nodes that lost data, before those nodes restart. Return the views of the last poll.
 
-    Raises `Conflict` if a node among the `others` does not answer, and may have the last copy of these nodes' keys.
+    Raises `Conflict` if one of the `others` is unresponsive, and may have the last copy of the keys.
     """
     plan = ctx.plan
     lost = [node for node in plan.nodes if node.name in names]
@@ -242,7 +242,7 @@ async def _keep_last_copies(ctx: ManagedContext, names: Sequence[str], others: C
 
 
 async def promote_last_copies(clients: Clients, lost: Sequence[PlannedNode], reporter: Reporter) -> Views:
-    """Let replicas take over from stopped primaries whose data is lost or given up. Return the last views."""
+    """Promote the replicas of stopped primaries whose data is lost or discarded. Return the views of the last poll."""
     while True:
         views = await clients.poll_patiently()
         steps = successors(lost, views)
@@ -255,7 +255,7 @@ async def promote_last_copies(clients: Clients, lost: Sequence[PlannedNode], rep
 
 
 async def _launch(ctx: ManagedContext, phase: PhaseReporter, names: Sequence[str], *, disposable: bool) -> None:
-    """Start servers in this order. If their data is `disposable`, primaries start as new ones do."""
+    """Start servers in the given order. If their data is `disposable`, primaries start like new ones."""
 
     async def spawn(node: PlannedNode) -> None:
         files = dict(server_files(node, ctx.plan.spec.user, await ctx.load_secrets()))
@@ -271,14 +271,14 @@ async def _launch(ctx: ManagedContext, phase: PhaseReporter, names: Sequence[str
 
 
 async def _assign_epoch_and_slots(ctx: ManagedContext, node: PlannedNode) -> None:
-    """Do step 1 of `bootstrap.py` on a server of a new cluster, before the other servers answer.
+    """Run step 1 of `bootstrap.py` on a server of a new cluster, without waiting for the other servers.
 
-    This must not wait: after its node timeout, a new primary notices that the placeholder does not answer, and does not
-    report `cluster_state:ok`. Errors are ignored here, because `form_cluster` repeats the step and reports them.
+    This cannot be delayed: after the node timeout, a new primary detects that the placeholder is unresponsive, and does
+    not report `cluster_state:ok`. Errors are ignored here, because `form_cluster` repeats the step and reports them.
     """
     clients = ctx.clients
     with suppress(NodeFailed):
-        # Another server may have taken the port first. The planned one is recognised by its working folder.
+        # Another server may have bound the port first. The planned one is identified by its working directory.
         [answer] = await clients.run(node.name, ("CONFIG", "GET", "dir"))
         if answer == ["dir", node.setting("dir")]:
             await hide_cluster_state(ctx, node.name)

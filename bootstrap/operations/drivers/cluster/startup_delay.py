@@ -19,7 +19,7 @@ _NODE_ID_BYTES = 20
 
 
 def first_files(node: PlannedNode) -> dict[str, bytes]:
-    """Return the `nodes.conf` with which a new primary is ready at once. A replica gets no file."""
+    """Return a `nodes.conf` that makes a new primary ready immediately. A replica gets no file."""
     if node.primary is not None:
         return {}
     node_id = secrets.token_hex(_NODE_ID_BYTES)
@@ -29,15 +29,16 @@ def first_files(node: PlannedNode) -> dict[str, bytes]:
 async def hide_cluster_state(ctx: OperationContext[D], node: str) -> None:
     """Hide the state of a new server from clients; see `hide_state`.
 
-    A server with an ACL file may have further users, and its own one may lack permissions that `show_state` would give
-    it. Its state is not hidden, and it only reports ``ok`` when that is true, two seconds after its start.
+    A server with an ACL file may have additional users, and the cluster's own user may lack permissions that
+    `show_state` would grant. The state of such a server is not hidden. It reports ``ok`` only once that is true, two
+    seconds after it starts.
     """
     clients = ctx.clients
     user = ctx.plan.spec.user
     [answer] = await clients.run(node, ("CONFIG", "GET", "aclfile"))
     if answer != ["aclfile", ""]:
         return
-    # A server that got its ACL file while it ran does not name it yet.
+    # A server that received its ACL file while running does not report it in `aclfile` yet.
     if ctx.fresh or await _may_do_everything(node, clients, user or DEFAULT_USER):
         await run_steps(clients, ctx.reporter, hide_state(node, user))
 
@@ -48,7 +49,7 @@ async def _may_do_everything(node: str, clients: Clients, user: str) -> bool:
 
 
 async def show_cluster_state(ctx: OperationContext[D], views: Views) -> None:
-    """Undo `hide_cluster_state` on the servers that had it."""
+    """Undo `hide_cluster_state` on the servers whose state is hidden."""
     nodes = responding_servers(views)
     hidden = [node for node in ctx.plan.nodes if nodes[node.name].state == HIDDEN]
     if hidden:

@@ -30,15 +30,15 @@ from valkey_bootstrap.reconcile.rules.topology import current_layout
 from valkey_bootstrap.reconcile.rules.views import Views, responding_servers
 
 _HARMLESS: tuple[HealthIssueKind, ...] = ("open", "link")
-"""What the last poll may show.
+"""The health issues that are tolerated in the last poll.
 
-A slot is still open if `form_cluster` could not finish its move. The status reports that. And `form_cluster` has seen
-every link connected, but in a large cluster Valkey reopens some of them when the node timeout is restored.
+A slot remains open if `form_cluster` could not finish its migration, which the status reports. `form_cluster` has also
+seen every link connected, but in a large cluster Valkey reopens some links when the node timeout is restored.
 """
 
 
 async def verify_cluster(ctx: OperationContext[D], formed: FormResult) -> Views:
-    """Check that every primary accepts writes, and that all nodes agree. Return the last views in which they did."""
+    """Check that every primary accepts writes, and that the cluster has converged. Return the last converged views."""
     plan = ctx.plan
     total = len(plan.nodes)
     async with readiness_deadline(ctx) as stalls:
@@ -111,13 +111,13 @@ def _layout_warnings(plan: Plan, layout: Layout, *, exact: bool) -> Iterator[str
 
 
 def _rearranged(plan: Plan, layout: Layout) -> str:
-    """Return a warning if the primaries have other numbers of replicas than planned, otherwise "".
+    """Return a warning if the primaries' replica counts differ from the plan, otherwise "".
 
-    The warning names the command that restores the plan. There is none for external servers, nor after nodes were added
-    or removed one by one.
+    The warning names the command that restores the plan. There is no such command for external servers, or after
+    individual nodes were added or removed.
     """
     if plan.runtime == "none" and not same_numbers(layout, plan.layout):
-        # A damaged cluster was repaired. Its numbers are not planned, but follow from those of the servers.
+        # A broken cluster was repaired. Its counts were not requested, but derived from the number of servers.
         return ""
     found = rearranged(layout, plan.layout)
     planned = sorted(len(shard.replicas) for shard in plan.layout.shards if shard.slots)

@@ -1,4 +1,4 @@
-"""Waits until a primary, its replicas and its Sentinels agree, and writes reach the replicas."""
+"""Waits until a primary, its replicas and its Sentinels have converged, and writes reach the replicas."""
 
 from __future__ import annotations
 
@@ -17,20 +17,20 @@ _CHANNEL = "valkey-bootstrap:ready"
 
 
 async def await_ready(ctx: ManagedContext, names: Collection[str], tell: ProgressCallback) -> Views:
-    """Wait until these nodes agree, and writes reach every replica among them. Return the views in which they agree."""
+    """Wait until these nodes have converged, and writes reach every replica among them. Return the converged views."""
     topology = ctx.deployment.topology
     views = await ctx.wait_until(names, lambda views: topology.summarize(topology.agree(views), len(views)), tell)
     primary = present_primary(views)
     replicas = servers_of(views).keys() - {primary}
     if primary is not None and replicas:
-        # This moves the offset, and leaves no key. A user who may not publish still gets the other checks.
+        # PUBLISH advances the offset without creating a key. If the user may not publish, the other checks still run.
         await ctx.all_clients.run(primary, ("PUBLISH", _CHANNEL, ""))
         await await_offset(ctx, primary, replicas, tell)
     return views
 
 
 async def await_offset(ctx: ManagedContext, primary: str, replicas: Collection[str], tell: ProgressCallback) -> None:
-    """Wait until replicas have all that their primary has now."""
+    """Wait until the replicas have reached the primary's current replication offset."""
 
     def is_silent(views: Views) -> str:
         return "" if primary in servers_of(views) else f"{primary} does not answer"
@@ -51,7 +51,7 @@ async def await_links(ctx: ManagedContext, primary: str, names: Collection[str],
 
 
 async def await_joined(ctx: ManagedContext, names: Collection[str]) -> None:
-    """Wait until nodes that were just started work with those that answer. Without a primary, there is no work."""
+    """Wait until newly started nodes have converged with the responding nodes. Do nothing if there is no primary."""
     ctx = await ctx.refreshed()
     with ctx.reporter.phase("join", "Joining", "Joined") as phase:
         views = await ctx.all_clients.only(ctx.running).poll_patiently()

@@ -65,7 +65,7 @@ class ReplicationDriver(ModeDriver):
         return [(await recall(ctx.deployment)).lead.primary]
 
     def fast_gossip(self, ctx: ManagedContext, clients: Clients) -> AbstractAsyncContextManager[object]:
-        """Do nothing: these servers have no gossip, and `give_roles` lets replicas follow at once."""
+        """Do nothing: these servers have no gossip, and `assign_roles` starts replication immediately."""
         del ctx, clients
         return nullcontext()
 

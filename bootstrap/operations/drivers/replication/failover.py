@@ -1,7 +1,7 @@
-"""Lets a replica take over: from a primary that works, without a loss of writes, and from one that is lost.
+"""Promotes a replica: by a lossless switchover if the primary works, or by a forced failover if it is lost.
 
-`SENTINEL FAILOVER` is not used. It lets the old primary take writes for seconds, which are lost, and it cannot choose
-the successor.
+`SENTINEL FAILOVER` is not used. It lets the old primary accept writes for several seconds, which are then lost, and it
+offers no choice of successor.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from valkey_bootstrap.reconcile.rules.topology import best_copy
 from valkey_bootstrap.reconcile.rules.views import STOPPED, PollFailure, Views, responding_nodes
 
 PAUSE_SECONDS = 10.0
-"""How long a primary pauses writes at most during a hand-over, also if this process is killed."""
+"""The maximum time for which a primary pauses writes during a switchover, even if this process is killed."""
 
 
 async def fail_over(ctx: ManagedContext, ref: str | int) -> Status:
@@ -80,7 +80,7 @@ def _choose_successor(ctx: ManagedContext, node: Node, views: Views, primary: st
 
 
 async def converge(ctx: ManagedContext, layout: Layout | None, tell: ProgressCallback) -> Views:
-    """Wait until all nodes agree, and switch over if the layout has another primary. None keeps the present one."""
+    """Wait for convergence, and switch over if the layout names a different primary. None keeps the current one."""
     ctx = await ctx.refreshed()
     views = await await_ready(ctx, ctx.deployment.names, tell)
     if layout is None or layout.shards[0].primary == present_primary(views):
@@ -90,7 +90,7 @@ async def converge(ctx: ManagedContext, layout: Layout | None, tell: ProgressCal
 
 
 async def hand_over(ctx: ManagedContext, successor: str, views: Views, tell: ProgressCallback) -> None:
-    """Let a replica and the primary change roles. The `views` are those of nodes that are ready."""
+    """Swap the roles of a replica and the primary. `views` must come from nodes that are ready."""
     primary = present_primary(views)
     assert primary is not None, "the nodes are ready"
     await ctx.load_secrets()
@@ -98,7 +98,7 @@ async def hand_over(ctx: ManagedContext, successor: str, views: Views, tell: Pro
     sentinels = list(sentinels_of(views))
 
     async def change_roles() -> None:
-        # The Sentinels would take the pause for a failure.
+        # The Sentinels would mistake the pause for a failure.
         await kill_sentinels(ctx, sentinels)
         memory = await recall(ctx.deployment)
         lead = memory.next_lead(primary)
@@ -107,7 +107,7 @@ async def hand_over(ctx: ManagedContext, successor: str, views: Views, tell: Pro
                 await _await_last_write(ctx, primary, servers, tell)
                 lead = memory.next_lead(successor)
                 await remember(lead, ctx.deployment, existing_servers(ctx))
-                # It steps down first. If this command is killed, there is no primary rather than two.
+                # Demote first: if this command is killed, there is no primary rather than two.
                 await demote(ctx, primary, FOLLOW_NO_SERVER)
                 await give_roles(ctx, lead, await ctx.all_clients.only(servers).poll_patiently())
             await await_links(ctx, successor, servers, tell)
@@ -124,7 +124,7 @@ async def _paused(ctx: ManagedContext, primary: str) -> AsyncIterator[None]:
     try:
         yield
     finally:
-        # If that fails, the pause ends by itself.
+        # If this fails, the pause expires on its own.
         with suppress(Unreachable):
             await ctx.all_clients.run(primary, ("CLIENT", "UNPAUSE"))
 
@@ -132,7 +132,7 @@ async def _paused(ctx: ManagedContext, primary: str) -> AsyncIterator[None]:
 async def _await_last_write(
     ctx: ManagedContext, primary: str, servers: Collection[str], tell: ProgressCallback
 ) -> None:
-    """Wait until the replicas have every write of the paused primary. That must be well before the pause ends."""
+    """Wait until the replicas have every write of the paused primary. Time out well before the pause expires."""
     seconds = PAUSE_SECONDS / 2
     with anyio.move_on_after(seconds):
         await await_offset(ctx, primary, set(servers) - {primary}, tell)
@@ -144,7 +144,7 @@ async def _await_last_write(
 
 
 async def take_over(ctx: ManagedContext, successor: str, working: Collection[str], tell: ProgressCallback) -> None:
-    """Promote a replica whose primary is lost. `working` are the nodes that answer."""
+    """Promote a replica whose primary is lost. Only the `responding` nodes are reconfigured."""
     await ctx.load_secrets()
     servers = [name for name in ctx.deployment.addresses if name in working]
     sentinels = [name for name in ctx.deployment.sentinels if name in working]

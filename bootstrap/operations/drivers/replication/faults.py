@@ -1,4 +1,4 @@
-"""Decides whether a replica can take over from a primary that gets a fault, and waits until one has."""
+"""Checks that a replica can replace a primary that gets an injected fault, and waits for the failover."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from valkey_bootstrap.reconcile.rules.views import Views
 
 
 def require_successor(victims: FaultTargets, planned_sentinels: int) -> None:
-    """Raise `Conflict` unless a replica can take over from the primary among the victims of a fault."""
+    """Raise `Conflict` unless the primary among the fault's targets has a replica that can be promoted."""
     hint = "to have no primary for a while, add --no-wait"
     survivors = {name: view for name, view in victims.all_views.items() if name not in victims.names}
     replicas = [view for view in servers_of(survivors).values() if view.link == "up"]
@@ -54,7 +54,7 @@ async def await_failover(ctx: ManagedContext, victims: FaultTargets, tell: Progr
         error.hint = f"undo it: {cluster.command('heal')}; or allow more time with --timeout"
         raise
     if cluster.sentinels:
-        # Otherwise only the files of the Sentinels would know of it.
+        # Otherwise the new primary would be recorded only in the Sentinels' files.
         await remember((await recall(cluster)).lead, cluster, servers_of(views))
     successor = present_primary(views)
     assert successor is not None, "that was waited for"
@@ -64,6 +64,6 @@ async def await_failover(ctx: ManagedContext, victims: FaultTargets, tell: Progr
 def _missing_takeover(lost: str, views: Views) -> str:
     if present_primary(views) is None:
         return f"no replica has taken over from {lost} yet"
-    # The next fault may come at once, so the Sentinels have to be ready for it.
+    # The next fault may follow immediately, so the Sentinels have to be ready for it.
     doubts = agree_replicated(views).doubts
     return f"{doubts[0].node} {doubts[0].text}" if doubts else ""

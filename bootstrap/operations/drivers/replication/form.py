@@ -27,7 +27,7 @@ async def form_replication(ctx: ManagedContext) -> FormResult:
         views = await await_ready(ctx, names, lambda missing: phases.show(AGREE).progress(0, missing))
     window = sync_window(ctx.plan)
     if window is not None:
-        # A killed command may have left the temporary settings.
+        # A killed command may have left the config override in place.
         await restore(window, ctx.clients, ctx.reporter)
     return FormResult(views, changed=ctx.fresh, new=ctx.fresh, allows_test_key=ctx.fresh)
 

@@ -21,7 +21,7 @@ def existing_servers(ctx: ManagedContext) -> list[str]:
 
 
 async def node_files(ctx: ManagedContext, node: PlannedNode, lead: PrimaryRecord) -> Mapping[str, bytes]:
-    """Return the files with which a node starts under this primary."""
+    """Return the files that a node starts with, given the recorded primary."""
     secrets = await ctx.load_secrets()
     if node.sentinel:
         return sentinel_files(node, ctx.plan, lead, secrets)
@@ -35,7 +35,7 @@ async def node_files(ctx: ManagedContext, node: PlannedNode, lead: PrimaryRecord
 async def launch_nodes(
     ctx: ManagedContext, names: Collection[str], lead: PrimaryRecord, phase: PhaseReporter | None = None
 ) -> None:
-    """Start nodes concurrently, and wait until they answer. The `phase` counts those that do."""
+    """Start nodes concurrently, and wait until they respond. `phase` counts the nodes that have responded."""
     nodes = [node for node in ctx.plan.nodes if node.name in names]
     files = {node.name: await node_files(ctx, node, lead) for node in nodes}
 
@@ -46,7 +46,7 @@ async def launch_nodes(
 
 
 async def refuse_foreign_targets(ctx: ManagedContext, targets: Collection[str], connecting: str) -> None:
-    """Raise `PortTaken` if another process has the port of a node to which the `connecting` ones would connect."""
+    """Raise `PortTaken` if another process holds a target's port. `connecting` names what would connect to it."""
     taken = await find_taken_ports(ctx.plan, ctx.deployment.runtime, set(targets) - ctx.running)
     if taken:
         raise taken_ports_error(taken, connecting)

@@ -1,6 +1,6 @@
-"""Keeps the note of which server is the primary, and finds the one that has to lead.
+"""Records which server is the primary, and determines which one should be.
 
-The note is a file in the folder of every server. So it lasts as long as any keys do, whatever else is deleted.
+The record is a file in every server's directory, so it survives as long as any keys do, whatever else is deleted.
 """
 
 from __future__ import annotations
@@ -28,19 +28,19 @@ _NOTE = {"primary": str, "epoch": int}
 
 
 class StoredPrimaries(NamedTuple):
-    """What the files of all nodes say."""
+    """The primary according to the files of all nodes."""
 
-    lead: PrimaryRecord  # the one that counts
-    noted: PrimaryRecord  # the latest one in this tool's notes, which is older after an election
-    last_epoch: int  # the highest one that any election has used
+    lead: PrimaryRecord  # the authoritative record
+    noted: PrimaryRecord  # the latest record written by this tool, which is stale after an election
+    last_epoch: int  # the highest epoch that any election has used
 
     def next_lead(self, primary: str) -> PrimaryRecord:
-        """Return a note that outranks all earlier ones."""
+        """Return a record that supersedes all earlier ones."""
         return PrimaryRecord(primary, self.last_epoch + 1)
 
 
 async def recall(cluster: ManagedDeployment) -> StoredPrimaries:
-    """Read the notes of this tool, and the files of the Sentinels. Without any, the planned primary counts."""
+    """Read the primary files and the Sentinels' files. If there are none, use the planned primary."""
     notes = await read_files(cluster.runtime, cluster.name, cluster.addresses, NOTE_FILE)
     of_sentinels = await read_files(cluster.runtime, cluster.name, cluster.sentinels, SENTINEL_FILE)
     names = {address.port: name for name, address in cluster.addresses.items()}
@@ -55,7 +55,7 @@ def _latest(leads: Iterable[PrimaryRecord | None]) -> PrimaryRecord:
 
 
 def _read_note(content: bytes, cluster: ManagedDeployment) -> PrimaryRecord | None:
-    """Return None for a note that is missing or damaged. The other servers have the same one."""
+    """Parse a primary file. Return None if it is missing or corrupt: the other servers have copies."""
     try:
         note = json.loads(content)
         check_types(note, _NOTE)
@@ -71,12 +71,12 @@ def note_file(lead: PrimaryRecord) -> dict[str, bytes]:
 
 
 async def remember(lead: PrimaryRecord, cluster: ManagedDeployment, servers: Iterable[str]) -> None:
-    """Write the note into the folders of these servers, which have to exist."""
+    """Write the record to the directories of these servers, which must exist."""
     await run_concurrently(partial(cluster.runtime.put, cluster.name, name, note_file(lead)) for name in servers)
 
 
 async def note_primary(cluster: ManagedDeployment, frozen: Collection[str], *, watched: bool) -> str:
-    """Return the server that leads, and note it if that is new. If it is `watched`, only Sentinels raise the epoch."""
+    """Return the current primary, and record it if it has changed. If `monitored`, only Sentinels bump the epoch."""
     running = cluster.running_servers
     async with cluster.clients() as clients:
         views = await clients.only(running.difference(frozen)).poll_patiently()
@@ -94,7 +94,7 @@ async def note_primary(cluster: ManagedDeployment, frozen: Collection[str], *, w
 async def read_shard(
     cluster: ManagedDeployment, noted: str, views: Views, running: Collection[str], starting: Collection[str] = ()
 ) -> ShardState:
-    """Return what `choose_primary` needs. `views` are those of the `running` nodes that were asked."""
+    """Return the input of `choose_primary`. `views` are from the `running` nodes that were polled."""
     answering = servers_of(views)
     unresponsive = [name for name in cluster.addresses if name in running and name not in answering]
     shard = ShardState(last_primary(noted, answering), cluster.spec.settings, answering, unresponsive)

@@ -1,4 +1,4 @@
-"""Gives running servers their roles. The caller has recorded the primary."""
+"""Assigns roles to running servers. The caller has recorded the primary."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ from valkey_bootstrap.reconcile.tuning import fast_window, sync_window
 _NO_SERVER = Address(LOOPBACK, 0)
 
 _SYNC_START_SECONDS = 1.0
-"""How long the temporary settings for a full sync stay at most. They only matter until it has begun."""
+"""The maximum duration of the config override for a full sync. It only matters until the sync has started."""
 
 FOLLOW_NO_SERVER: Command = ("REPLICAOF", _NO_SERVER.host, str(_NO_SERVER.port))
-"""Makes a server a replica that keeps its keys, and takes no writes."""
+"""Turns a server into a replica that keeps its keys and accepts no writes."""
 
 
 async def give_roles(ctx: ManagedContext, lead: PrimaryRecord, views: Views) -> None:
-    """Make the noted server the primary, and all others of these views its replicas."""
+    """Make the recorded server the primary, and all other servers in `views` its replicas."""
     servers = servers_of(views)
     window = sync_window(ctx.plan)
     if window is None or lead.primary not in servers or not unlinked_replicas(lead.primary, servers):
@@ -46,7 +46,7 @@ async def give_roles(ctx: ManagedContext, lead: PrimaryRecord, views: Views) -> 
 
 
 def unlinked_replicas(primary: str, views: Views) -> str:
-    """A `find_missing` that waits until all other nodes of the views are linked to the primary."""
+    """Describe the nodes that are not linked to the primary yet, or return "". Used as a polling condition."""
     linked = {name for name, view in servers_of(views).items() if view.follows == primary and view.link == "up"}
     late = [name for name in views if name != primary and name not in linked]
     return f"{listing(late, 3)} not in sync with {primary}" if late else ""
@@ -55,7 +55,7 @@ def unlinked_replicas(primary: str, views: Views) -> str:
 async def _send_roles(
     ctx: ManagedContext, lead: PrimaryRecord, servers: Mapping[str, ServerView], *, delayed: bool
 ) -> None:
-    """`delayed` says that connected replicas may be waiting out a `repl-diskless-sync-delay` that is over now."""
+    """Send `REPLICAOF`. If `delayed`, replicas may be waiting out a `repl-diskless-sync-delay` that was lifted."""
     primary = servers.get(lead.primary)
     promotes = primary is not None and primary.follows is not None
     if promotes:
@@ -77,7 +77,7 @@ async def _send_roles(
         elif server.follows != lead.primary:
             commands[name] = [follow]
         elif primary is not None and _waits_to_sync(server, primary, delayed=delayed):
-            # By itself, it would try again after a second.
+            # Left alone, it would retry only after a second.
             commands[name] = [FOLLOW_NO_SERVER, follow]
     for name in deposed:
         dropped_clients = await demote(ctx, name, follow)
@@ -94,18 +94,18 @@ async def _send_roles(
 async def demote(ctx: ManagedContext, name: str, follow: Command) -> bool:
     """Make a primary a replica and disconnect its clients in one transaction, as a Sentinel does.
 
-    `REPLICAOF` alone answers blocked clients with `UNBLOCKED`, at which a Celery worker exits. It also leaves
+    `REPLICAOF` alone sends blocked clients an `UNBLOCKED` error, which makes a Celery worker exit. It also leaves
     subscribers on a server that publishes no `expired` events.
 
     Returns:
-        Whether the clients were disconnected. The role also changes for a user who may not run `CLIENT KILL`.
+        Whether the clients were disconnected. The role changes even if the user may not run `CLIENT KILL`.
     """
-    # If MULTI is refused, the server runs these singly. So blocked clients have to be gone before the role changes.
+    # If MULTI is refused, these run individually, so blocked clients must be dropped before the role changes.
     steps = [*DROP_CLIENTS, follow]
     *_, results = await ctx.all_clients.run(name, ("MULTI",), *steps, ("EXEC",))
     if isinstance(results, list) and not any(isinstance(result, ServerError) for result in results):
         return True
-    # The user lacks a permission, or the server is above `maxmemory`. Clients can reconnect between single commands.
+    # The user lacks a permission, or the server is above `maxmemory`. Clients can reconnect between these commands.
     replies = await ctx.all_clients.run_checked({name: [*steps, *DROP_CLIENTS]}, optional=DROP_CLIENTS)
     return not isinstance(replies[name][-1], ServerError)
 
@@ -117,6 +117,6 @@ def _waits_to_sync(replica: ServerView, primary: ServerView, *, delayed: bool) -
 
 
 async def _store_role(ctx: ManagedContext, node: PlannedNode, lead: PrimaryRecord) -> None:
-    """Write a server's role into its file, with which Docker's own commands start its container."""
+    """Write a server's role to its config file, which is used when Docker itself starts the container."""
     files = await node_files(ctx, node, lead)
     await ctx.deployment.runtime.put(ctx.plan.name, node.name, {CONFIG_FILE: files[CONFIG_FILE]})

@@ -30,19 +30,19 @@ _DIAL_SECONDS = 10.0
 
 STEADY: Command = (
     "SENTINEL", "DEBUG",
-    # With the default of 1000, a Sentinel connects so late to a new primary that a short `down-after-milliseconds`
-    # deposes it. Shorter periods than these two make the reports of replicas count as stale, and abort failovers.
+    # With the default of 1000, a Sentinel connects to a new primary so late that a short `down-after-milliseconds`
+    # triggers another failover. Shorter periods than these two make replica reports look stale, which aborts failovers.
     "ping-period", "300",
     "info-period", "1000",
     # By default, a Sentinel that was stalled for 2 s, as in a sleeping laptop, does nothing for 30 s.
     "tilt-period", "1000",
-    # By default, it waits 15 s for a connection to a container that was stopped when it dialled.
+    # By default, it waits 15 s on a connection attempt to a container that was stopped at the time.
     "min-link-reconnect-period", "1000",
 )  # fmt: skip
-"""The periods of a Sentinel at work, in milliseconds. A restart forgets them."""
+"""Sets a Sentinel's periods for normal operation, in milliseconds. They do not survive a restart."""
 
 EAGER: Command = ("SENTINEL", "DEBUG", "ping-period", "20", "min-link-reconnect-period", "1000")
-"""The periods of a Sentinel that has just started. That of pings is also the pause between two attempts to connect."""
+"""Sets the periods of a Sentinel that has just started. The ping period is also the delay between reconnects."""
 
 
 async def start_sentinels(
@@ -50,7 +50,7 @@ async def start_sentinels(
 ) -> None:
     """Start Sentinels, and wait until they have heard from their peers and from the servers.
 
-    The replicas should be in sync by then: a Sentinel asks a server again only after a second.
+    The replicas should already be in sync, because a Sentinel queries each server only once a second.
     """
     if not names:
         return
@@ -59,7 +59,7 @@ async def start_sentinels(
     try:
         await ctx.wait_until(names, partial(_unconnected, names), tell)
     finally:
-        # Errors do not count here: the caller's next poll shows a Sentinel that does not answer.
+        # Errors are ignored: the caller's next poll detects an unresponsive Sentinel.
         await run_shielded(partial(run_per_node, names, lambda name: ctx.all_clients.run(name, STEADY)))
 
 
@@ -75,7 +75,7 @@ def _unconnected(names: Collection[str], views: Views) -> str:
 
 
 async def kill_sentinels(ctx: ManagedContext, names: Collection[str]) -> None:
-    """Kill Sentinels that will be started again. Raises `PortTaken` first if they could not."""
+    """Kill Sentinels in order to restart them. Raises `PortTaken` beforehand if they could not be restarted."""
     if names:
         await refuse_foreign_targets(ctx, ctx.deployment.names, "the Sentinels")
     await run_concurrently(partial(ctx.deployment.runtime.control, ctx.plan.name, name, "kill") for name in names)
@@ -83,7 +83,7 @@ async def kill_sentinels(ctx: ManagedContext, names: Collection[str]) -> None:
 
 
 async def renew_sentinels(ctx: ManagedContext) -> None:
-    """Restart the Sentinels that work, with the stored credentials."""
+    """Restart the Sentinels that are running and not frozen, with the stored credentials."""
     running = ctx.running.intersection(ctx.deployment.sentinels)
     if not running:
         return
@@ -100,7 +100,7 @@ async def renew_sentinels(ctx: ManagedContext) -> None:
 
 
 async def refuse_unreachable_host(ctx: ManagedContext, primary: str) -> None:
-    """Raise `UsageError` if local processes announce a host for other machines that does not work on this one."""
+    """Raise `UsageError` if the host that local processes announce to other machines is unreachable from this one."""
     address = next(node.addresses.outward for node in ctx.plan.servers if node.name == primary)
     if address is None:
         return
@@ -116,7 +116,7 @@ async def refuse_unreachable_host(ctx: ManagedContext, primary: str) -> None:
 
 
 async def refuse_missing_permissions(ctx: ManagedContext, server: str) -> None:
-    """Raise `UsageError` if a server would refuse commands of the Sentinels. They would only report a lost link."""
+    """Raise `UsageError` if a server would deny the Sentinels' commands. They would only report a lost link."""
     user = ctx.plan.spec.user or DEFAULT_USER
     refused = await forbidden_commands(ctx.all_clients, server, user, MANAGED_SENTINEL_COMMANDS)
     if refused:

@@ -1,4 +1,4 @@
-"""Starts a primary, its replicas and its Sentinels: at their birth, and after any stop or crash."""
+"""Starts a primary, its replicas and its Sentinels: on creation, and after any stop or crash."""
 
 from __future__ import annotations
 
@@ -39,13 +39,13 @@ from valkey_bootstrap.reconcile.rules.views import PollFailure, Views
 
 
 async def start_replication(ctx: ManagedContext, names: Collection[str], *, disposable: bool) -> int:
-    """Start those of the nodes that do not run, end their freezes, and give all servers that answer their roles.
+    """Start or unfreeze the named nodes, and assign roles to all responding servers.
 
     Args:
         disposable: the keys will be deleted anyway.
 
     Returns:
-        The number of nodes that were started, restarted, thawed or given another role.
+        The number of nodes that were started, restarted, unfrozen or assigned a different role.
     """
     cluster = ctx.deployment
     frozen = await frozen_nodes(cluster)
@@ -56,7 +56,7 @@ async def start_replication(ctx: ManagedContext, names: Collection[str], *, disp
         await _check_before_start(ctx, names, frozen)
     await run_concurrently(partial(cluster.runtime.provide, cluster.name, node) for node in idle)
 
-    # 1. Decide who leads, and note it before any server starts: an empty one makes new files at once.
+    # 1. Choose the primary, and record it before any server starts: an empty server creates new files immediately.
     decision = _Decision(PrimaryRecord(ctx.plan.primaries[0].name, 1))
     if not ctx.fresh:
         decision = await _decide(ctx, names, frozen)
@@ -73,12 +73,12 @@ async def start_replication(ctx: ManagedContext, names: Collection[str], *, disp
             provided = [node.name for node in idle if not node.sentinel]
             await remember(lead, cluster, {*existing_servers(ctx), *provided})
 
-    # 2. Frozen nodes go on. A Sentinel starts anew, since it would be in TILT.
+    # 2. Resume frozen nodes. A Sentinel is restarted instead, since it would enter TILT mode.
     thawed = frozen.intersection(names, ctx.running)
     await kill_sentinels(ctx, thawed.intersection(cluster.sentinels))
     ctx.running.difference_update(await end_freezes(cluster, thawed.intersection(cluster.addresses), lead.primary))
 
-    # 3. The servers start, and follow the primary.
+    # 3. Start the servers, and attach the replicas to the primary.
     servers = [name for name in cluster.addresses if name in names and name not in ctx.running]
     await _start_servers(ctx, servers, lead, disposable=disposable)
     asked = ctx.running.intersection(cluster.addresses) - (frozen - thawed)
@@ -89,7 +89,7 @@ async def start_replication(ctx: ManagedContext, names: Collection[str], *, disp
             stack.enter_context(ctx.reporter.phase("roles", "Changing roles", f"Changed {listing(misplaced, 3)}"))
         await give_roles(ctx, lead, views)
 
-    # 4. The Sentinels start last.
+    # 4. Start the Sentinels last.
     wanted = {*names, *decision.ended}
     sentinels = [name for name in cluster.sentinels if name in wanted and name not in ctx.running]
     await _start_watching(ctx, sentinels, lead, views)
@@ -107,7 +107,7 @@ async def _check_before_start(ctx: ManagedContext, names: Collection[str], froze
 
 
 async def _poll_loaded(ctx: ManagedContext, names: Collection[str]) -> Views:
-    """Poll some nodes. If servers still load their data, wait for that: only then do they tell their roles."""
+    """Poll the named nodes. Wait for servers that are still loading, since only then do they report their roles."""
     views = await ctx.all_clients.only(names).poll_patiently()
     loading = [name for name, view in views.items() if isinstance(view, PollFailure) and view.loading]
     if not loading:
@@ -118,7 +118,7 @@ async def _poll_loaded(ctx: ManagedContext, names: Collection[str]) -> Views:
 
 
 class _Decision(NamedTuple):
-    """Who leads, and the Sentinels that were ended to decide that. `shard` is None for new servers."""
+    """The chosen primary, and the Sentinels that were killed to choose it. `shard` is None for new servers."""
 
     lead: PrimaryRecord
     shard: ShardState | None = None
@@ -127,7 +127,7 @@ class _Decision(NamedTuple):
 
 
 async def _decide(ctx: ManagedContext, names: Collection[str], frozen: Collection[str]) -> _Decision:
-    """Choose the primary. If the Sentinels might choose another one meanwhile, end them first."""
+    """Choose the primary. If the Sentinels might elect a different one concurrently, kill them first."""
     cluster = ctx.deployment
 
     async def look() -> tuple[StoredPrimaries, ShardState, Views]:
@@ -147,7 +147,7 @@ async def _decide(ctx: ManagedContext, names: Collection[str], frozen: Collectio
         if stays_away or sentinels_are_calm(primary, views, awake_sentinels):
             return _Decision(memory.lead, shard)
 
-    # Sentinels that are frozen and not named stay so. They learn of the higher epoch when they go on.
+    # Frozen Sentinels that are not in `names` stay frozen. They learn of the higher epoch when they resume.
     await kill_sentinels(ctx, awake_sentinels)
     if awake_sentinels:
         memory, shard, _ = await look()
@@ -233,6 +233,6 @@ async def _start_watching(ctx: ManagedContext, names: Sequence[str], lead: Prima
         if lead.primary in servers:
             await refuse_unreachable_host(ctx, lead.primary)
             await refuse_missing_permissions(ctx, lead.primary)
-            # A Sentinel would promote a replica that has no copy yet.
+            # A Sentinel would promote a replica that has not synced yet.
             await await_links(ctx, lead.primary, servers, tell)
         await start_sentinels(ctx, names, lead, tell)

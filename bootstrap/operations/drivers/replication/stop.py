@@ -17,7 +17,7 @@ async def stop_replication(ctx: ManagedContext, running: Sequence[str]) -> None:
     """Stop running nodes of a deployment whose record was just read."""
     cluster = ctx.deployment
     frozen = await frozen_nodes(cluster)
-    # A Sentinel has nothing to save, and a frozen one must not act on what it knew before.
+    # A Sentinel has nothing to save, and a frozen one must not act on stale state.
     sentinels = [name for name in running if name in cluster.sentinels]
     await run_concurrently(partial(cluster.runtime.control, cluster.name, name, "kill") for name in sentinels)
 

@@ -1,4 +1,4 @@
-"""Finds frozen nodes, and ends their freeze without letting a deposed primary take a write."""
+"""Finds frozen nodes, and unfreezes them without letting a former primary accept a write."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from valkey_bootstrap.reconcile.deployment import ManagedDeployment
 
 
 async def end_freezes(cluster: ManagedDeployment, frozen: Iterable[str], primary: str) -> list[str]:
-    """Let frozen servers go on, and return those that had to be killed instead.
+    """Resume frozen servers, and return those that had to be killed instead.
 
-    A deposed primary would run the writes that wait in its connections, and lose them. Its file says that it is one,
-    since this tool and the Sentinels write every new role there.
+    A former primary would execute the writes queued on its connections, and then lose them. It is recognised by its
+    config file, to which this tool and the Sentinels write every role change.
     """
     killed = []
     for name in frozen:
