@@ -21,8 +21,7 @@ def runtime_for(spec: ClusterSpec, kind: str, *, owner: int | None = None) -> Ru
     """Return the runtime of the given kind.
 
     Args:
-        owner: the id of the process that new clusters belong to (see `daemons.owner`), None if they belong to no
-            process.
+        owner: the PID of the process that owns new clusters (see `daemons.owner_info`), or None for no owner.
     """
     if kind == "docker":
         from valkey_bootstrap.runtimes.engine.deferred import DeferredEngine
@@ -36,24 +35,23 @@ def runtime_for(spec: ClusterSpec, kind: str, *, owner: int | None = None) -> Ru
 
 @dataclass(frozen=True, slots=True)
 class RuntimeChoice:
-    """The runtime that was chosen, and the reason. The reason is "" where the specification names the runtime."""
+    """The chosen runtime and the reason for it. The reason is "" if the specification names the runtime."""
 
     runtime: Runtime
     reason: str = ""
     important: bool = False
-    """Whether the choice may be wrong, so that the user has to see the reason."""
+    """Whether the reason must be shown to the user, because the choice may be wrong."""
 
 
 async def choose_runtime(spec: ClusterSpec, *, owner: int | None = None) -> RuntimeChoice:
-    """Return the runtime that a specification names, or choose one if it names ``auto``.
+    """Return the runtime that a specification names, or choose one for ``auto``.
 
-    With ``auto``, an existing cluster stays where it is. A new one gets local processes if `spec` has an option for
-    them. Otherwise it gets containers if an engine answers, and processes if there is no engine. An engine that exists
-    but cannot be used is an error, because falling back to processes would hide the problem.
+    With ``auto``, an existing cluster keeps its runtime. A new one uses local processes if `spec` has a process-only
+    option. Otherwise it uses containers if an engine responds, and processes if there is no engine. An engine that
+    exists but is unusable is an error, because falling back to processes would hide the problem.
 
     Raises:
-        RuntimeUnavailable: an engine exists but cannot be used, or there is none and the specification has options that
-            only containers support.
+        RuntimeUnavailable: the engine is unusable, or there is none and the specification has container-only options.
     """
     from valkey_bootstrap.errors import RuntimeUnavailable
     from valkey_bootstrap.planning.spec import containers_asked
@@ -93,12 +91,13 @@ class ListedCluster:
 
 @dataclass(frozen=True, slots=True)
 class Inventory:
-    """The clusters that this tool created, as the runtimes listed them.
+    """The clusters that this tool created, as listed by the runtimes.
 
     Args:
-        found: the clusters, sorted by name.
-        errors: the errors of the runtimes that could not answer. A machine without any engine is no error.
-        stopped_engine: whether Docker is installed, but does not run. Its clusters are missing then.
+        clusters: the clusters, sorted by name.
+        runtimes: the runtimes that responded.
+        errors: the errors of the runtimes that could not be queried. Having no engine at all is not an error.
+        stopped_engine: whether Docker is installed but not running, in which case its clusters are not listed.
     """
 
     found: Sequence[ListedCluster]
@@ -111,11 +110,11 @@ async def list_clusters(kind: str = "auto", *, state_root: str | None = None, na
     """List the clusters that this tool created, in all runtimes or in one.
 
     Args:
-        kind: ``docker``, ``process``, or ``auto`` for both. With ``auto`` it is no error if there is no engine.
+        kind: ``docker``, ``process``, or ``auto`` for both. With ``auto``, a missing engine is not an error.
 
     Raises:
-        RuntimeUnavailable: `kind` names one runtime, and that cannot be used.
-        Conflict: `name` was given, and the record of that cluster cannot be read.
+        RuntimeUnavailable: `kind` names a runtime that cannot be used.
+        Conflict: `name` was passed, and the record of that cluster cannot be read.
     """
     from valkey_bootstrap.concurrency import in_thread
     from valkey_bootstrap.errors import RuntimeUnavailable

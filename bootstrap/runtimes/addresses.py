@@ -1,4 +1,4 @@
-"""Finds out how this machine resolves names and routes subnets. Container networks are planned with these facts."""
+"""Inspects name resolution and routing on this machine, as input for planning container networks."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _NEIGHBOURS = Path("/proc/net/stat/arp_cache")
 
 
 def resolve(names: Iterable[str]) -> dict[str, ResolvedAddress]:
-    """Resolve host names to IPv4 addresses. Names that this machine cannot resolve are left out."""
+    """Resolve host names to IPv4 addresses, omitting names that this machine cannot resolve."""
     own = {each.address for addresses in psutil.net_if_addrs().values() for each in addresses}
     found = {}
     for name in names:
@@ -37,7 +37,7 @@ def resolve(names: Iterable[str]) -> dict[str, ResolvedAddress]:
 
 
 def in_hosts_file(hosts: str, name: str) -> str | None:
-    """Return the first address of a host name in the text of an ``/etc/hosts`` file, or None. Case does not matter."""
+    """Return the first address of a host name in the contents of ``/etc/hosts``, or None. Case is ignored."""
     for line in hosts.lower().splitlines():
         address, *names = line.partition("#")[0].split() or [""]
         if name.lower() in names:
@@ -57,10 +57,10 @@ def routed_subnets() -> tuple[str, ...]:
 
 
 def room_for_neighbours() -> int:
-    """Return how many more entries fit into the kernel's neighbour table: at least 1, or 0 if it cannot be read."""
+    """Return the number of free entries in the kernel's neighbour table: at least 1, or 0 if it cannot be read."""
     try:
         most = int(_MOST_NEIGHBOURS.read_text())
-        # Each line is for one core, and each begins with the number of entries in the whole table, in hexadecimal.
+        # There is one line per CPU. Each starts with the number of entries in the whole table, in hexadecimal.
         known = int(_NEIGHBOURS.read_text().splitlines()[1].split()[0], 16)
     except (OSError, ValueError, IndexError):
         return 0

@@ -1,4 +1,4 @@
-"""Defines `Runtime`, the interface to the place where servers run: local processes or containers."""
+"""Defines `Runtime`, the interface for running servers as local processes or in containers."""
 
 from __future__ import annotations
 
@@ -24,20 +24,20 @@ if TYPE_CHECKING:
     import ssl
 
 LOG_LINES = 200
-"""How many of the last lines of a server's log `Runtime.inspect` returns."""
+"""The number of trailing log lines that `Runtime.inspect` returns for each server."""
 
 STOP_SECONDS = 300.0
 """Seconds that a server may take to stop. It first saves its data, which may be many gigabytes."""
 
 NOTHING: Mapping[str, bytes] = MappingProxyType({})
-"""The default for optional files: none."""
+"""The empty default for optional files."""
 
 Action = Literal["stop", "kill", "pause", "resume"]
 
 
 @dataclass(frozen=True, slots=True)
 class ListedNode(PlannedNode):
-    """A node in a record that `valkey_bootstrap.clusters` returns. It also says whether its server runs."""
+    """A node in a record returned by `valkey_bootstrap.clusters`, including whether its server is running."""
 
     running: bool = field(default=False, compare=False)
 
@@ -46,34 +46,34 @@ class ListedNode(PlannedNode):
 class Record:
     """The record of a cluster that this tool created.
 
-    The record says how the cluster was planned. Failovers may have changed roles since then, so the current topology is
+    The record describes the cluster as planned. Failovers may have changed roles since then, so the current topology is
     read from the servers.
 
     Args:
         name: the cluster's name.
-        runtime: the kind of runtime that keeps the record, ``docker`` or ``process``.
-        spec: the fields of the specification, so that a later specification can be compared with them. When nodes are
-            added or removed, the recorded numbers of nodes and replicas change as well.
-        base_port: the first data port of the block of ports that the cluster was created with.
-        nodes: the nodes as they were planned, without their configuration, sorted by index.
-        created_at: when the cluster was created: ISO 8601, UTC. A later cluster of the same name has another time.
+        runtime: the kind of runtime that stores the record, ``docker`` or ``process``.
+        spec: the fields of the specification, for comparison with later specifications. The node and replica counts are
+            updated when nodes are added or removed.
+        base_port: the first data port of the port block that the cluster was created with.
+        nodes: the nodes as planned, without their configuration, sorted by index.
+        created_at: the creation time (ISO 8601, UTC). It distinguishes the cluster from a later one of the same name.
         server: the server's flavour and version, for example ``valkey 9.1.2``.
         server_path: the path of the server binary, or the name of the image.
-        server_modules: the paths of the modules that the image loads by itself.
-        folder: the folder with the cluster's files, "" for containers.
-        owner: the process that the cluster belongs to (see `daemons.owner`), empty if it belongs to none.
-        orphan: whether the cluster belongs to a process that has ended.
-        announcement: how the containers announce themselves to clients, None for local processes.
-        network: the network of the containers, None for local processes.
-        underway: a change of the cluster's nodes or slots that has begun and is not finished, None if there is none.
-        running: the names of the nodes whose process or container runs. The servers themselves were not asked.
-        empty: the names of the nodes without data: their servers never ran, or their folders or volumes were removed.
-        error: the reason why the record cannot be read. Then only the name and the runtime are known.
-        state: what else lasts in the cluster, as commands have noted it down.
-        programs: node name -> the program that its server runs, or ran last. See `program_of` for the other nodes.
-        sources: the full names of the sources that the cluster was created from. None if they are not known, since an
-            older version wrote the record.
-        allow_eviction: see `ClusterSpec`. It is not in `spec`, where older versions would refuse it.
+        server_modules: the paths of the modules that the image loads automatically.
+        folder: the cluster's directory, or "" for containers.
+        owner: the process that owns the cluster (see `daemons.owner_info`). Empty if there is no owner.
+        orphan: whether the owning process has exited.
+        announcement: how the containers announce themselves to clients, or None for local processes.
+        network: the container network, or None for local processes.
+        underway: an unfinished change to the cluster's nodes or slots, if any.
+        running: the names of the nodes whose process or container is running. The servers are not queried.
+        empty: the names of the nodes without data: they never ran, or their directories or volumes were removed.
+        error: the reason why the record cannot be read. If set, only the name and the runtime are known.
+        state: other pending state that commands have recorded.
+        programs: the binary that each node runs or last ran, by node name. See `program_of` for unlisted nodes.
+        sources: the full names of the sources that the cluster was created from, or None if an older version wrote the
+            record and they are unknown.
+        allow_eviction: see `ClusterSpec`. It is stored outside `spec`, where older versions would reject it.
     """
 
     name: str
@@ -104,18 +104,18 @@ class Record:
 
     @property
     def program(self) -> ServerInfo:
-        """The recorded server. If nodes run it, they also know its build."""
+        """The recorded server binary, including its build if any node runs it."""
         recorded = ServerInfo.named(self.server, self.server_path, self.server_modules)
         build = next((each.build for each in self.programs.values() if each.is_same(recorded)), "")
         return replace(recorded, build=build)
 
     def program_of(self, node: str) -> ServerInfo:
-        """Return the program that wrote a node's files. If that is not noted, it is the recorded one."""
+        """Return the binary that wrote a node's files, falling back to the cluster's recorded binary."""
         return self.programs.get(node) or self.program
 
     @property
     def kept(self) -> RetainedChoices:
-        """What a new plan for this cluster keeps: its first port, its announcement, its network and its nodes."""
+        """The choices that a new plan for this cluster retains: base port, announcement, network and nodes."""
         return RetainedChoices(self.base_port, self.announcement, self.network, self.nodes)
 
     @property
@@ -127,7 +127,7 @@ class Record:
 
     @property
     def upgrading(self) -> bool:
-        """Whether an upgrade has begun, and is not finished."""
+        """Whether an upgrade has started but not finished."""
         return self.underway is not None and self.underway.upgrades
 
     @property
@@ -137,12 +137,12 @@ class Record:
 
     @property
     def blank(self) -> bool:
-        """Whether no node runs or has data. Usually the creation was interrupted before the first server started."""
+        """Whether no node is running or has data, usually because creation was interrupted before any started."""
         return not self.running and self.empty.issuperset(node.name for node in self.nodes)
 
 
 def with_listed_nodes(record: Record) -> Record:
-    """Return a record whose nodes say whether they run."""
+    """Return the record with each node converted to a `ListedNode`."""
 
     def listed(node: PlannedNode) -> ListedNode:
         planned = {each.name: getattr(node, each.name) for each in fields(PlannedNode)}
@@ -153,7 +153,7 @@ def with_listed_nodes(record: Record) -> Record:
 
 @dataclass(frozen=True, slots=True)
 class Secrets:
-    """The secret files of a cluster by name, such as its password, and their folder ("" if there is none)."""
+    """A cluster's secret files by name, such as its password, and their directory ("" if there is none)."""
 
     folder: str = ""
     files: Mapping[str, bytes] = field(default_factory=dict, repr=False)
@@ -164,18 +164,17 @@ class Secrets:
 
 
 ProbeTransport: TypeAlias = "ssl.SSLContext | Literal['plain'] | None"
-"""How a server is asked for its node id: over TLS, in plain text, or (None) not at all."""
+"""How a probe queries a server's node id: over TLS, in plain text, or not at all (None)."""
 
 
 class ProbeOrigin(Protocol):
-    """A place from which connections to servers can be tried: this machine, or the network of one node.
+    """A location from which server ports are probed: this machine, or the network of one node.
 
     Args:
-        name: the place in words, for example ``inside valkey0``.
-        node: the node whose network the place is in, "" for this machine.
-        among_servers: True if attempts from this place test connections between nodes, False if they test those of
-            clients.
-        slow: whether one attempt takes about a second. Then only attempts that probably show a problem are made.
+        name: a description of the origin, for example ``inside valkey0``.
+        node: the node whose network is used, or "" for this machine.
+        among_servers: True if probes test node-to-node connectivity, False if they test client connectivity.
+        slow: whether a probe takes about a second. If so, only probes that are likely to reveal a problem are run.
     """
 
     name: str
@@ -184,9 +183,9 @@ class ProbeOrigin(Protocol):
     slow: bool
 
     async def dial(self, host: str, port: int, *, timeout: float, ask: ProbeTransport = None) -> ProbeResult:
-        """Try to open a TCP connection, and return how that ended. A network error is a result, not an exception.
+        """Try to open a TCP connection, and return the outcome. Network errors are returned, not raised.
 
-        A name is resolved as by programs at this place. `timeout` counts for connecting, and again for an answer.
+        Host names resolve as they do at this origin. `timeout` applies separately to connecting and to the reply.
         """
 
 
@@ -199,55 +198,54 @@ class Runtime(Protocol):
         """Return a runtime for the same clusters that starts stopped nodes with this binary or image."""
 
     async def fetch(self, record: Record | None, reporter: Reporter) -> None:
-        """Download the image if it is missing or the user asked for that. Only a download is reported as a phase."""
+        """Pull the image if it is missing or the user requested a pull. Only an actual pull is reported as a phase."""
 
     async def survey(self, record: Record | None = None, *, names: Collection[str] = ()) -> Site:
-        """Collect the facts about this machine that a plan is made for, and resolve the host names `names`.
+        """Collect the facts about this machine that planning needs, and resolve the host names in `names`.
 
-        An existing cluster (`record`) keeps its server binary or image, unless this runtime is from `with_server`.
+        An existing cluster (`record`) keeps its server binary or image, unless this runtime came from `with_server`.
         """
 
     async def ask_format(self, server: ServerInfo) -> int:
-        """Run a program for a moment, and return the format of its snapshots. Return 0 if it cannot be run."""
+        """Run a server binary briefly, and return its RDB version, or 0 if it cannot be run."""
 
     async def inventory(self, name: str | None = None) -> Sequence[Record]:
-        """List the clusters that this tool created, also stopped and partly created ones, or the one with this name.
+        """List all clusters that this tool created, including stopped and partial ones, or only the named one.
 
-        A record that cannot be read is listed with its `error`. If it was asked for by name, that `Conflict` is raised.
+        An unreadable record is listed with its `error`. If it was requested by name, that `Conflict` is raised.
         """
 
     async def are_running(self, name: str, nodes: Collection[str]) -> Mapping[str, bool | None]:
-        """Return for each of these nodes whether its server runs, and so holds its port.
+        """Return, for each node, whether its server is running and therefore holds its port.
 
         Unlike `Record.running`, this includes servers that cannot be controlled from here: a process that was started
-        manually or in another PID namespace, or a renamed container. It is None for a local process without evidence,
-        such as a deleted directory.
+        manually or in another PID namespace, or a renamed container. The value is None if the state of a local process
+        is unknown, for example because its directory was deleted.
         """
 
     async def port_holders(self, ports: Collection[int]) -> Mapping[int, str]:
-        """Return those of the ports that are known to be in use on the servers' host, each with its holder in words."""
+        """Return which of the ports are known to be in use on the servers' host, with a description of each holder."""
 
     def claim(self, name: str) -> AbstractAsyncContextManager[None]:
-        """Lock a cluster's name while a block runs. If another command holds the lock, raise `Conflict` at once."""
+        """Lock a cluster's name during a block. Raises `Conflict` immediately if another command holds the lock."""
 
     async def prepare(self, plan: Plan) -> SymbolValues:
-        """Record a new cluster, and create what its nodes need before they start: a folder or a network.
+        """Record a new cluster, and create what its nodes need before they start: a directory or a network.
 
-        For a cluster that is recorded already, only missing parts are created. So the call can be repeated.
+        The call is idempotent: for a cluster that is already recorded, only the missing parts are created.
 
         Raises:
             Taken: a port or a subnet of the plan was taken after the survey.
-            Conflict: a folder, network, container or volume with a planned name exists and does not belong to the
+            Conflict: a directory, network, container or volume with a planned name exists and does not belong to the
                 cluster.
         """
 
     async def amend(self, plan: Plan) -> None:
-        """Replace the record of an existing cluster: from now on its nodes are those of the plan.
+        """Replace the record of an existing cluster, so that it lists the nodes of the plan.
 
-        No server is started or removed. The time of creation, the state and the owner stay as they were recorded. But
-        an orphan belongs to no process afterwards, because its user goes on working with it. The server stays as long
-        as nodes run another one than the plan's. The call can be repeated. If it is killed, either the old or the new
-        record remains.
+        No server is started or removed. The creation time, state and owner are preserved, except that an orphan loses
+        its owner, because it is still in use. The recorded server is preserved while any node runs a binary other than
+        the plan's. The call is idempotent and atomic: if it is killed, either the old or the new record remains.
 
         Raises:
             PortTaken: a port of a new node is in use.
@@ -256,7 +254,7 @@ class Runtime(Protocol):
         """
 
     async def store_state(self, name: str, state: StoredState) -> None:
-        """Replace the state in the record of a cluster. If the call is killed, either the old or the new one remains.
+        """Atomically replace the state in a cluster's record.
 
         Raises:
             RuntimeUnavailable: there is no record of the cluster.
@@ -265,35 +263,35 @@ class Runtime(Protocol):
     async def start(
         self, name: str, node: PlannedNode, files: Mapping[str, bytes], *, first: Mapping[str, bytes] = NOTHING
     ) -> None:
-        """Start a node of the named cluster, and create it first if it does not exist. A running node stays as it is.
+        """Start a node of the named cluster, creating it if necessary. Do nothing if it is already running.
 
         Args:
-            files: the node's configuration and secrets. They replace existing files of these names. But a server that
-                has run keeps its users (`ACL_FILE`), because clients may have changed them with `ACL SAVE`.
-            first: further files for a node that was never started. They are left out if the node has files, a container
-                or a volume from before.
+            files: the node's configuration and secrets, which overwrite existing files. However, a server that has run
+                before keeps its users (`ACL_FILE`), because clients may have changed them with `ACL SAVE`.
+            first: additional files for a node's first start. They are skipped if the node already has files, a
+                container or a volume.
         """
 
     async def provide(self, name: str, node: PlannedNode) -> None:
-        """Create a node if it does not exist, without starting it. Then its files can be read and replaced.
+        """Create a node if it does not exist, without starting it, so that its files can be read and replaced.
 
-        The node may have files already: its container may have been removed, and its volume kept.
+        The node may already have files, if its container was removed but its volume was not.
         """
 
     async def note_program(self, name: str, node: str) -> None:
-        """Note which program a node runs, once `start` has started it and it has answered. See `Record.programs`."""
+        """Record which binary a node runs, once it has responded after `start`. See `Record.programs`."""
 
     async def put(self, name: str, node: str, files: Mapping[str, bytes]) -> None:
-        """Replace files in the folder of a node's configuration. A running server does not notice that by itself."""
+        """Replace files in a node's configuration directory. A running server does not reload them automatically."""
 
     async def read(self, name: str, node: str, file: str) -> bytes:
-        """Return a file in a node's folder, or nothing if it does not exist."""
+        """Return the contents of a file in a node's directory, or empty bytes if it does not exist."""
 
     async def read_beginning(self, name: str, node: str, file: str, size: int) -> bytes:
-        """Return the first `size` bytes of what `read` returns. The file may be too large for memory."""
+        """Return the first `size` bytes of what `read` returns, for files that may not fit in memory."""
 
     async def changed_at(self, name: str, node: str, file: str) -> float:
-        """Return when a file in a node's folder was last written, in seconds since 1970. 0 if it does not exist."""
+        """Return the modification time of a node's file as a Unix timestamp, or 0 if it does not exist."""
 
     async def store_secrets(self, name: str, files: Mapping[str, bytes]) -> None:
         """Store secret files of a cluster where only the user can read them, until the cluster is removed."""
@@ -302,35 +300,35 @@ class Runtime(Protocol):
         """Return the stored secret files. There are none if another user or machine stored them."""
 
     async def control(self, name: str, node: str, action: Action, *, timeout: float = STOP_SECONDS) -> None:
-        """Stop, kill, pause or resume a node. A stopped server saves its data first, and is never killed.
+        """Stop, kill, pause or resume a node. Stopping lets the server save its data, and never escalates to a kill.
 
         Raises:
-            NodeFailed: the node does not run, or did not end within `timeout` seconds.
+            NodeFailed: the node is not running, or did not exit within `timeout` seconds.
         """
 
     async def cut(self, record: Record, nodes: Collection[str], *, undo: bool = False) -> None:
-        """Take nodes off the cluster's network, or connect them again. Raises `UsageError` if there is no network."""
+        """Disconnect nodes from the cluster's network, or reconnect them. Raises `UsageError` without a network."""
 
     async def partition(self, record: Record, nodes: Collection[str], *, undo: bool = False) -> None:
-        """Keep these nodes and all others from reaching each other, or end that. Raises `UsageError` if it cannot."""
+        """Partition these nodes from all others, or undo the partition. Raises `UsageError` if unsupported."""
 
     async def logs(self, name: str, node: str, *, tail: int | None = None) -> str:
         """Return the node's log, or only its last `tail` lines."""
 
     def follow(self, name: str, node: str, *, tail: int | None = 0) -> AsyncIterator[str]:
-        """Yield the last `tail` lines of the node's log (None: all of it), and then new text as it is written.
+        """Yield the last `tail` lines of the node's log (all if None), and then new output as it is written.
 
-        No text is left out in between. The iteration ends when the node is removed, or when the caller stops it.
+        No output is lost in between. Iteration ends when the node is removed, or when the caller stops it.
         """
 
     async def remove(self, name: str, nodes: Collection[str] | None = None) -> Sequence[str]:
-        """Remove a cluster with its data, or only some of its nodes. Return in words what could not be removed."""
+        """Remove a cluster and its data, or only some nodes. Return descriptions of what could not be removed."""
 
     async def inspect(self, name: str) -> Mapping[str, Server]:
-        """Return the state of each server of a cluster, by node name. The servers themselves are not asked."""
+        """Return the state of each server of a cluster, by node name, without querying the servers."""
 
     def vantages(self, record: Record) -> Sequence[ProbeOrigin]:
-        """Return the places from which connections can be tried: this machine, and the networks of containers."""
+        """Return the available probe origins: this machine, and the network of each container."""
 
 
 def no_network(name: str) -> UsageError:

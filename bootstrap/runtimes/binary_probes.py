@@ -1,4 +1,4 @@
-"""Says how a server program is run for a moment to learn what it can do, and runs local programs so."""
+"""Defines the short runs that detect a server binary's capabilities, and performs them for local binaries."""
 
 from __future__ import annotations
 
@@ -20,19 +20,19 @@ TRIAL_SECONDS = 10.0
 _POLL_SECONDS = 0.01
 
 LISTENS_NOWHERE = {"port": "0"}
-"""With this, a server ends by itself as soon as it has accepted all other settings."""
+"""Makes a server exit as soon as it has accepted all other settings."""
 
 ACCEPTED = "Configured to not listen anywhere"
-"""What it logs then."""
+"""The message that the server logs in that case."""
 
 WRITES_AT_START = {"port": "0", "unixsocket": "trial.sock", "appendonly": "yes", "rdbcompression": "no"}
-"""With these settings, a server writes an empty snapshot, and no client of the network can connect."""
+"""Makes a server write an empty RDB snapshot on startup, without accepting network connections."""
 
 WRITTEN_FILE = "appendonlydir/appendonly.aof.1.base.rdb"
 
 
 def await_format(read_beginning: Callable[[], bytes], has_ended: Callable[[], bool]) -> int:
-    """Wait until a server has written `WRITTEN_FILE`, and return its format. Return 0 if it writes none."""
+    """Wait until a server has written `PROBE_RDB_FILE`, and return its RDB version, or 0 if it writes no file."""
     deadline = time.monotonic() + TRIAL_SECONDS
     while time.monotonic() < deadline:
         ended = has_ended()
@@ -44,7 +44,7 @@ def await_format(read_beginning: Callable[[], bytes], has_ended: Callable[[], bo
 
 
 def starts_with(program: str, environment: Mapping[str, str], settings: Mapping[str, str]) -> bool:
-    """Return whether a local program accepts these settings."""
+    """Return whether a local binary accepts these settings."""
     import subprocess
 
     with _running(program, environment, {**LISTENS_NOWHERE, **settings}) as (process, folder):
@@ -54,7 +54,7 @@ def starts_with(program: str, environment: Mapping[str, str], settings: Mapping[
 
 
 def written_format(program: str, environment: Mapping[str, str]) -> int:
-    """Return the format of the snapshots of a local program, 0 if it writes none."""
+    """Return the RDB version that a local binary writes, or 0 if it writes no snapshot."""
     with _running(program, environment, WRITES_AT_START) as (process, folder):
 
         def read_beginning() -> bytes:
@@ -69,7 +69,7 @@ def written_format(program: str, environment: Mapping[str, str]) -> int:
 def _running(
     program: str, environment: Mapping[str, str], settings: Mapping[str, str]
 ) -> Iterator[tuple[subprocess.Popen[bytes], Path]]:
-    """Run a program in a temporary folder, with its output in the file ``log``. Kill it at the end of the block."""
+    """Run a binary in a temporary directory, with its output in the file ``log``. Kill it when the block exits."""
     import subprocess
     import tempfile
 
@@ -91,6 +91,6 @@ def _running(
             yield process, folder
         finally:
             if process.poll() is None:
-                # The program may be a script, with the server as its child.
+                # The binary may be a wrapper script that runs the server as a child process.
                 os.killpg(process.pid, signal.SIGKILL)
                 process.wait()

@@ -1,7 +1,7 @@
 """Starts server processes that outlive this process, and finds them again.
 
-A server is recognised by its process id together with its start time or its working folder, or else by its log. On
-Linux, a recorded server is found without psutil, which is slow to import.
+A server is identified by its PID plus its start time or working directory, or else by its log file. On Linux, a
+recorded server is found without psutil, which is slow to import.
 """
 
 from __future__ import annotations
@@ -31,30 +31,30 @@ LOG_FILE = "server.log"
 KILL_SECONDS = 10.0
 PAUSE_SECONDS = 1.0
 END_SECONDS = 2.0
-"""Seconds for which the log may stay open after a server was killed. A child that saves data ends a second later."""
+"""Seconds that the log may stay open after a server is killed. A background save process exits a second later."""
 OLDEST_SECONDS = 24 * 3600
-"""Seconds after which a process on another machine may count as ended. Moving many slots may take hours."""
+"""Seconds after which a process on another machine may be presumed dead. Migrating many slots can take hours."""
 
 _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 _MACHINE_ID = Path("/etc/machine-id")
 
 
 def spawn(server: str, arguments: Sequence[str], folder: Path) -> int:
-    """Start a server in a session of its own, and return its process id.
+    """Start a server in a new session, and return its PID.
 
-    The server appends its output to its log file, which stays locked until the server ends (see `in_use`). It inherits
-    no other open files: otherwise, the port of a web server that starts clusters would stay in use.
+    The server appends its output to its log file, which stays locked until it exits (see `is_in_use`). It inherits no
+    other file descriptors: otherwise the port of a web server that starts clusters would stay in use.
     """
     import subprocess
 
     log = os.open(folder / LOG_FILE, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
-    # A server inherits the signals that this thread blocks, and without SIGTERM it could not be stopped.
+    # The server inherits this thread's signal mask, and could not be stopped if SIGTERM were blocked.
     blocked = signal.pthread_sigmask(signal.SIG_BLOCK, ())
     unblock = partial(signal.pthread_sigmask, signal.SIG_UNBLOCK, blocked) if blocked else None
     try:
-        with suppress(OSError):  # The file system may have no locks.
+        with suppress(OSError):  # The file system may not support locks.
             fcntl.flock(log, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        # `os.posix_spawn` cannot start sessions in the Python of conda-forge.
+        # In conda-forge's Python, `os.posix_spawn` cannot start a new session.
         started = subprocess.Popen(
             [server, *arguments],
             env=server_environment(),
@@ -72,7 +72,7 @@ def spawn(server: str, arguments: Sequence[str], folder: Path) -> int:
         ) from error
     finally:
         os.close(log)
-    # The server outlives this object, which would warn about that, and could later collect the exit status.
+    # The server outlives the `Popen` object, which would otherwise warn about that and might reap the server later.
     started.returncode = 0
     pid = started.pid
     document = {"pid": pid, "started": process_start(pid), "folder": _identity(folder)}
@@ -81,15 +81,15 @@ def spawn(server: str, arguments: Sequence[str], folder: Path) -> int:
 
 
 def _identity(folder: Path) -> list[int]:
-    """Return what distinguishes a folder from its copies, and stays the same when the folder is moved."""
+    """Return the device and inode of a directory, which survive a move but differ for a copy."""
     found = folder.stat()
     return [found.st_dev, found.st_ino]
 
 
 def _is_locked(log: int) -> bool | None:
-    """Return whether a server has locked an open log. Return None if the file system has no locks."""
+    """Return whether a server has locked an open log, or None if the file system does not support locks."""
     try:
-        # With an exclusive lock, two commands that check concurrently would take each other for the server.
+        # With an exclusive lock, two commands that check concurrently would mistake each other for the server.
         fcntl.flock(log, fcntl.LOCK_SH | fcntl.LOCK_NB)
     except BlockingIOError:
         return True
@@ -99,7 +99,7 @@ def _is_locked(log: int) -> bool | None:
 
 
 def has_locked_log(directory: Path) -> bool | None:
-    """Return whether a server, which this process may not see, has locked its log. None without a log or locks."""
+    """Return whether a server, visible or not, has locked its log. Return None without a log or lock support."""
     try:
         with (directory / LOG_FILE).open("rb") as log:
             return _is_locked(log.fileno())
@@ -108,9 +108,9 @@ def has_locked_log(directory: Path) -> bool | None:
 
 
 def in_use(folder: Path) -> bool:
-    """Return whether a server writes to the folder's log, even if this process cannot see the server.
+    """Return whether a server is writing to the directory's log, even if this process cannot see the server.
 
-    It may run on another machine that has the same folder, in another container, or as another user.
+    It may run on another machine that shares the directory, in another container, or as another user.
     """
     with suppress(FileNotFoundError), (folder / LOG_FILE).open("r+b") as log:
         deadline = time.monotonic() + END_SECONDS
@@ -122,13 +122,13 @@ def in_use(folder: Path) -> bool:
 
 
 def process_start(pid: int) -> str | None:
-    """Return when a process was started, as a text to compare. Return None if it has ended or is a zombie.
+    """Return the start time of a process as an opaque string, or None if it has exited or is a zombie.
 
-    On Linux the text has the id of the boot and the time since then, so that it stays the same when the clock is set.
+    On Linux the string holds the boot id and the time since boot, so clock changes do not affect it.
     """
     if _BOOT_ID.exists():
         with suppress(OSError):
-            # The 3rd and the 22nd field of proc_pid_stat(5). The second one, the program's name, may contain spaces.
+            # Fields 3 and 22 of proc_pid_stat(5). Field 2, the executable's name, may contain spaces.
             fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
             state = fields[0]
             ticks = int(fields[19])
@@ -145,15 +145,15 @@ def process_start(pid: int) -> str | None:
 
 
 def running(folders: Sequence[Path]) -> dict[Path, int]:
-    """Return the process id of each folder's server. Folders without a running server are left out.
+    """Return the PID of each directory's server, omitting directories without a running server.
 
-    A recorded process id counts only if the start time or the working folder fits too, since the system reuses ids. The
-    start time does not count in a copy of the folder. The id of a server was never recorded if this tool was killed
-    right after starting it. That server is found by its log.
+    PIDs are reused, so a recorded PID is trusted only if the start time or the working directory also matches. The
+    start time is ignored in a copy of the directory. If this tool was killed right after starting a server, the PID was
+    never recorded, and the server is found by its log.
     """
     recorded = {folder: _recorded(folder) for folder in folders}
     found = {folder: pid for folder, pid in recorded.items() if pid is not None}
-    # A folder without a log never had a server.
+    # A directory without a log never had a server.
     missing = {folder.resolve(): folder for folder in folders if folder not in found and (folder / LOG_FILE).exists()}
     if missing:
         import psutil
@@ -168,7 +168,7 @@ def running(folders: Sequence[Path]) -> dict[Path, int]:
 def started_manually(directories: Sequence[Path]) -> set[Path]:
     """Return the node directories in which a user has started a server with the node's configuration file.
 
-    Such a server works in the directory, and listens at a port, unlike a shell or a child that saves data.
+    Such a server has that working directory and, unlike a shell or a background save process, listens on a port.
     """
     if not directories:
         return set()
@@ -188,10 +188,10 @@ def started_manually(directories: Sequence[Path]) -> set[Path]:
 
 
 def _folder_of(process: psutil.Process) -> Path | None:
-    """Return the node's folder that a process would have if it were a server. Return None for a zombie.
+    """Return the node directory that a process would have if it were a server, or None for a zombie.
 
-    On Linux this is the folder of its output, which a server has from its first moment on. Elsewhere it is its working
-    folder, which a server sets only when it reads its configuration.
+    On Linux this is the directory of its stdout file, which is set from the start. Elsewhere it is the working
+    directory, which a server sets only when it reads its configuration.
     """
     import psutil
 
@@ -204,9 +204,9 @@ def _folder_of(process: psutil.Process) -> Path | None:
 
 
 def lost(cluster: Path) -> dict[int, str]:
-    """Return the servers of a cluster whose folders were deleted by hand: process id -> name of the node.
+    """Find the servers of a cluster whose directories were deleted manually, and return their node names by PID.
 
-    Linux still shows the path of their deleted log. On other systems they are not found.
+    This works only on Linux, which still shows the path of the deleted log.
     """
     import psutil
 
@@ -215,7 +215,7 @@ def lost(cluster: Path) -> dict[int, str]:
     for pid in psutil.pids():
         with suppress(OSError):
             log = Path(f"/proc/{pid}/fd/1").readlink()
-            # In another container, the same path is another file.
+            # In another container, the same path refers to a different file.
             here = Path(f"/proc/{pid}/ns/mnt").samefile("/proc/self/ns/mnt")
             if here and (log.parent.parent, log.name) == (folder, f"{LOG_FILE} (deleted)"):
                 found[pid] = log.parent.name
@@ -232,14 +232,14 @@ _SIGNALS: Mapping[Action, tuple[signal.Signals, ...]] = {
 
 
 def control_process(pid: int, action: Action) -> Callable[[], bool]:
-    """Stop, kill, pause or resume a process. Return a function that returns whether the process has ended."""
+    """Stop, kill, pause or resume a process. Return a function that checks whether it has exited."""
     import psutil
 
     try:
         process = psutil.Process(pid)
         for signum in _SIGNALS[action]:
             process.send_signal(signum)
-        # On a busy machine, a process goes on for some milliseconds until it notices the signal.
+        # On a busy machine, a process keeps running for a few milliseconds before the signal is delivered.
         deadline = time.monotonic() + PAUSE_SECONDS
         while action == "pause" and not paused(pid) and time.monotonic() < deadline:
             time.sleep(0.001)
@@ -249,7 +249,7 @@ def control_process(pid: int, action: Action) -> Callable[[], bool]:
 
 
 def kill(pids: Iterable[int]) -> tuple[int, ...]:
-    """Kill processes, and wait until they are gone. Return the ids of those that still run after `KILL_SECONDS`."""
+    """Kill processes and wait for them to exit. Return the PIDs of those still running after `KILL_SECONDS`."""
     alive = {pid: control_process(pid, "kill") for pid in pids}
     deadline = time.monotonic() + KILL_SECONDS
     while True:
@@ -263,11 +263,11 @@ def _ended(process: psutil.Process) -> bool:
     import psutil
 
     with suppress(ChildProcessError):
-        # A child process is gone once its exit status was collected.
+        # A child process is gone once it has been reaped.
         return os.waitpid(process.pid, os.WNOHANG)[0] != 0
     try:
-        # In some containers the first process does not collect ended processes, and zombies remain for ever. A zombie
-        # counts as ended when its last thread has ended: until then it may hold its ports.
+        # In some containers PID 1 does not reap processes, so zombies remain indefinitely. A zombie is treated as
+        # exited only after its last thread has exited, because until then it may hold its ports.
         zombie = process.status() == psutil.STATUS_ZOMBIE and process.num_threads() <= 1
         return zombie or not process.is_running()
     except psutil.NoSuchProcess:
@@ -275,7 +275,7 @@ def _ended(process: psutil.Process) -> bool:
 
 
 def paused(pid: int) -> bool:
-    """Return whether a process was paused by a signal, and waits for another signal to continue."""
+    """Return whether a process is suspended by a signal."""
     import psutil
 
     try:
@@ -295,7 +295,7 @@ def _recorded(folder: Path) -> int | None:
     now = process_start(pid)
     if now is None:
         with suppress(ChildProcessError):
-            os.waitpid(pid, os.WNOHANG)  # A child that has ended would remain as a zombie.
+            os.waitpid(pid, os.WNOHANG)  # Reap an exited child, which would otherwise remain a zombie.
         return None
     if (now == started and not copied) or _works_in(pid, folder):
         return pid
@@ -312,10 +312,10 @@ def _works_in(pid: int, folder: Path) -> bool:
 
 
 def _is_server(process: psutil.Process, folder: Path) -> bool:
-    """Return whether a process is the server of a folder.
+    """Return whether a process is the server of a node directory.
 
-    A server writes its output to the folder's log, unlike a shell that was opened in the folder. And it has a session
-    of its own, unlike a child that saves its data, which lives on for about a second after the server was killed.
+    Unlike a shell opened in the directory, a server writes its output to the log. It also has its own session, unlike a
+    background save process, which outlives a killed server by about a second.
     """
     import psutil
 
@@ -324,7 +324,7 @@ def _is_server(process: psutil.Process, folder: Path) -> bool:
         if os.getsid(process.pid) != process.pid:
             return False
         if _BOOT_ID.exists():
-            # The log may only have the same path: in another container, or in a folder that was deleted and made again.
+            # The same path may refer to a different file: in another container, or in a recreated directory.
             return log.samefile(f"/proc/{process.pid}/fd/1")
         return any(file.fd == 1 and file.path == str(log) for file in process.open_files())
     except (psutil.Error, OSError):
@@ -332,10 +332,10 @@ def _is_server(process: psutil.Process, folder: Path) -> bool:
 
 
 def reap_orphans() -> None:
-    """Collect the exit status of every child that has ended, if this is the first process of a container.
+    """Reap all exited children if this process is PID 1 of a container.
 
-    Such a process inherits the children of all others, for example servers that another command started. No other code
-    of this process may wait for a child meanwhile: it would miss the exit status.
+    PID 1 inherits orphaned processes, for example servers that another command started. No other code in this process
+    may be waiting for a child at the same time, or it would miss the exit status.
     """
     with suppress(ChildProcessError):
         while os.getpid() == 1 and os.waitpid(-1, os.WNOHANG)[0]:
@@ -349,24 +349,24 @@ def write_private(path: Path, content: bytes) -> None:
 
 
 def replace_private(path: Path, content: bytes) -> None:
-    """Replace a private file in one step: if this process is killed, the old or the new content remains."""
+    """Atomically replace a file that only its owner can read."""
     temporary = path.with_suffix(".tmp")
     write_private(temporary, content)
     temporary.replace(path)
 
 
 def owner(pid: int | None = None) -> dict[str, Any]:
-    """Describe the process that owns a cluster or a lock, by default this one: its id, start time and machine."""
+    """Return the PID, start time and machine of the process that owns a cluster or lock, by default this process."""
     pid = pid or os.getpid()
     return {"pid": pid, "started": process_start(pid), "machine": _machine()}
 
 
 def _machine() -> str:
-    """Return a text that tells this machine from others, and on Linux also this container from others.
+    """Return a string that identifies this machine and, on Linux, this container.
 
-    Machines may have the same name, for example if they were made from one image, so the text contains the machine's
-    id. It is hashed, because machine-id(5) asks not to publish it. A container may have the name of its machine, or
-    that of another container, but it has its own namespace of process ids.
+    Host names are not unique, for example among machines cloned from one image, so the machine id is included. It is
+    hashed, because machine-id(5) advises against exposing it. A container may share its host name with its host or with
+    another container, but it has its own PID namespace.
     """
     from hashlib import sha256
 
@@ -379,7 +379,7 @@ def _machine() -> str:
 
 
 def owner_gone(owner: Mapping[str, Any]) -> bool:
-    """Return whether an owner (see `owner`) has ended. A process on another machine counts as alive."""
+    """Return whether an owner (see `owner_info`) has exited. A process on another machine is assumed to be alive."""
     if isinstance(owner.get("started"), float):
         return _old_owner_gone(owner)
     if not owner or owner.get("machine") != _machine():
@@ -392,7 +392,7 @@ def owner_gone(owner: Mapping[str, Any]) -> bool:
 
 
 def _old_owner_gone(owner: Mapping[str, Any]) -> bool:
-    """Do what `owner_gone` does, for an owner that 6cdf782 recorded: with the machine's name, and a time in seconds."""
+    """Implement `has_owner_exited` for an owner recorded by 6cdf782, with a host name and a start time in seconds."""
     import psutil
 
     if owner["machine"] != platform.node():
@@ -404,7 +404,7 @@ def _old_owner_gone(owner: Mapping[str, Any]) -> bool:
 
 
 def _hidden(pid: int) -> bool:
-    """Return whether another user has a process with this id, which some machines hide in /proc."""
+    """Return whether this PID belongs to another user's process, which some systems hide in /proc."""
     try:
         os.kill(pid, 0)
     except OSError as error:
@@ -413,9 +413,9 @@ def _hidden(pid: int) -> bool:
 
 
 def outdated(owner: Mapping[str, Any], since: str) -> bool:
-    """Return whether what an owner created at `since` (ISO 8601) is older than `OLDEST_SECONDS`.
+    """Return whether a resource that an owner created at `since` (ISO 8601) is older than `STALE_SECONDS`.
 
-    Only an owner on another machine or in another container can be outdated, since it cannot be looked up.
+    This applies only to an owner on another machine or in another container, whose process cannot be checked.
     """
     here = _machine()
     if owner.get("machine", here) == here:

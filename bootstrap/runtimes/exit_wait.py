@@ -1,4 +1,4 @@
-"""Waits for servers that were told to end."""
+"""Waits for servers to exit after they have been signalled."""
 
 from __future__ import annotations
 
@@ -11,22 +11,22 @@ from valkey_bootstrap.concurrency import in_thread
 from valkey_bootstrap.errors import NodeFailed
 
 REPEAT_SECONDS = 1.0
-"""Seconds after which a server gets the signal to end again. The next pauses are twice as long each time."""
+"""Seconds until the shutdown signal is first resent. The interval doubles each time."""
 
 
 async def await_end(node: str, ended: Callable[[], bool], send_again: Callable[[], object], *, timeout: float) -> None:
-    """Wait until a server has ended. If the caller is cancelled, a server that is saving its data still ends by itself.
+    """Wait for a server to exit. If the caller is cancelled, a server that is saving its data still exits.
 
-    A server that cannot save its data at the moment goes on, and forgets the signal. This happens if the disk is full,
-    or while it writes its first append-only file. So it gets the signal again, which disturbs no server that is saving
-    its data (`finishShutdown` and `sigShutdownHandler` in Valkey's ``server.c``). But each attempt to save blocks its
-    clients, so the pauses grow.
+    A server that cannot currently save its data discards the signal and keeps running. This happens if the disk is
+    full, or while it writes its initial AOF. The signal is therefore resent, which does not disturb a server that is
+    saving (`finishShutdown` and `sigShutdownHandler` in Valkey's ``server.c``). Each attempt to save blocks clients, so
+    the interval grows.
 
     Args:
-        send_again: sends the signal, or raises `NodeFailed` if the server has ended. Like `ended`, it blocks shortly.
+        resend: sends the signal, or raises `NodeFailed` if the server has exited. Like `has_exited`, it blocks briefly.
 
     Raises:
-        NodeFailed: the server still runs. It is not killed, because it may be saving its data.
+        NodeFailed: the server is still running. It is not killed, because it may be saving its data.
     """
     pause = 0.01
     sent = anyio.current_time()

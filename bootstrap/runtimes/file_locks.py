@@ -21,12 +21,11 @@ ROOT_HINT = "choose another folder with --state-root"
 
 @asynccontextmanager
 async def claimed(root: Path, file: str, name: str) -> AsyncIterator[None]:
-    """Hold the lock on a cluster's name while the block runs.
+    """Hold the lock on a cluster's name for the duration of the block.
 
-    The lock file is removed afterwards. The folder `root` is removed, too, if it is empty then, and was created by this
-    call or is the default one.
+    The lock file is removed afterwards. An empty `root` is also removed if this call created it or it is the default.
     """
-    # A cancelled call returns nothing, but its thread may have taken the lock. So the thread adds it to this list.
+    # A cancelled call returns nothing, even if its thread acquired the lock, so the thread appends it to this list.
     held: list[tuple[FileLock, bool]] = []
     try:
         await in_thread(lambda: held.append(_acquire(root, file, name)))
@@ -57,17 +56,17 @@ def _acquire(root: Path, file: str, name: str) -> tuple[FileLock, bool]:
 def _release(lock: FileLock, root: Path, *, made: bool) -> None:
     if not lock.is_locked:
         return  # an earlier call released it, and another command may have the file by now
-    # The file is removed while the lock is held. A command that waits for it notices that, and opens a new one.
+    # Remove the file while holding the lock. A command waiting for the lock detects this and opens a new file.
     Path(lock.lock_file).unlink(missing_ok=True)
     lock.release()
     if made or root == default_root():
-        # `rmdir` fails if the folder holds anything, for example a cluster.
+        # `rmdir` fails if the directory is not empty, for example if it contains a cluster.
         with suppress(OSError):
             root.rmdir()
 
 
 def make_root(root: Path) -> bool:
-    """Create a folder that only its owner can read, and return True. Return False if it exists already."""
+    """Create a directory that only its owner can read, and return True. Return False if it already exists."""
     try:
         if root.is_dir():
             return False
@@ -84,7 +83,7 @@ def make_root(root: Path) -> bool:
 
 
 def state_error(path: Path, error: OSError) -> RuntimeUnavailable:
-    """Return the error to raise when the file system refuses to read or write a folder for state."""
+    """Return the error for a state directory that cannot be read or written."""
     place = Path(error.filename or path)
     reason = (error.strerror or str(error)).lower()
     hint = ROOT_HINT
@@ -120,14 +119,14 @@ def deleted_meanwhile(name: str) -> RuntimeUnavailable:
 
 
 def default_root() -> Path:
-    """Return the user's state folder, for example ``~/.local/state/valkey-bootstrap``."""
+    """Return the user's state directory, for example ``~/.local/state/valkey-bootstrap``."""
     import platformdirs
 
     return Path(platformdirs.user_state_dir("valkey-bootstrap", appauthor=False))
 
 
 def root_of(given: str | os.PathLike[str] | None) -> Path:
-    """Return the given state folder as an absolute path, or else the default one."""
+    """Return the state directory as an absolute path, or the default directory if `root` is None."""
     if given is None:
         return default_root()
     return Path(given).expanduser().absolute()

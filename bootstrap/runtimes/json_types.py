@@ -6,14 +6,14 @@ from typing import Any
 
 
 def check_types(value: Any, types: Any, key: str = "the record") -> None:
-    """Raise `TypeError` or `KeyError` unless a JSON value has these types.
+    """Raise `TypeError` or `KeyError` unless a JSON value matches a schema.
 
-    ========================  ===================================================
-    ``{"name": str}``         a table with at least these keys
-    ``{str: int}``            a table with any keys, whose values have this type
+    ========================  ====================================================
+    ``{"name": str}``         an object with at least these keys
+    ``{str: int}``            an object with any keys, whose values have this type
     ``[str]``                 a list of any length
-    ``int``                   a number from 0 on
-    ========================  ===================================================
+    ``int``                   a non-negative integer
+    ========================  ====================================================
     """
     if isinstance(types, dict):
         check_types(value, dict, key)

@@ -16,16 +16,15 @@ from valkey_bootstrap.planning.ports import ENDED
 _LOOPBACK = {"127.0.0.1", "0.0.0.0", "::", "::1", "::ffff:127.0.0.1"}  # noqa: S104 - compared, not bound
 _RANGE = Path("/proc/sys/net/ipv4/ip_local_port_range")
 _PROBED = frozenset((*range(6379, 7380), *range(16379, 17380)))
-"""The ports that clusters usually take."""
+"""The ports that clusters usually use."""
 
 
 def taken_ports(asked: Collection[int] = _PROBED) -> dict[int, str]:
-    """Return the ports at which a server could not listen, with their holders. Ended connections count at `asked`."""
+    """Return the ports that a server could not bind, with their holders. TIME_WAIT counts only for `candidates`."""
     try:
         connections = psutil.net_connections(kind="tcp")
     except psutil.AccessDenied:
-        # On macOS only root sees the sockets of other users. So the ports that clusters usually take are tried by
-        # binding them.
+        # On macOS only root can see other users' sockets, so test the candidate ports by binding them.
         return dict.fromkeys(busy_ports(asked), "another process")
     taken: dict[int, str] = {}
     others: dict[int, int | None] = {}
@@ -38,10 +37,10 @@ def taken_ports(asked: Collection[int] = _PROBED) -> dict[int, str]:
         elif each.status != psutil.CONN_TIME_WAIT:
             others[each.laddr.port] = each.pid
         elif each.laddr.port in asked:
-            # A busy machine has thousands of ended connections, which disappear within a minute.
+            # A busy machine has thousands of TIME_WAIT connections, which disappear within a minute.
             ended[each.laddr.port] = ENDED
-    # Other sockets block a port only in some cases: those that an ended server left behind do not, even while clients
-    # are still connected.
+    # Non-listening sockets do not always block a port: those left by an exited server do not, even while clients are
+    # still connected.
     busy = busy_ports((others.keys() | ended.keys()) - taken.keys())
     for port in busy:
         if port in others:
@@ -52,29 +51,29 @@ def taken_ports(asked: Collection[int] = _PROBED) -> dict[int, str]:
 
 
 def busy_ports(ports: Iterable[int]) -> tuple[int, ...]:
-    """Return those of the ports that cannot be bound on the loopback interface now, as a server would bind them."""
+    """Return which of the ports a server could not currently bind on the loopback interface."""
     return tuple(port for port in ports if not _bindable(port))
 
 
 def holders(ports: Iterable[int]) -> dict[int, str]:
-    """Return the holder of each busy port, in words."""
+    """Return a description of the holder of each busy port."""
     ports = set(ports)
     known = taken_ports(ports)
     return {port: known.get(port, "another process") for port in ports}
 
 
 def held(ports: Iterable[int]) -> dict[int, str]:
-    """Return those of the ports at which a server could not listen now, each with its holder in words."""
+    """Return which of the ports a server could not currently bind, with a description of each holder."""
     busy = busy_ports(ports)
     if not busy:
         return {}
     known = holders(busy)
-    # An ended connection may have disappeared meanwhile.
+    # A TIME_WAIT connection may have expired in the meantime.
     return {port: known[port] for port in busy_ports(known)}
 
 
 def frozen_listeners() -> dict[int, int]:
-    """Return port -> process id for the listening processes that a signal has stopped, if this user sees them."""
+    """Return the PIDs of suspended listening processes that are visible to this user, by port."""
     try:
         connections = psutil.net_connections(kind="tcp")
     except psutil.AccessDenied:
@@ -90,7 +89,7 @@ def frozen_listeners() -> dict[int, int]:
 
 
 def ephemeral_ports() -> tuple[int, int]:
-    """Return the range of the source ports of outgoing connections: as Linux says, or else the usual one."""
+    """Return the ephemeral port range as configured on Linux, or else the standard range."""
     try:
         low, high = map(int, _RANGE.read_text().split())
     except (OSError, ValueError):
@@ -99,7 +98,7 @@ def ephemeral_ports() -> tuple[int, int]:
 
 
 def _bindable(port: int) -> bool:
-    # Linux refuses 127.0.0.1 if another program listens on all addresses. macOS refuses only the same address.
+    # Linux refuses to bind 127.0.0.1 if another process listens on all addresses. macOS refuses only the same address.
     return _free("127.0.0.1", port) and (sys.platform == "linux" or _free("", port))
 
 

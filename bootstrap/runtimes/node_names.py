@@ -1,4 +1,4 @@
-"""Defines a set of node names that also works as their number, which `Record.running` was in 6cdf782."""
+"""Defines a set of node names that also acts as a count, because `Record.running` was a number in 6cdf782."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any
 
 
 def _operator(name: str) -> Callable[[frozenset[str], object], Any]:
-    """Return an operator of `NodeNames`: that of their number beside a number, and otherwise that of a set."""
+    """Return an operator for `NodeNames` that uses the count if the other operand is a number, and else the set."""
 
     def apply(names: frozenset[str], other: object) -> Any:
         if isinstance(other, int | float):
@@ -23,7 +23,7 @@ def _operator(name: str) -> Callable[[frozenset[str], object], Any]:
 
 
 class NodeNames(frozenset[str]):
-    """The names of nodes. They can be used like their number, which `Record.running` was."""
+    """A set of node names that can also be used as their count, for compatibility of `Record.running`."""
 
     __eq__, __ne__ = _operator("__eq__"), _operator("__ne__")
     __lt__, __le__ = _operator("__lt__"), _operator("__le__")

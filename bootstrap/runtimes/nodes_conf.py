@@ -1,4 +1,4 @@
-"""Repairs the file in which a server stores what it knows about its cluster, before the server starts again."""
+"""Repairs a server's cluster state file, `nodes.conf`, before the server restarts."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ _ZONE = rb",availability-zone=[^, ]*"
 def with_equal_shards(content: bytes) -> bytes:
     """Return a `nodes.conf` in which every replica has the shard id of its primary.
 
-    Servers learn the final ids some seconds after a cluster was created. If a server is stopped earlier, its file has
-    different ids, and Valkey before 8.1.3 refuses to start with it: "corrupted cluster config file" (valkey-io/valkey
-    issue 2171). Later versions do the same as this function.
+    Shard ids converge a few seconds after a cluster is created. A server that is stopped earlier has inconsistent ids
+    in its file, and Valkey before 8.1.3 refuses to start with it: "corrupted cluster config file" (valkey-io/valkey
+    issue 2171). Later versions apply the same repair themselves.
     """
     lines = content.splitlines(keepends=True)
     shards = {}
@@ -31,8 +31,8 @@ def with_equal_shards(content: bytes) -> bytes:
 
 
 def for_another_program(content: bytes) -> bytes:
-    """Return a `nodes.conf` without the zones that Valkey 9.1 notes there, on which older servers crash.
+    """Return a `nodes.conf` without the availability zones that Valkey 9.1 writes, which crash older servers.
 
-    Servers that know zones learn them again from the pings of the other nodes.
+    Servers that support zones relearn them from the pings of other nodes.
     """
     return re.sub(_ZONE, b"", content)

@@ -1,4 +1,4 @@
-"""Tries to connect to a port, from this machine or from the network namespace of a container."""
+"""Probes a port, from this machine or from the network namespace of a container."""
 
 from __future__ import annotations
 
@@ -15,19 +15,19 @@ from valkey_bootstrap.runtimes.base import ProbeTransport
 from valkey_bootstrap.runtimes.servers import ProbeResult
 
 ANSWER_BYTES = 1024
-"""Bytes to read at most. Every answer to `QUESTION` is shorter."""
+"""The maximum number of bytes to read. Every reply to `MYID_COMMAND` is shorter."""
 
 QUESTION = b"CLUSTER MYID\r\n"
-"""Asks a server for its node id, in the inline format of telnet. Valkey and Redis answer with the id or an error."""
+"""The inline command that queries a server's node id. Valkey and Redis reply with the id or an error."""
 
 
 CERTIFICATE = "-CERTIFICATE"
 NO_TLS = "-NOTLS"
-"""Codes that replace the server's answer if TLS fails: its certificate was refused, or it does not speak TLS."""
+"""Codes that replace the server's reply if TLS fails: its certificate was rejected, or it does not speak TLS."""
 
 
 class LocalOrigin:
-    """Connects from this machine, which reaches local processes as they reach each other (`among_servers`)."""
+    """Probes ports from this machine, which reaches local processes as they reach each other (`among_servers`)."""
 
     name = "this machine"
     node = ""
@@ -40,14 +40,14 @@ class LocalOrigin:
         try:
             with anyio.fail_after(timeout):
                 found = await anyio.getaddrinfo(host, port, type=socket.SOCK_STREAM)
-        except OSError:  # a TimeoutError, too
+        except OSError:  # includes TimeoutError
             return ProbeResult("unresolvable")
         contact = ProbeResult("unreachable")
         for family, kind, protocol, _, address in found:
             try:
                 sock = socket.socket(family, kind, protocol)
             except OSError:
-                # The name has an IPv6 address, and the kernel has no IPv6.
+                # The name resolves to an IPv6 address, but the kernel does not support IPv6.
                 continue
             contact = await contact_at(sock, address, timeout=timeout, ask=question_for(host, ask))
             if contact.outcome == "open":
@@ -56,14 +56,14 @@ class LocalOrigin:
 
 
 async def resolve(host: str) -> list[str]:
-    """Return the IP addresses of a host, or raise `OSError`. IPv4 comes first: many servers listen on no other."""
+    """Return the IP addresses of a host, or raise `OSError`. IPv4 comes first: many servers listen only on IPv4."""
     found = await anyio.getaddrinfo(host, None, type=socket.SOCK_STREAM)
     return sorted((str(address[0]) for *_, address in found), key=lambda ip: ":" in ip)
 
 
 @dataclass(frozen=True, slots=True)
 class NodeIdQuery:
-    """How to ask a server for its node id. With TLS, its certificate must be valid for `host`."""
+    """How to query a server's node id. With TLS, its certificate must be valid for `host`."""
 
     host: str
     how: ssl.SSLContext | Literal["plain"]
@@ -80,7 +80,7 @@ async def contact_at(
     timeout: float,
     ask: NodeIdQuery | None,
 ) -> ProbeResult:
-    """Connect a new socket to an IP literal, ask the server for its node id if `ask` is given, and close the socket.
+    """Connect a new socket to an IP literal, query the server's node id if `query` is set, and close the socket.
 
     The connection is made in the network namespace in which the socket was created.
     """
@@ -124,7 +124,7 @@ async def _answer(sock: socket.socket, timeout: float, ask: NodeIdQuery) -> str:
         return f"{CERTIFICATE} {error.verify_message}"
     except ssl.SSLError:
         return NO_TLS
-    except OSError:  # a TimeoutError, too
+    except OSError:  # includes TimeoutError
         # Keep what was received: a server that refuses a client sends the reason, and then closes the connection.
         pass
     lines = harmless(content.decode(errors="replace")).splitlines()

@@ -1,10 +1,10 @@
-"""Runs servers as local processes, with one folder for each cluster under a state root.
+"""Runs servers as local processes, with one directory per cluster under a state root.
 
-``<root>/<cluster>/cluster.json`` is the cluster's record. The same folder has one folder for each node, with its
-configuration, data and log. A new cluster's folder has a temporary name until the record is in it. So a folder without
-a record was not made by this tool, and is left alone.
+``<root>/<cluster>/cluster.json`` is the cluster's record. Each node has a subdirectory next to it, with its
+configuration, data and log. A new cluster's directory has a temporary name until it contains the record, so a directory
+without a record was not created by this tool and is left alone.
 
-Every command imports this module, and many only read a record. So what only changes need is imported where it is used.
+Every command imports this module, and many only read a record. Modules needed only for changes are imported lazily.
 """
 
 from __future__ import annotations
@@ -73,14 +73,14 @@ RECORD_FILE = "cluster.json"
 PROGRAM_FILE = "program.json"
 PORTS_LOCK = ".ports"
 FOLLOW_SECONDS = (0.2, 1.0)
-"""The shortest and the longest pause between two reads of a log. The pause doubles while nothing is written."""
+"""The minimum and maximum interval for polling a log. The interval doubles while nothing is written."""
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
 
 def _in_a_thread(method: Callable[P, T]) -> Callable[P, Coroutine[Any, Any, T]]:
-    """Turn a method that blocks into an asynchronous one."""
+    """Make a blocking method asynchronous by running it in a worker thread."""
 
     @wraps(method)
     async def call(*args: P.args, **kwargs: P.kwargs) -> T:
@@ -93,8 +93,8 @@ class ProcessRuntime:
     """Runs servers as local processes; see `runtimes.base.Runtime`.
 
     Args:
-        server: the path of the server binary, None to look for one.
-        owner: the id of the process that new clusters belong to. When it has ended, they are orphans.
+        server: the path of the server binary, or None to search for one.
+        owner: the PID of the process that owns new clusters. They become orphans when it exits.
     """
 
     kind = "process"
@@ -140,7 +140,7 @@ class ProcessRuntime:
             return find_server(self._given_server)
         if shutil.which(record.server_path):
             return find_server(record.server_path)
-        # This tool may run in a container whose newer image has the server elsewhere. Commands compare the two.
+        # This tool may be running in a newer image with the server at a different path. Commands compare the binaries.
         try:
             return find_server(self._given_server)
         except RuntimeUnavailable as error:
@@ -179,7 +179,7 @@ class ProcessRuntime:
         folder = self._folder(plan.name)
         with state_errors(folder), _ports_lock(self.root):
             if self._record(folder) is None:
-                # Ports may be taken since the survey. Those that the user chose may belong to a stopped cluster.
+                # Ports may have been taken since the survey. Explicitly chosen ones may belong to a stopped cluster.
                 given = given_ports(plan.spec)
                 _refuse_taken([node for node in plan.nodes if node.port in given], {}, patient=True)
                 chosen = [node for node in plan.nodes if node.port not in given]
@@ -188,7 +188,7 @@ class ProcessRuntime:
                 self._make_folder(folder, plan)
             for node in plan.nodes:
                 (folder / node.name).mkdir(mode=0o700, exist_ok=True)
-        # Servers report their folder without symbolic links.
+        # Servers report their directory with symbolic links resolved.
         return SymbolValues({"folder": str(folder.resolve())})
 
     @_in_a_thread
@@ -302,7 +302,7 @@ class ProcessRuntime:
 
     async def follow(self, name: str, node: str, *, tail: int | None = 0) -> AsyncIterator[str]:
         path = self._folder(name) / node / daemons.LOG_FILE
-        # An old log may be long, so it is only read if some of its lines are wanted.
+        # The existing log may be long, so read it only if lines from it were requested.
         start = None if tail == 0 else 0
         read = await in_thread(_read_from, path, start)
         shortest, longest = FOLLOW_SECONDS
@@ -321,8 +321,8 @@ class ProcessRuntime:
         folder = self._folder(name)
         for leftover in self.root.glob(f".new-{name}.*"):
             shutil.rmtree(leftover, ignore_errors=True)
-        # Holding the lock for ports and releasing it removes its file, which a killed command may have left. If another
-        # command holds the lock now, that command removes the file.
+        # Acquiring and releasing the ports lock removes its file, which a killed command may have left behind. If
+        # another command holds the lock, that command removes the file.
         with suppress(Conflict), _ports_lock(self.root, timeout=0):
             pass
         # The servers are killed, not stopped: their data is removed too, and saving it first would only take time.
@@ -335,8 +335,8 @@ class ProcessRuntime:
         else:
             left += _remove_nodes([folder / node for node in nodes])
         if nodes is None and not left:
-            # The record goes last, so that an interrupted removal can be repeated. Without its name, the folder counts
-            # as a leftover, which the next command removes.
+            # Remove the record last, so that an interrupted removal can be retried. Once renamed, the directory is
+            # treated as a leftover, which the next command removes.
             with state_errors(folder):
                 left += _remove_tree(folder.rename(self._temporary_folder(name)))
         return tuple(left)
@@ -371,7 +371,7 @@ class ProcessRuntime:
                 return ()
             return (record,)
         try:
-            # No cluster has a dot in its name, but a folder that was moved away may have one: NAME.old.
+            # Cluster names contain no dots, but a directory that was moved aside may: NAME.old.
             folders = sorted(path for path in self.root.iterdir() if "." not in path.name)
         except (FileNotFoundError, NotADirectoryError):
             return ()
@@ -448,7 +448,7 @@ class ProcessRuntime:
 
 
 def _noted_program(folder: Path) -> ServerInfo | None:
-    """Return the program that last ran in a node's folder, None if that is not noted there."""
+    """Return the binary that last ran in a node's directory, or None if none is recorded."""
     with suppress(OSError):
         return load_program((folder / PROGRAM_FILE).read_bytes())
     return None
@@ -471,7 +471,7 @@ def _put_files(folder: Path, files: Mapping[str, bytes]) -> None:
 
 
 def _remove_nodes(folders: Sequence[Path]) -> list[str]:
-    """Kill the servers of these folders, and remove the folders. Return the processes and files that are left."""
+    """Kill the servers in these directories, and remove the directories. Return leftover processes and files."""
     alive = daemons.running(folders)
     for folder in folders:
         if folder not in alive:
@@ -483,7 +483,7 @@ def _remove_nodes(folders: Sequence[Path]) -> list[str]:
 
 
 def _refuse_hidden(folder: Path) -> None:
-    """Raise `Conflict` if a server that this process cannot see uses the folder of a node. See `daemons.in_use`."""
+    """Raise `Conflict` if a server that this process cannot see uses a node's directory. See `daemons.is_in_use`."""
     with state_errors(folder):
         if not daemons.in_use(folder):
             return
@@ -495,7 +495,7 @@ def _refuse_hidden(folder: Path) -> None:
 
 
 def _refuse_taken(nodes: Sequence[PlannedNode], reserved: Mapping[int, str], *, patient: bool = False) -> None:
-    """Raise `PortTaken` if a port is in use or reserved. `patient` accepts those that become free by themselves."""
+    """Raise `PortTaken` if a port is in use or reserved. `allow_transient` accepts ports that free up on their own."""
     from valkey_bootstrap.runtimes import listening
 
     ports = [port for node in nodes for port in node.ports]
@@ -518,7 +518,7 @@ def _server(folder: Path, pid: int | None) -> Server:
 
 
 def _with_cluster_names(taken: Mapping[int, str], records: Sequence[Record]) -> dict[int, str]:
-    """Return the ports in use with their holders. A port of a running cluster has the cluster as its holder."""
+    """Return the ports in use with their holders, attributing the ports of a running cluster to that cluster."""
     ours = reserved_ports([record for record in records if record.running])
     return {port: ours.get(port, holder) for port, holder in taken.items()}
 
@@ -557,9 +557,9 @@ class _LogPart(NamedTuple):
 
 
 def _read_from(path: Path, offset: int | None) -> _LogPart | None:
-    """Return the text of a file from an offset on, and the next offset. Return None if the file's folder is gone.
+    """Read a file from an offset, and return the text and the next offset, or None if its directory is gone.
 
-    The offset None stands for the end of the file.
+    An offset of None means the end of the file.
     """
     try:
         with path.open("rb") as file:

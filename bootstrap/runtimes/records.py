@@ -30,12 +30,12 @@ PLAIN_FORMAT = 1
 """The format of a record that every released version can use."""
 
 FORMAT_WITH_STATE = 2
-"""The format of a record while something lasts that older versions would mishandle. They refuse this format."""
+"""The format of a record with pending state that older versions would mishandle. They reject this format."""
 
 FORMAT_WITH_MODE = 3
-"""The format of a record of servers without cluster mode. Older versions would take them for a cluster."""
+"""The format of a record of non-cluster servers, which older versions would mistake for a cluster."""
 
-# The types in a record, see `check_types`.
+# The schemas of a record; see `check_types`.
 _NODE = {"name": str, "index": int, "primary": str | None, "slots": [[int]]}
 _RECORD = {"name": str, "spec": dict, "base_port": int, "nodes": [_NODE], "owner": dict}
 _OWNER = {"pid": int, "started": str | float | None, "machine": str}
@@ -43,7 +43,7 @@ _PROGRAM = {"name": str, "path": str, "build": str}
 _UNDERWAY = {"command": str, "leaving": [str]}
 
 OPEN: Mapping[str, tuple[Any, ...]] = {
-    # Field -> values that mean "no preference". A field with one of them fits every existing cluster.
+    # The values that mean "no preference", by field. They match any existing cluster.
     "replicas": (None,),
     "base_port": (None, "auto"),
     "server": (None,),
@@ -65,9 +65,9 @@ OPEN: Mapping[str, tuple[Any, ...]] = {
 
 
 def identity(spec: ClusterSpec) -> dict[str, Any]:
-    """Return the fields of a specification that describe the cluster itself, in the form in which they are recorded.
+    """Return the fields of a specification that describe the cluster itself, in their recorded form.
 
-    Fields that say where the cluster runs, or that matter only while it is created or seeded, are left out.
+    Fields that determine where the cluster runs, or that matter only during creation or seeding, are omitted.
     """
     fields = asdict(spec)
     for name in ("runtime", "pull", "state_root", "min_primaries", "insecure", "allow_eviction"):
@@ -79,7 +79,7 @@ def identity(spec: ClusterSpec) -> dict[str, Any]:
 
 
 def _recorded_spec(spec: ClusterSpec) -> dict[str, Any]:
-    """Return the `identity` without the fields that a cluster does not use. Older versions would refuse them."""
+    """Return the `identity_fields` except those unused in cluster mode, which older versions would reject."""
     fields = identity(spec)
     if spec.mode == "cluster":
         for name in ("mode", *SENTINEL_FIELDS):
@@ -90,17 +90,16 @@ def _recorded_spec(spec: ClusterSpec) -> dict[str, Any]:
 def spec_of(record: Record) -> ClusterSpec:
     """Return the specification of a recorded cluster.
 
-    Two fields are replaced, so that checks that passed when the cluster was created are not repeated: `insecure`, which
-    allows open ports without a password, and `base_port`. After nodes were added, there may be too few ports above the
-    first one for all of them.
+    Two fields are overridden to skip checks that already passed at creation: `insecure`, which allows open ports
+    without a password, and `base_port`, because after adding nodes there may be too few ports above it for all of them.
     """
     return parse_spec({**record.spec, "insecure": True, "base_port": None, "allow_eviction": record.allow_eviction})
 
 
 def differences(spec: ClusterSpec, record: Record, given: Collection[str] | None = None) -> dict[str, tuple[Any, Any]]:
-    """Return the recorded and the requested value of each field in which a cluster does not fulfil a specification.
+    """Return the recorded and the requested value of each field in which a cluster does not satisfy a specification.
 
-    `given` has the fields that the user gave. The others are defaults, and are not compared. None compares all.
+    Only the fields in `explicit`, which the user set, are compared; the rest are defaults. None compares all fields.
     """
     recorded = _in_effect(record)
     requested = identity(spec)
@@ -116,7 +115,7 @@ def differences(spec: ClusterSpec, record: Record, given: Collection[str] | None
                 return len(served) > 1 or wanted in served
             case "memory" if has and wanted:
                 return memory_bytes(has) == memory_bytes(wanted)  # for example 1g and 1024m
-            # The cluster may have more settings and modules than those that the user gave.
+            # The cluster may have more settings and modules than the user specified.
             case "settings":
                 return _has_settings(has, wanted, default_settings(recorded["mode"]), exactly=not given)
             case "sentinel_settings" if given:
@@ -140,7 +139,7 @@ def _has_settings(
 
 
 def _in_effect(record: Record) -> dict[str, Any]:
-    """Return the recorded specification, with what was chosen where it left the choice open."""
+    """Return the recorded specification, with automatic choices replaced by the values that were chosen."""
     # Records of older versions lack fields that were added since.
     fields = {**identity(ClusterSpec()), **record.spec, "base_port": record.base_port}
     if record.runtime == "process":
@@ -195,9 +194,9 @@ def amended_record(plan: Plan, existing: Record) -> str:
 
 
 def with_programs(record: Record, programs: Mapping[str, ServerInfo]) -> Record:
-    """Return a record with the programs of its nodes. One that all of them have run is the cluster's server.
+    """Return the record with the binaries of its nodes. If all ran the same one, it becomes the cluster's server.
 
-    An upgrade records its server itself, at its end.
+    Upgrades are exempt: they record the new server when they finish.
     """
     record = replace(record, programs=programs)
     ran = [record.program_of(name) for name in sorted(record.with_files)]
@@ -207,12 +206,12 @@ def with_programs(record: Record, programs: Mapping[str, ServerInfo]) -> Record:
 
 
 def program_text(program: ServerInfo) -> str:
-    """Return what a runtime notes about the program of a node, as JSON text."""
+    """Serialise the information that a runtime records about a node's binary to JSON."""
     return json.dumps({"name": str(program), "path": program.path, "build": program.build})
 
 
 def load_program(text: str | bytes) -> ServerInfo | None:
-    """Read `program_text`. Return None if it is damaged: then the record counts."""
+    """Parse the output of `dump_binary_info`. Return None if it is corrupt, so that the cluster's record applies."""
     try:
         document = json.loads(text)
         check_types(document, _PROGRAM)
@@ -284,7 +283,7 @@ def _text(address: Address | None) -> str | None:
 
 
 def load_record(text: str, *, runtime: str, folder: str) -> Record:
-    """Read a record from JSON text. Raises `ValueError` if it is damaged, or has a format that is not known."""
+    """Parse a record from JSON. Raises `ValueError` if it is corrupt or has an unknown format."""
     try:
         document = json.loads(text)
         version = document["format_version"]
@@ -344,13 +343,13 @@ def _unfinished_change(fields: Mapping[str, Any] | None) -> UnfinishedChange | N
 
 
 def newcomers(plan: Plan, record: Record) -> tuple[PlannedNode, ...]:
-    """Return the planned nodes that are not in the cluster's record, or are there with another port."""
+    """Return the planned nodes that are not in the cluster's record, or are recorded with a different port."""
     known = {(node.name, node.port) for node in record.nodes}
     return tuple(node for node in plan.nodes if (node.name, node.port) not in known)
 
 
 def reserved_ports(records: Sequence[Record]) -> dict[int, str]:
-    """Return the ports that recorded clusters use when they run, each with the name of its cluster in words."""
+    """Return the ports that recorded clusters use when running, each with a description of its cluster."""
     return {
         port: f'the cluster "{record.name}"'
         for record in records
@@ -398,14 +397,14 @@ def _address(text: str | None) -> Address | None:
 
 
 def in_current_words(document: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a record in today's words. Those of 6cdf782 have the same format, and other words in it."""
+    """Migrate a record to the current schema. Records from 6cdf782 have the same format version but other values."""
     found = {**document}
     spec = {**document["spec"]}
     settings, modules = split_modules(spec.get("settings", {}), tuple(spec.get("modules", ())))
     spec |= {"settings": settings, "modules": list(modules)}
     announced = document["announcement"]
     if announced and announced["strategy"] == "same-port":
-        # Nodes go on announcing a name, since others of the cluster may still run and announce it.
+        # Keep announcing a name, because other nodes of the cluster may still be running and announcing it.
         name = "" if announced["address"] else "localhost"
         found["announcement"] = {**announced, "strategy": "client-address", "name": name, "inside": name}
     return {**found, "spec": spec}

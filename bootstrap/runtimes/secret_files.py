@@ -1,4 +1,4 @@
-"""Stores the secret files of a cluster in a folder that only the user can open."""
+"""Stores the secret files of a cluster in a directory that only the user can access."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ def store_files(folder: Path, files: Mapping[str, bytes]) -> None:
     with state_errors(folder):
         folder.mkdir(mode=0o700, exist_ok=True)
         for name, content in files.items():
-            # Each file is replaced in one step: if the command is killed, the old or the new file remains.
+            # Replace each file atomically, in case the command is killed.
             daemons.write_private(folder / f".{name}", content)
             (folder / f".{name}").replace(folder / name)
 
 
 def stored_files(folder: Path) -> Secrets:
-    """Return the files in a folder. Return none if the folder does not exist or belongs to another user."""
+    """Read the secrets in a directory. The result is empty if it does not exist or belongs to another user."""
     try:
         files = {path.name: path.read_bytes() for path in folder.iterdir() if not path.name.startswith(".")}
     except (FileNotFoundError, NotADirectoryError, PermissionError):
@@ -38,7 +38,7 @@ def stored_files(folder: Path) -> Secrets:
 
 
 def remove_files(folder: Path) -> None:
-    """Remove the folder with its files. Remove the folder above too if it is empty then."""
+    """Remove the directory and its files, and also its parent if that becomes empty."""
     if folder.exists():
         shutil.rmtree(folder, ignore_errors=True)
         with suppress(OSError):

@@ -1,4 +1,4 @@
-"""Defines what is known of a server from outside: the state of its process or container, and whether ports answer."""
+"""Defines the externally visible state of a server: its process or container, and whether its ports respond."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Literal
 from valkey_bootstrap.planning.addressing import Address
 
 ProbeOutcome = Literal["open", "refused", "silent", "unreachable", "unresolvable"]
-"""How an attempt to connect ended. ``silent``: no answer came in time, for example because a firewall drops packets."""
+"""The outcome of a connection attempt. ``silent`` means a timeout, for example because a firewall drops packets."""
 
 OUTCOME_WORDS: Mapping[ProbeOutcome, str] = {
     "open": "answers",
@@ -25,8 +25,8 @@ class ProbeResult:
     """The result of one attempt to connect to a server.
 
     Args:
-        answer: the server's answer to ``CLUSTER MYID``: its node id, or an error that begins with its code (``-NOAUTH
-            ...``). "" if the server was not asked or did not answer.
+        answer: the server's reply to ``CLUSTER MYID``: its node id, or an error that starts with a code such as
+            ``-NOAUTH``. Empty if the server was not queried or did not respond.
     """
 
     outcome: ProbeOutcome
@@ -38,17 +38,17 @@ ServerState = Literal["running", "paused", "stopped", "missing"]
 
 @dataclass(frozen=True, slots=True)
 class Server:
-    """The state of one server as its runtime reports it. The server itself was not asked.
+    """The state of one server as reported by its runtime, without querying the server.
 
     Args:
-        state: whether the server runs. A ``paused`` server has a process that is frozen.
-        detail: more about the state, for example ``exited with 137``.
-        container: the name of its container, also if that is missing. "" for a local process.
+        state: whether the server is running. The process of a ``paused`` server is frozen.
+        detail: details of the state, for example ``exited with 137``.
+        container: the name of its container, even if the container is missing. Empty for a local process.
         addresses: the current IP addresses of the container.
-        published: for each published port of the container, the addresses on the engine's machine that lead to it.
+        published: for each published port of the container, the addresses on the engine's host that forward to it.
         log: the last lines of the server's log.
-        memory: how many bytes of memory its container may use, 0 for no limit.
-        pid: the id of a local process that runs, otherwise 0.
+        memory: the container's memory limit in bytes, or 0 for no limit.
+        pid: the PID of a running local process, otherwise 0.
     """
 
     state: ServerState

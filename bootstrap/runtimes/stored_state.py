@@ -1,7 +1,7 @@
-"""Defines the part of a cluster's record that says what lasts between two commands, such as a fault.
+"""Defines the part of a cluster's record that holds pending state between commands, such as an active fault.
 
-This is what commands have noted down. It may be outdated, since users can start and change servers by other means. So
-operations use `ClusterState`, which has been checked against the nodes.
+Recorded state may be stale, because users can start and change servers by other means. Operations therefore use
+`ClusterState`, which has been checked against the nodes.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ FaultName = Literal["kill", "freeze", "cut", "partition", "fill-memory", "hold-s
 
 @dataclass(frozen=True, slots=True)
 class InjectedFault:
-    """A fault that a command has caused on purpose.
+    """A fault that a command has injected.
 
     Args:
-        kind: the command that caused it.
-        nodes: the nodes that have it.
-        at: when it began, in seconds since 1970.
-        undo: node -> the values that the fault has replaced in the node's settings.
+        kind: the command that injected it.
+        nodes: the affected nodes.
+        at: when it was injected, as a Unix timestamp.
+        undo: the original values of the settings that the fault changed, by node.
     """
 
     kind: FaultName
@@ -37,8 +37,8 @@ class BeforeFaults:
     """What `heal` restores: the cluster as it was before the first fault.
 
     Args:
-        shards: primary -> its replicas.
-        owners: slot that `hold-slot` has begun to move -> the node that had it.
+        shards: the replicas of each primary.
+        owners: the original owner of each slot that `hold-slot` has started to migrate.
     """
 
     shards: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
@@ -51,8 +51,8 @@ class UnfinishedSet:
 
     Args:
         given: the new values.
-        unset: the settings that get their default again.
-        runs: node -> the `run_id` of its server when the command began. After a restart, a server has the new values.
+        unset: the settings that are reset to their defaults.
+        runs: each node's `run_id` when the command started. A server that has restarted since has the new values.
     """
 
     given: Mapping[str, str]
@@ -62,15 +62,15 @@ class UnfinishedSet:
 
 @dataclass(frozen=True, slots=True)
 class StoredState:
-    """What lasts in a cluster, apart from a change of its nodes or its server, which is `Record.underway`.
+    """The pending state of a cluster, except for changes to its nodes or its server, which are in `Record.underway`.
 
     Args:
-        faults: the faults that were caused on purpose, the oldest first.
+        faults: the injected faults, oldest first.
         before_faults: what `heal` restores.
-        loading: the sources of a new cluster's data until it is loaded, then None. Empty if they are not known.
-        unfinished_sets: the changes of settings that were interrupted, or are still at work.
-        first_password: whether a cluster without a password is just getting one.
-        two_passwords: whether the servers accept an old password beside the new one.
+        loading: the sources of a new cluster's seed data (empty if unknown), or None once it is loaded.
+        unfinished_sets: the configuration changes that were interrupted or are still in progress.
+        first_password: whether the cluster's first password is being set.
+        two_passwords: whether the servers accept the old password in addition to the new one.
     """
 
     faults: tuple[InjectedFault, ...] = ()
@@ -93,7 +93,7 @@ _STATE = {"loading": list | None, "unfinished_sets": [_SET], "first_password": b
 
 
 def state_document(state: StoredState) -> dict[str, Any]:
-    """Return the JSON form."""
+    """Convert the state to a JSON document."""
     faults = [{"kind": each.kind, "nodes": each.nodes, "at": each.at, "undo": each.undo} for each in state.faults]
     sets = [{"given": each.given, "unset": each.unset, "runs": each.runs} for each in state.unfinished_sets]
     return {
@@ -108,7 +108,7 @@ def state_document(state: StoredState) -> dict[str, Any]:
 
 
 def load_state(document: Any) -> StoredState:
-    """Read the JSON form. Raises `KeyError`, `TypeError` or `ValueError` if it is damaged."""
+    """Parse the state from a JSON document. Raises `KeyError`, `TypeError` or `ValueError` if it is corrupt."""
     check_types(document, _STATE, "state")
     faults, before_faults = load_faults(document)
     loading = document["loading"]
@@ -122,7 +122,7 @@ def load_state(document: Any) -> StoredState:
 
 
 def load_faults(document: Any) -> tuple[tuple[InjectedFault, ...], BeforeFaults]:
-    """Read the part of the JSON form that is about faults. It has the same keys as the file that e9f1d8c wrote."""
+    """Parse the faults from a JSON document. The keys are the same as in the file that e9f1d8c wrote."""
     check_types(document, _FAULTS, "faults")
     faults = []
     for each in document["faults"]:

@@ -1,1 +1,1 @@
-"""Protects clusters with logins and certificates."""
+"""Secures clusters with authentication and TLS."""

@@ -19,7 +19,7 @@ class _Line(NamedTuple):
 
     @property
     def user(self) -> str | None:
-        """The user that the line defines, None if it has another form."""
+        """The user that the line defines, or None if it is not a user definition."""
         match self.words:
             case ["user", name, *_]:
                 return name
@@ -28,7 +28,7 @@ class _Line(NamedTuple):
 
 
 def _lines(text: str) -> Iterator[_Line]:
-    """Yield the lines without empty ones and comments. As for servers, quotation marks mean nothing."""
+    """Yield all lines except blank lines and comments. As in the server, quotes have no special meaning."""
     for number, line in enumerate(text.split("\n"), 1):
         words = re.findall(r"[^ \t\r\v\f]+", line)
         if words and not words[0].startswith("#"):
@@ -36,7 +36,7 @@ def _lines(text: str) -> Iterator[_Line]:
 
 
 def line_numbers(text: str) -> dict[str, int]:
-    """Return user -> the line that defines it. Raises `UsageError` if a line defines no user, or one a second time."""
+    """Map each user to its line number. Raises `UsageError` if a line defines no user or a duplicate user."""
     numbers: dict[str, int] = {}
     for line in _lines(text):
         if line.user is None:
@@ -49,12 +49,12 @@ def line_numbers(text: str) -> dict[str, int]:
 
 
 def bad_line(number: int, reason: str, hint: str) -> UsageError:
-    """Return the error for a line. It does not quote the line, which may contain a password."""
+    """Return the error for an invalid line, without quoting the line, which may contain a password."""
     return UsageError(f"line {number} of the ACL file cannot be used: {reason}", code="bad-acl-file", hint=hint)
 
 
 def named_users(text: str) -> dict[str, AclRules]:
-    """Return the users that a file names, with their rules as they are written."""
+    """Return the users that a file defines, with their rules as written."""
     return {line.user: AclRules(tuple(line.words[2:])) for line in _lines(text) if line.user is not None}
 
 
@@ -71,15 +71,15 @@ def missing_users(text: str, own_user: str, own_rules: AclRules) -> dict[str, Ac
 
 
 def file_with(users: Users) -> bytes:
-    """Return the file for these users. It has digests in place of their passwords."""
+    """Render the ACL file for these users, with password hashes instead of passwords."""
     lines = (" ".join(("user", name, *rules.hashed().words)) for name, rules in users.items())
     return "".join(f"{line}\n" for line in lines).encode(errors="surrogateescape")
 
 
 def completed(text: str, own_user: str, own_rules: AclRules) -> bytes:
-    """Return a user's file as servers get it: with the `missing_users`, and without comments and tabs.
+    """Prepare a user-supplied file for the servers: append the `missing_users`, and strip comments and tabs.
 
-    Every line keeps its number, since servers name it when they refuse a rule.
+    Line numbers are preserved, because servers report them when they reject a rule.
     """
     lines = [""] * len(text.removesuffix("\n").split("\n"))
     for line in _lines(text):

@@ -1,6 +1,6 @@
-"""Proves that a cluster with a password is closed, by a connection without a login to every server.
+"""Verifies that a password-protected cluster requires authentication, by connecting anonymously to every server.
 
-Sentinels need no such connection: the record says whether they have a password, and where they listen.
+Sentinels are not probed: the record shows whether they have a password and where they listen.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ from valkey_bootstrap.reconcile.rules.views import PollFailure, View, Views
 
 
 async def find_open_nodes(cluster: Deployment, views: Views) -> tuple[str, ...]:
-    """Return the nodes that let clients in without a login, although this tool gives them a password."""
+    """Return the nodes that accept unauthenticated clients, although this tool connects with a password."""
     login = cluster.access.credentials
     if not login.password:
         return ()
     anonymous = cluster.access.with_login(replace(login, user=None, password=None))
     addresses = {name: where for name, where in cluster.addresses.items() if _is_tried(cluster, views.get(name))}
     async with open_clients(anonymous.connect, addresses) as clients:
-        # A node that asks for a login causes an error here.
+        # A node that requires authentication causes an error here.
         replies, _ = await run_per_node(clients.names, lambda name: clients.run(name, ("PING",)))
     return tuple(name for name in addresses if name in replies and _is_let_in(replies[name][0]))
 
@@ -34,7 +34,7 @@ async def find_open_nodes(cluster: Deployment, views: Views) -> tuple[str, ...]:
 def _is_tried(cluster: Deployment, view: View | None) -> bool:
     if view is None:
         return False
-    # A server refuses a password for a default user who needs none. For external servers, that may be a wrong flag.
+    # A server rejects a password if its default user needs none. For external servers, the cause may be a wrong flag.
     return not isinstance(view, PollFailure) or (view.code == "login" and cluster.runtime is not None)
 
 
@@ -65,13 +65,13 @@ def _warnings(cluster: Deployment, nodes: Collection[str]) -> Iterator[str]:
 
 
 def open_warning(cluster: Deployment, nodes: Collection[str]) -> str:
-    """Return the warning about these open servers and about open Sentinels, "" if there are none."""
+    """Return the warning about these open servers and any open Sentinels, or "" if there are none."""
     return "; ".join(_warnings(cluster, nodes))
 
 
 async def warn_if_open(cluster: Deployment, views: Views, reporter: Reporter) -> str:
-    """Try the servers that answer, and warn of open ones and of open Sentinels. Return the `open_warning`."""
+    """Probe the responding servers, and warn about open servers and Sentinels. Return the `open_warning`."""
     nodes = await find_open_nodes(cluster, views)
     for warning in _warnings(cluster, nodes):
-        reporter.warn_once(warning)  # the plan may have warned of the Sentinels already
+        reporter.warn_once(warning)  # the plan may already have warned about the Sentinels
     return open_warning(cluster, nodes)

@@ -1,4 +1,4 @@
-"""Creates the certificates of one cluster's servers, and the certificate authority that signs them."""
+"""Creates the certificates of a cluster's servers, and the certificate authority (CA) that signs them."""
 
 from __future__ import annotations
 
@@ -24,28 +24,28 @@ from valkey_bootstrap.reconcile.nodes import not_pem
 
 AUTHORITY_DAYS = 3650
 NODE_DAYS = 397
-"""How long a node's certificate is valid: the longest time that browsers accept."""
+"""The validity period of a node's certificate: the maximum that browsers accept."""
 
 RENEW = dt.timedelta(days=30)
 """Certificates that expire within this time are replaced."""
 
 _LOCKED_KEY = re.compile(r"-----BEGIN ENCRYPTED |Proc-Type: *4,ENCRYPTED")
-"""How a private key with a passphrase begins: in PKCS #8, and in OpenSSL's older format."""
+"""The header of an encrypted private key, in PKCS #8 and in OpenSSL's legacy format."""
 
-# Numbers of OpenSSL (`X509_V_ERR_...` in x509_vfy.h).
+# OpenSSL's verification error codes (`X509_V_ERR_...` in x509_vfy.h).
 _NOT_YET_VALID = 9
 _EXPIRED = 10
 _WRONG_PURPOSE = 26
 
 _HANDSHAKE_ROUNDS = 3
-"""How often each end of a handshake in memory gets its turn."""
+"""How many times each side of an in-memory handshake is advanced."""
 
 _REFUSED_HINTS = {
     _NOT_YET_VALID: "correct the clock, or wait until the certificate is valid",
     _EXPIRED: "give `valkey-bootstrap create` new certificates: --tls-ca FILE --tls-cert FILE --tls-key FILE",
     _WRONG_PURPOSE: "nodes show it as servers and as clients: allow both (extendedKeyUsage = serverAuth, clientAuth)",
 }
-"""Why a certificate is not accepted -> what to do."""
+"""Hints by verification error code."""
 
 _CHAIN_HINT = (
     "--tls-ca needs the authority that signed it, and --tls-cert the certificates between both, after the node's"
@@ -53,7 +53,7 @@ _CHAIN_HINT = (
 
 
 def make_authority(cluster: str) -> tuple[bytes, bytes]:
-    """Return the certificate and the private key, as PEM, of a new authority that signs only one cluster's nodes."""
+    """Create a CA for the nodes of one cluster, and return its certificate and private key as PEM."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"valkey-bootstrap {cluster}")])
     made = (
@@ -69,9 +69,9 @@ def make_authority(cluster: str) -> tuple[bytes, bytes]:
 def make_certificate(
     authority: tuple[bytes, bytes], node: str, hosts: Iterable[str], *, days: float = NODE_DAYS
 ) -> tuple[bytes, bytes]:
-    """Return the certificate and the private key, as PEM, that a node shows both as a server and as a client.
+    """Create the PEM certificate and private key that a node presents both as a server and as a client.
 
-    `authority` is what `make_authority` returned. `days` count from an hour ago.
+    `ca` is the result of `make_ca`. The validity period of `days` starts an hour in the past.
     """
     authority_certificate, authority_key = authority
     issuer = x509.load_pem_x509_certificate(authority_certificate)
@@ -96,7 +96,7 @@ def make_certificate(
 
 
 def hosts_of(certificate: bytes) -> frozenset[str]:
-    """Return the names and addresses that a certificate is valid for. Raises `ValueError` for other bytes."""
+    """Return the names and addresses that a certificate is valid for. Raises `ValueError` if it cannot be parsed."""
     found = x509.load_pem_x509_certificate(certificate)
     try:
         names = found.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
@@ -123,7 +123,7 @@ def hosts_for(node: PlannedNode) -> frozenset[str]:
 
 
 def check_hosts(certificate: bytes, nodes: Sequence[PlannedNode]) -> None:
-    """Check that a certificate that the user provided is valid for all addresses that clients connect to."""
+    """Check that a user-supplied certificate is valid for all addresses that clients connect to."""
     try:
         covered = hosts_of(certificate)
     except ValueError as error:
@@ -139,13 +139,13 @@ def check_hosts(certificate: bytes, nodes: Sequence[PlannedNode]) -> None:
 
 
 def _is_covered(host: str, covered: frozenset[str]) -> bool:
-    """Return whether a certificate lists a host: by itself, or with a wildcard for its first label."""
+    """Return whether a certificate covers a host, either exactly or with a wildcard for its first label."""
     _, dot, domain = host.partition(".")
     return host in covered or (bool(dot) and f"*.{domain}" in covered)
 
 
 def unlocked(key: str, passphrase: str | None) -> bytes:
-    """Return a private key without its passphrase, since servers cannot ask for it."""
+    """Return a private key without encryption, because servers cannot prompt for a passphrase."""
     if not _LOCKED_KEY.search(key):
         return key.encode()
     try:
@@ -160,23 +160,23 @@ def unlocked(key: str, passphrase: str | None) -> bytes:
 
 
 def check_dates(ca: bytes, certificate: bytes, key: bytes) -> None:
-    """Check that a certificate of the user and its authorities are valid today. No client would connect otherwise."""
+    """Check that a user-supplied certificate and its CAs are currently valid. Otherwise no client could connect."""
     try:
         refusal = _shake_hands(ca, certificate, key, passphrase="", alone=True)
     except UsageError:
-        return  # only the servers can open these files, for example with the passphrase in their settings
+        return  # only the servers can load these files, for example with a passphrase from their settings
     if refusal is not None and refusal.verify_code in (_NOT_YET_VALID, _EXPIRED):
         raise _not_accepted(refusal) from refusal
 
 
 def check_trust(ca: bytes, certificate: bytes, key: bytes, *, passphrase: str = "", alone: bool = False) -> None:
-    """Check that nodes accept each other with a certificate that the user provided.
+    """Check that nodes accept each other with a user-supplied certificate.
 
-    Exactly those certificates are refused with which the cluster would not form.
+    A certificate is rejected if and only if it would prevent the cluster from forming.
 
     Args:
-        passphrase: what the servers open the key with, if it is stored with a passphrase.
-        alone: whether the cluster has only one node, which shows the certificate to clients only.
+        passphrase: the passphrase that servers use to decrypt the key, if it is stored encrypted.
+        single_node: whether the cluster has only one node, which presents the certificate only to clients.
     """
     refusal = _shake_hands(ca, certificate, key, passphrase=passphrase, alone=alone)
     if refusal is not None:
@@ -186,9 +186,9 @@ def check_trust(ca: bytes, certificate: bytes, key: bytes, *, passphrase: str = 
 def _shake_hands(
     ca: bytes, certificate: bytes, key: bytes, *, passphrase: str, alone: bool
 ) -> ssl.SSLCertVerificationError | None:
-    """Let two ends shake hands in memory, and return why one refuses the other.
+    """Perform a TLS handshake in memory, and return the verification error, if any.
 
-    They do it as two nodes do on the cluster bus: each shows the certificate, and neither compares names.
+    As on the cluster bus, both sides present the certificate and neither checks the host name.
     """
     client_context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     server_context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -214,7 +214,7 @@ def _shake_hands(
 
 
 def _load_as_servers_do(context: ssl.SSLContext, ca: bytes, certificate: bytes, key: bytes, passphrase: str) -> None:
-    """Let OpenSSL read each of the three from a file of its own. Then it skips comments and byte order marks."""
+    """Load each PEM from a separate file, as servers do, so that OpenSSL skips comments and byte order marks."""
     with TemporaryDirectory() as folder:
         ca_file, certificate_file, key_file = (Path(folder, name) for name in ("ca", "certificate", "key"))
         ca_file.write_bytes(ca)
@@ -250,7 +250,7 @@ def _now() -> dt.datetime:
 def _builder(
     subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePublicKey, days: float
 ) -> x509.CertificateBuilder:
-    # A machine whose clock is a little behind would reject a certificate that begins now as not valid yet.
+    # Backdate the certificate, or a machine whose clock is slightly behind would reject it as not yet valid.
     begins = _now() - dt.timedelta(hours=1)
     return (
         x509.CertificateBuilder()

@@ -1,9 +1,9 @@
-"""Protects a managed cluster with a login and with TLS.
+"""Secures a managed cluster with authentication and TLS.
 
-The user gives a `Login` and `Certificates`. `protect` makes the `Secrets` of the cluster of them, which are stored.
-Each server gets those files that it needs (`server_files`), and clients get `Credentials` (`open_deployment`).
+`build_secrets` turns the user's `Login` and `Certificates` into the cluster's `Secrets`, which are stored. Each server
+gets the files that it needs (`server_files`), and clients get `Credentials` (`open_deployment`).
 
-A specification names the user and never holds a secret.
+A specification contains the user name, but never a secret.
 """
 
 from __future__ import annotations
@@ -41,31 +41,31 @@ from valkey_bootstrap.runtimes.base import Record, Runtime, Secrets
 
 PASSWORD_FILE = "password"  # noqa: S105 -- a file's name
 OLD_PASSWORD_FILE = "old-password"  # noqa: S105 -- a file's name
-"""The password that servers accept beside the new one until it is retired. The file is empty afterwards."""
+"""The previous password, which servers also accept until it is retired. The file is empty afterwards."""
 GIVEN_ACL_FILE = "users.sha256"
-"""The digest of the ACL file that the user gave last. The servers' own file differs from that one.
+"""The digest of the ACL file that the user last supplied, which differs from the servers' own file.
 
-It is empty if another user of the same container engine gave that file.
+It is empty if another user of the same container engine supplied the ACL file.
 """
 AUTHORITY_KEY_FILE = "ca.key"
 _LOGIN_FILES = (PASSWORD_FILE, OLD_PASSWORD_FILE)
 
 KEY_PASSPHRASE = "tls-key-file-pass"  # noqa: S105 -- a setting's name
-"""The setting with which servers open a private key that has a passphrase."""
+"""The setting that holds the passphrase of an encrypted private key."""
 
 PASSWORD_BYTES = 24
-"""How many random bytes a generated password has."""
+"""The number of random bytes in a generated password."""
 
 
 @dataclass(frozen=True, slots=True)
 class Login:
-    """The secrets that protect a cluster. The user's name is part of the specification.
+    """The secrets that protect a cluster. The user name is part of the specification.
 
     Args:
-        password: the user's password. None takes the stored password of an existing cluster.
+        password: the user's password. If None, an existing cluster's stored password is used.
         generate: generate a password for a new cluster.
-        acl: the text of an ACL file that every server loads. If it does not name the user, that one may do
-            everything. If it does not name `default` either, that one is switched off.
+        acl: the contents of an ACL file that every server loads. If it does not define the user, the user gets all
+            permissions. If it does not define `default` either, that user is disabled.
     """
 
     password: str | None = field(default=None, repr=False)
@@ -75,13 +75,13 @@ class Login:
 
 @dataclass(frozen=True, slots=True)
 class Certificates:
-    """Certificates that the user provides, as PEM text.
+    """User-supplied certificates, as PEM strings.
 
     Args:
-        ca: the certificates of the authorities that clients and nodes trust.
-        certificate: the certificate that all servers show. It must be valid for all addresses that clients connect to.
+        ca: the CA certificates that clients and nodes trust.
+        certificate: the certificate that all servers present. It must cover all addresses that clients connect to.
         key: the private key of `certificate`.
-        passphrase: the passphrase of `key`, if it has one. Servers get the key without it.
+        passphrase: the passphrase of `key`, if it is encrypted. Servers get the decrypted key.
     """
 
     ca: str = field(repr=False)
@@ -91,7 +91,7 @@ class Certificates:
 
 
 async def certify(secrets: Secrets, nodes: Sequence[PlannedNode]) -> Secrets:
-    """Return the secrets with new certificates for nodes whose own is missing, expires soon or lacks an address."""
+    """Return the secrets, reissuing each node certificate that is missing, expires soon or lacks an address."""
     if CA_FILE not in secrets.files:
         return secrets
     return await in_thread(_certify, secrets, nodes)
@@ -121,10 +121,10 @@ def _certify(secrets: Secrets, nodes: Sequence[PlannedNode]) -> Secrets:
 
 
 async def check_own_certificate(secrets: Secrets, plan: Plan) -> None:
-    """Check that the nodes of a plan would accept the certificate that the user provided, if there is one.
+    """Check that the nodes of a plan would accept the user-supplied certificate, if there is one.
 
-    This is for a certificate that is new, or that nodes have not shown to each other yet. One that a cluster has run
-    with is not judged again: an earlier version may have accepted what this check refuses.
+    Use this for a certificate that is new, or that nodes have not yet presented to each other. One that a cluster has
+    already run with is not checked again: an earlier version may have accepted what this check rejects.
     """
     files = secrets.files
     if CERTIFICATE_FILE not in files:
@@ -140,16 +140,16 @@ def _passphrase(spec: ClusterSpec, secrets: Secrets) -> str:
 
 
 def has_new_certificate(secrets: Secrets, stored: Secrets) -> bool:
-    """Return whether the user has provided another authority, certificate or key than the stored ones."""
+    """Return whether the user supplied a CA, certificate or key that differs from the stored one."""
     return any(secrets.files.get(name) != stored.files.get(name) for name in (CA_FILE, CERTIFICATE_FILE, KEY_FILE))
 
 
 def server_files(
     node: PlannedNode, user: str | None, secrets: Secrets, role: Sequence[ConfigLine] = ()
 ) -> Mapping[str, bytes]:
-    """Return the configuration file of a server, and the files that it refers to: name -> content.
+    """Return a server's configuration file and the files that it refers to, by file name.
 
-    `role` has the line that makes a server without cluster mode a replica.
+    `role` holds the line that makes a non-cluster server a replica.
     """
     revealed = SecretValues.of(secrets.files).reveal_node(node)
     files = {CONFIG_FILE: render_config(revealed, (*role, *_login_lines(user, secrets.files)))}
@@ -160,7 +160,7 @@ def server_files(
 
 
 def sentinel_files(node: PlannedNode, plan: Plan, lead: PrimaryRecord, secrets: Secrets) -> Mapping[str, bytes]:
-    """Return the configuration file of a Sentinel, and the files that it refers to: name -> content."""
+    """Return a Sentinel's configuration file and the files that it refers to, by file name."""
     revealed = SecretValues.of(secrets.files).reveal_node(node)
     lines = (*sentinel_lines(plan, node, lead), *_sentinel_login_lines(plan.spec, secrets.files))
     return {SENTINEL_FILE: render_config(revealed, lines), **certificate_files(node.name, secrets)}
@@ -210,15 +210,15 @@ async def configured_users(cluster: ManagedDeployment) -> dict[str, AclRules]:
         return users_at_start(files[ACL_FILE])
     if cluster.spec.user is None:
         return {DEFAULT_USER: OPEN}
-    # Another user of the same container engine has no secrets, and gives the password.
+    # Another user of the same container engine has no stored secrets, and passes the password instead.
     passwords = _accepted_passwords(files) or [cluster.access.credentials.password or ""]
     return _users_without_file(cluster.spec.user, passwords)
 
 
 async def with_saved_users(secrets: Secrets, cluster: ManagedDeployment) -> Secrets:
-    """Return the secrets with the ACL file that the nodes have now, so that a new node starts with the same users.
+    """Return the secrets with the nodes' current ACL file, so that a new node starts with the same users.
 
-    The stored file may be outdated, after `ACL SAVE` or after a command of another user of the container engine.
+    The stored file may be stale after `ACL SAVE`, or after a command run by another user of the container engine.
     """
     record = cluster.record
     source = min(cluster.running_servers or record.with_files.intersection(cluster.addresses), default=None)
@@ -231,9 +231,9 @@ async def with_saved_users(secrets: Secrets, cluster: ManagedDeployment) -> Secr
 
 
 def certificate_files(node: str, secrets: Secrets) -> Mapping[str, bytes]:
-    """Return the certificate files of a node's server: name -> content. There are none without TLS."""
+    """Return a node's certificate files by file name. There are none without TLS."""
     if CERTIFICATE_FILE in secrets.files:
-        # A certificate that the user provided is for all servers.
+        # All servers share a user-supplied certificate.
         stored_as = {CA_FILE: CA_FILE, CERTIFICATE_FILE: CERTIFICATE_FILE, KEY_FILE: KEY_FILE}
     else:
         certificate, key = _own_files(node)
@@ -247,7 +247,7 @@ def _own_files(node: str) -> tuple[str, str]:
 
 
 def credentials_of(secrets: Secrets) -> Credentials:
-    """Return the password and the trusted certificates. `open_deployment` adds what the cluster's record says."""
+    """Return the password and the CA certificates. `open_deployment` adds the rest from the cluster's record."""
     return Credentials(_text(secrets.files, PASSWORD_FILE) or None, ca=_text(secrets.files, CA_FILE))
 
 
@@ -281,19 +281,19 @@ def _has_control_characters(text: str) -> bool:
 def protect(
     spec: ClusterSpec, login: Login, certificates: Certificates | None, stored: Secrets, *, exists: bool
 ) -> Secrets:
-    """Return the secret files of a cluster: those that the user gave for this command, stored ones, or new ones.
+    """Return the secret files of a cluster: supplied with this command, already stored, or newly generated.
 
-    `exists` says whether servers of the cluster have run before. Then its password and ACL file cannot differ.
+    `exists` is whether the cluster's servers have run before. If so, its password and ACL file cannot differ.
     """
     if spec.user is None and (login.password is not None or login.generate):
-        # A new cluster would have a user: see `with_user`.
+        # A new cluster would have a user: see `with_default_user`.
         raise Conflict(
             f'the cluster "{spec.name}" exists without a password',
             code="login-differs",
             hint=f"give it one: `valkey-bootstrap set {spec.name} --password-file FILE`; or leave out the password",
         )
     values = SecretValues.of(stored.files)
-    # If one is missing, that has to be known before a server stops.
+    # Detect a missing secret value now, before any server is stopped.
     values.reveal(" ".join([*spec.settings.values(), *spec.modules]))
     files = values.files
     if spec.user is not None:
@@ -308,9 +308,9 @@ def protect(
 
 
 def own_login(user: str | None, access: Access) -> Login:
-    """Return the password that the caller gave, if it is that of the cluster's own user and not of another one.
+    """Return a `Login` with the caller's password, if that password is for the cluster's own user.
 
-    Without it, a password is generated if the creation was interrupted before one was stored.
+    Otherwise the `Login` requests a generated password, in case creation was interrupted before one was stored.
     """
     if user is None:
         return Login()
@@ -321,11 +321,11 @@ def own_login(user: str | None, access: Access) -> Login:
 
 
 async def use_new_password(spec: ClusterSpec, secrets: Secrets, stored: Secrets, running: Clients) -> None:
-    """Check that an existing cluster accepts a password that is not stored yet, and let its replicas log in with it.
+    """Verify a password that is not stored yet against an existing cluster, and set it as `masterauth`.
 
-    A wrong password must not be stored, because the right one would be refused afterwards. And no server must start
-    with it. If no server runs, the password cannot be checked, and must not replace a stored one. `running` connects
-    with the given password.
+    A wrong password must not be stored, because the right one would be rejected afterwards. Nor may a server start with
+    it. If no server is running, the password cannot be verified and must not replace a stored one. `running` connects
+    with the new password.
     """
     if spec.user is None or secrets.files[PASSWORD_FILE] == stored.files.get(PASSWORD_FILE):
         return
@@ -370,7 +370,7 @@ async def load_secrets(
 async def write_configuration(
     plan: Plan, cluster: ManagedDeployment, running: Clients, *, also: Collection[str] = ()
 ) -> None:
-    """Bring the configuration files of running servers up to date. Docker's own commands start containers with them."""
+    """Update the configuration files of running servers, for when containers are started directly with Docker."""
     secrets = await load_secrets(plan, cluster, running, starting=())
 
     async def write(node: PlannedNode) -> None:
@@ -385,7 +385,7 @@ async def write_configuration(
 
 
 def newest_of_two_passwords(stored: Secrets) -> str | None:
-    """Return the password of a cluster whose servers also accept an older one. None if they do not."""
+    """Return the new password during a rotation, while servers also accept the old one. Otherwise return None."""
     password = _text(stored.files, PASSWORD_FILE)
     if _text(stored.files, OLD_PASSWORD_FILE) in ("", password):
         return None
@@ -412,7 +412,7 @@ def _login_files(spec: ClusterSpec, login: Login, stored: Secrets, *, exists: bo
 
 
 def given_acl_mark(given: str) -> dict[str, bytes]:
-    """Return the secret file by which `create` recognises an ACL file that it is given again."""
+    """Return the digest file that lets `create` recognise an ACL file when it is passed again."""
     return {GIVEN_ACL_FILE: _checksum(given.encode(errors="surrogateescape"))}
 
 
@@ -426,10 +426,10 @@ def _new_acl_files(spec: ClusterSpec, given: str, login_files: Mapping[str, byte
 
 
 def _kept_acl_files(spec: ClusterSpec, given: str | None, stored: Secrets) -> dict[str, bytes]:
-    """Return the stored ACL file. Raises `Conflict` if the user gives another one."""
+    """Return the stored ACL file and its digest. Raises `Conflict` if the user supplies a different file."""
     files = {name: stored.files[name] for name in (ACL_FILE, GIVEN_ACL_FILE) if name in stored.files}
     if ACL_FILE in files:
-        # Released versions stored the given file as it was.
+        # Released versions stored the supplied file unchanged.
         files.setdefault(GIVEN_ACL_FILE, _checksum(files[ACL_FILE]))
     if given is None:
         return files
@@ -491,15 +491,15 @@ def _tls_files(spec: ClusterSpec, given: Certificates | None, secrets: Secrets, 
 async def open_deployment(record: Record, runtime: Runtime, access: Access) -> ManagedDeployment:
     """Return the deployment of a recorded cluster.
 
-    Clients use the login and the trusted certificates in `access`. Where it has none, they use the stored ones. Whether
-    connections are encrypted is known from the record. For a cluster without a password, a password counts only if the
-    caller also names its user: one from the environment is usually that of another cluster.
+    Clients use the credentials and CA certificates in `access`, falling back to the stored ones. The record determines
+    whether they use TLS. If the cluster has no password, the caller's password is ignored unless it comes with a user
+    name: a password from the environment usually belongs to another cluster.
     """
     login = access.credentials
     stored = await runtime.stored_secrets(record.name)
     user = record.spec.get("user")
     if user is None and login.user is None:
-        # Servers without a password refuse any.
+        # A server without a password rejects every password.
         login = replace(login, password=None, password_file="")
     elif user is not None and login.user in (None, user):
         password = _as_stored(login.password, stored) or _text(stored.files, PASSWORD_FILE) or None
@@ -511,9 +511,9 @@ async def open_deployment(record: Record, runtime: Runtime, access: Access) -> M
 
 
 def password_as_stored(given: str | None, stored: Collection[str]) -> str | None:
-    """Return the given password with a byte order mark in front, if a cluster has stored it only in that form.
+    """Return the password, prefixed with a byte order mark if the cluster has stored it only in that form.
 
-    In f1dcc97, the mark at the beginning of a password file was part of the password.
+    In f1dcc97, a byte order mark at the start of a password file was part of the password.
     """
     marked = f"\N{BYTE ORDER MARK}{given}"
     if given and given not in stored and marked in stored:
@@ -522,6 +522,6 @@ def password_as_stored(given: str | None, stored: Collection[str]) -> str | None
 
 
 async def with_stored_login(cluster: ManagedDeployment) -> ManagedDeployment:
-    """Return a cluster with its own user and the password that is stored now, whatever login it had."""
+    """Return the deployment with its credentials replaced by its own user and the currently stored password."""
     without_login = replace(cluster.access.credentials, user=None, password=None)
     return await open_deployment(cluster.record, cluster.runtime, cluster.access.with_login(without_login))

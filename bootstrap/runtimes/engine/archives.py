@@ -1,4 +1,4 @@
-"""Packs and unpacks the tar archives by which files are copied into and out of containers."""
+"""Packs and unpacks the tar archives used to copy files into and out of containers."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from typing import Any
 from valkey_bootstrap.planning.configuration import NODES_FILE, SENTINEL_FILE
 
 SERVER_UID = 999
-"""The user id that servers run as. Official images create their user for the server with this id."""
+"""The UID that servers run as. It matches the server's user in the official images."""
 
 
 def pack(folder: str, files: Mapping[str, bytes]) -> bytes:
-    """Return an archive of a folder that only the server can open, with files that only the server can read.
+    """Return an archive of a directory and its files, accessible only to the server's user.
 
     Args:
-        folder: the path of the folder. The archive contains the folders above it too.
+        directory: the path of the directory. The archive also contains its parents.
     """
     buffer = io.BytesIO()
     with tarfile.open(fileobj=buffer, mode="w") as archive:
@@ -36,7 +36,7 @@ def pack(folder: str, files: Mapping[str, bytes]) -> bytes:
         for name, content in files.items():
             entry = tarfile.TarInfo(f"{folder}/{name}")
             entry.size = len(content)
-            # The server writes to the file with what it knows of other nodes, and to data files, which have a folder.
+            # The server must be able to write its node state file, and the data files, which are in a subdirectory.
             entry.mode = 0o600 if name in (NODES_FILE, SENTINEL_FILE) or "/" in name else 0o400
             entry.uid = entry.gid = SERVER_UID
             archive.addfile(entry, io.BytesIO(content))

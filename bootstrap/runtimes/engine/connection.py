@@ -1,4 +1,4 @@
-"""Connects to the engine that Docker's own command would use. Importing this module does not load Docker's SDK."""
+"""Connects to the engine that the Docker CLI would use. Importing this module does not load the Docker SDK."""
 
 from __future__ import annotations
 
@@ -18,16 +18,15 @@ if TYPE_CHECKING:
     from docker import APIClient
 
 CONTACT_SECONDS = 5
-"""Seconds that an engine may take for its first answer. Even a busy engine needs only a fraction of a second."""
+"""The timeout for the engine's first response. Even a busy engine needs only a fraction of a second."""
 
 _SOCKET = "unix:///var/run/docker.sock"
 
 
 def _settings() -> Mapping[str, str]:
-    """Return ``DOCKER_HOST`` and the variables for TLS: from the environment, or as the Docker context describes them.
+    """Return ``DOCKER_HOST`` and the TLS variables, from the environment or else from the Docker context.
 
-    The SDK reads contexts too. But it takes the default engine if the context does not exist, or has no ``config.json``
-    beside it.
+    The SDK also reads contexts, but falls back to the default engine if the context or ``config.json`` is missing.
     """
     if os.environ.get("DOCKER_HOST"):
         return os.environ
@@ -92,12 +91,12 @@ def knock(seconds: float) -> None:
 
 
 def connect(*, timeout: int, max_pool_size: int) -> APIClient:
-    """Connect to the engine, and ask for its version."""
+    """Connect to the engine, and query its version."""
     from docker import APIClient
     from docker.utils import kwargs_from_env
 
     class Client(APIClient):
-        """Asks no proxy for an engine on this machine, like Docker's command (`http.ProxyFromEnvironment` in Go)."""
+        """Bypasses proxies for a local engine, as the Docker CLI does (`http.ProxyFromEnvironment` in Go)."""
 
         def merge_environment_settings(self, url: Any, *args: Any, **kwargs: Any) -> Any:
             self.trust_env = not _is_here(url)
@@ -127,7 +126,7 @@ def _is_here(url: str) -> bool:
 
 
 def uses_proxy() -> bool:
-    """Return whether the environment names a proxy for the engine's address."""
+    """Return whether the environment configures a proxy for the engine's address."""
     from requests.utils import get_environ_proxies, select_proxy
 
     settings = _settings()

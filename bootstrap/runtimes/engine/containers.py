@@ -1,4 +1,4 @@
-"""Starts and controls the containers of nodes, and copies files into them. The functions block."""
+"""Starts and controls node containers, and copies files into them. All functions block."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ LOG_BYTES = "10m"
 
 
 def remove_stopped(api: APIClient, name: str, node: str) -> dict[str, bytes]:
-    """Remove a node's container unless it runs, and keep its volume. Return the files to repair in the next one."""
+    """Remove a node's container if it is stopped, keeping its volume. Return repaired files for its replacement."""
     with engine_errors(f"replace the container of {node}"):
         found = find_container(api, name, node)
         if found is None or found["State"] in UP:
@@ -57,7 +57,7 @@ def start_node(
     first: Mapping[str, bytes],
     server: ServerInfo | None = None,
 ) -> None:
-    """Start a node's container, and create it first if it does not exist. `server` is what the survey has found."""
+    """Start a node's container, creating it if necessary. `server` is the server detected by the survey."""
     network = find_network(api, name)
     if network is None or node.container is None:
         raise deleted_meanwhile(name)
@@ -72,7 +72,7 @@ def start_node(
         else:
             container = found["Id"]
             if not _is_attached(found, network):
-                # The network was pruned while the container was stopped, and this one was made in its place.
+                # The network was pruned while the container was stopped, and has been recreated.
                 api.connect_container_to_network(container, network["Id"], ipv4_address=node.container.address)
             files = {**_repaired(api, container), **files}
         if ACL_FILE in files and _read(api, container, ACL_FILE):
@@ -92,7 +92,7 @@ def provide_node(api: APIClient, name: str, node: PlannedNode, server: ServerInf
 
 
 def control_node(api: APIClient, name: str, node: str, action: Action) -> Callable[[], bool]:
-    """Stop, kill, pause or resume a node's container. Return a function that returns whether the server has ended."""
+    """Stop, kill, pause or resume a node's container. Return a function that checks whether the server has exited."""
     with engine_errors(f"{action} {node}", mapped=partial(control_error, name, node)):
         found = find_container(api, name, node)
         if found is None or found["State"] not in UP:
@@ -101,7 +101,7 @@ def control_node(api: APIClient, name: str, node: str, action: Action) -> Callab
             # A paused server cannot handle SIGTERM.
             api.unpause(found["Id"])
         if action == "stop":
-            # `api.stop` would kill the server after some time, although it may be saving its data.
+            # `api.stop` would kill the server after a timeout, even while it is saving its data.
             api.kill(found["Id"], signal="SIGTERM")
         elif action == "kill":
             api.kill(found["Id"], signal="SIGKILL")
@@ -134,12 +134,12 @@ def read_node_file(api: APIClient, name: str, node: str, file: str) -> bytes:
 
 
 def read_beginning(api: APIClient, name: str, node: str, file: str, size: int) -> bytes:
-    """Return the first bytes of a file in a node's folder, or nothing if it does not exist."""
+    """Return the first bytes of a file in a node's directory, or empty bytes if it does not exist."""
     with engine_errors(f"read {file} of {node}"):
         found = find_container(api, name, node)
         if not found:
             return b""
-        # The engine locks the container until the transfer ends, and the SDK's `get_archive` cannot end it early.
+        # The engine locks the container during the transfer, which the SDK's `get_archive` cannot abort.
         url = f"{api.base_url}/v{api.api_version}/containers/{found['Id']}/archive"
         query = {"path": f"{DATA_FOLDER}/{file}"}
         plain = {"Accept-Encoding": "identity"}
@@ -151,19 +151,19 @@ def read_beginning(api: APIClient, name: str, node: str, file: str, size: int) -
 
 
 def file_time(api: APIClient, name: str, node: str, file: str) -> float:
-    """Return when a file in a node's folder was last written, 0 if it does not exist."""
+    """Return the modification time of a file in a node's directory, or 0 if it does not exist."""
     with engine_errors(f"look at {file} of {node}"):
         found = find_container(api, name, node)
         if not found:
             return 0.0
-        # The SDK would send for the whole file.
+        # The SDK would request the whole file.
         url = f"{api.base_url}/v{api.api_version}/containers/{found['Id']}/archive"
         response = api.head(url, params={"path": f"{DATA_FOLDER}/{file}"}, timeout=api.timeout)
         if response.status_code == HTTPStatus.NOT_FOUND:
             return 0.0
         response.raise_for_status()
     described = json.loads(base64.b64decode(response.headers["X-Docker-Container-Path-Stat"]))
-    # The files of `put_files` have the time 0, and must not count as missing.
+    # Files written by `put_files` have an mtime of 0, and must not be reported as missing.
     return max(1.0, datetime.fromisoformat(described["mtime"]).timestamp())
 
 
@@ -175,17 +175,17 @@ def _read(api: APIClient, container: str, file: str) -> bytes:
 
 
 def _copy(api: APIClient, container: str, files: Mapping[str, bytes], *, volume: bool) -> None:
-    # If the container has a volume, all its other folders are read-only, and files can be put only there.
+    # A container with a volume has a read-only root file system, so files can be copied only into the volume.
     root = PurePosixPath(VOLUME_FOLDER if volume else "/")
     folder = str(PurePosixPath(DATA_FOLDER).relative_to(root))
     api.put_archive(container, str(root), pack(folder, files))
 
 
 def _repaired(api: APIClient, container: str, *, same_image: bool = True) -> dict[str, bytes]:
-    """Return the repaired `nodes.conf` of a stopped container, or nothing if there is nothing to repair.
+    """Return the repaired `nodes.conf` of a stopped container, or no files if it needs no repair.
 
-    The file is not written without need, because the engine does not replace it in one step: if the disk is full, only
-    a part of it remains.
+    Unnecessary writes are avoided because the engine does not replace files atomically: a full disk would leave the
+    file truncated.
     """
     content = _read(api, container, NODES_FILE)
     repaired = with_equal_shards(content)
@@ -206,23 +206,22 @@ def _create(
         api.create_volume(wanted.volume, labels=own_labels)
         mounts = [Mount(VOLUME_FOLDER, wanted.volume, no_copy=True)]
     host_config = api.create_host_config(
-        # With the network's id, the container could never start again after the network was pruned.
+        # Use the name: with the network's id, the container could never start again after the network is pruned.
         network_mode=network["Name"],
         port_bindings=_bindings(wanted.published),
         extra_hosts=dict(wanted.hosts) or None,
         mounts=mounts,
         mem_limit=wanted.memory or None,
         memswap_limit=wanted.memory or None,
-        # A server that died stays down, with its exit code and its log, until the user runs the command again. The
-        # other policies would hide crashes, and restart a server with a bad setting for ever (on-failure, always).
-        # They would start servers at every boot, although the user did not ask for them (always, unless-stopped).
-        # And they would undo a kill that a test of failovers relies on.
+        # A crashed server stays down, with its exit code and its log, until the user reruns the command. The other
+        # policies would hide crashes, and restart a misconfigured server endlessly (on-failure, always). They would
+        # start servers at every boot without being asked (always, unless-stopped). They would also undo a kill that a
+        # failover test relies on.
         restart_policy={"Name": "no"},
-        # A server needs no capabilities of root.
+        # A server needs no Linux capabilities.
         cap_drop=["ALL"],
         security_opt=["no-new-privileges"],
-        # A server writes only to its volume. Without a volume the root stays writable, because its files are put
-        # there.
+        # A server writes only to its volume. Without one, its files are on the root file system, which stays writable.
         read_only=bool(wanted.volume),
         log_config=LogConfig(type=LogConfig.types.JSON, config={"max-size": LOG_BYTES, "max-file": "2"}),
     )
@@ -236,8 +235,7 @@ def _create(
         name=node.name,
         hostname=node.name,
         user=f"{SERVER_UID}:{SERVER_UID}",
-        # The image's own entry point is not used: it runs as root first, to change the owner of files and then the
-        # user.
+        # Bypass the image's entry point, which starts as root to change file ownership before it drops privileges.
         entrypoint=[wanted.program],
         command=program_arguments(node, DATA_FOLDER),
         ports=[(each.port, "tcp") for each in wanted.published],
@@ -249,7 +247,7 @@ def _create(
 
 
 def _name_or_id(api: APIClient, server: ServerInfo) -> str:
-    """Return the name of a server's image, which `docker ps` shows. If that stands for another now, return its id."""
+    """Return the image's name, which `docker ps` shows, or its id if the name now refers to a different image."""
     with suppress(NotFound):
         if api.inspect_image(server.path)["Id"] == server.build:  # type: ignore[no-untyped-call]
             return server.path
@@ -257,7 +255,7 @@ def _name_or_id(api: APIClient, server: ServerInfo) -> str:
 
 
 def _has_volume(api: APIClient, volume: str) -> bool:
-    """Return whether a node's volume exists, which may hold its data. The name "" stands for no volume."""
+    """Return whether a node's volume, which may hold its data, exists. An empty name means no volume."""
     if not volume:
         return False
     try:

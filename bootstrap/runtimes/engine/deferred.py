@@ -1,7 +1,7 @@
-"""Loads Docker's SDK only if the engine is needed. Loading it takes longer than the rest of `status`.
+"""Loads the Docker SDK only if the engine is needed. Importing it takes longer than the rest of `status`.
 
-Every command asks the engine for its clusters, also one that turns out to work on local processes. Mostly there is no
-engine, or it has no cluster of the given name. A few plain requests to its socket show that.
+Every command queries the engine for clusters, even if it ends up working on local processes. Usually there is no
+engine, or it has no cluster with that name, which a few raw HTTP requests to its socket can establish.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 
 class DeferredEngine:
-    """Stands for an `EngineRuntime`, which is made as soon as more is needed than an empty list of clusters."""
+    """A lazy proxy for `EngineRuntime`, which is created once anything but an empty cluster list is needed."""
 
     kind = "docker"
 
@@ -49,10 +49,12 @@ class DeferredEngine:
 
 
 def _surely_has_no_cluster(name: str | None) -> bool:
-    """Return whether the engine says that nothing has the cluster's label. In all unclear cases, the SDK asks again.
+    """Return whether the engine confirms that no resource has the cluster's label.
+
+    Any unclear result returns False, so that the query is repeated with the SDK.
 
     Raises:
-        RuntimeUnavailable: there is no engine, or it does not answer.
+        RuntimeUnavailable: there is no engine, or it does not respond.
     """
     path = socket_path()
     if not path:
@@ -76,7 +78,7 @@ def _surely_has_no_cluster(name: str | None) -> bool:
 
 
 def _get(path: str, *targets: str) -> list[bytes]:
-    """Send requests side by side, and return the bodies. In HTTP/1.0, a body simply ends with its connection."""
+    """Send GET requests concurrently, and return the bodies. In HTTP/1.0, a body ends when its connection closes."""
     with ExitStack() as stack:
         connections = [stack.enter_context(socket.socket(socket.AF_UNIX)) for _ in targets]
         for connection, target in zip(connections, targets, strict=True):

@@ -1,4 +1,4 @@
-"""Finds out where the container engine runs, and which ports and subnets are in use there."""
+"""Determines where the container engine runs, and which ports and subnets are in use there."""
 
 from __future__ import annotations
 
@@ -26,10 +26,10 @@ _CONTAINED = ("/.dockerenv", "/run/.containerenv")
 """Files that Docker and Podman create in every container."""
 _MOUNTS = Path("/proc/self/mountinfo")
 _OWN_FILE = re.compile(r"containers/([0-9a-f]{64})/\S+ /etc/(?:hostname|hosts|resolv\.conf) ")
-"""Finds the id of a container in its list of mounts: its engine keeps these files in a folder with this name."""
+"""Matches a container's id in its mount table: the engine keeps these files in a directory named after the id."""
 
 OPENS_PORTS_HERE: frozenset[EngineLocation] = frozenset({"local", "rootless", "desktop"})
-"""The places of engines that open the published ports of containers on this machine."""
+"""The engine locations for which published ports are opened on this machine."""
 
 
 def is_docker_desktop(info: Mapping[str, Any]) -> bool:
@@ -39,17 +39,17 @@ def is_docker_desktop(info: Mapping[str, Any]) -> bool:
 def engine_place(
     host: str, info: Mapping[str, Any], containers: Collection[str], *, machine: str, system: str, container: str
 ) -> EngineLocation:
-    """Return where an engine runs as seen from this process. `planning.site.Engine` describes the places.
+    """Return where an engine runs relative to this process. `planning.site.Engine` describes the locations.
 
     Args:
         host: the engine's address, for example ``unix:///var/run/docker.sock``.
-        info: the engine's description of itself (``docker info``).
-        containers: the ids of the engine's containers that have a network of their own.
+        info: the result of ``docker info``.
+        containers: the ids of the engine's containers that do not use the host network.
         system: the platform of this process, as in `sys.platform`.
-        container: the id of the container that this process runs in, or its first digits. "" if there is none.
+        container: the id or id prefix of the container that this process runs in, or "" if there is none.
     """
     nested = bool(container) and any(each.startswith(container) for each in containers)
-    # Docker Desktop comes first: its address may be a TCP one too, and its published ports are on this machine.
+    # Check for Docker Desktop first: even with a TCP address, it publishes ports on this machine.
     if is_docker_desktop(info):
         return "nested" if nested else "desktop"
     name = str(info.get("Name"))
@@ -69,11 +69,11 @@ def engine_place(
 
 
 def find_place(info: Mapping[str, Any], containers: Sequence[Mapping[str, Any]]) -> EngineLocation:
-    """Return where the engine runs as seen from this process.
+    """Detect where the engine runs relative to this process.
 
     Args:
-        containers: the engine's containers. One that shares the network of its machine reaches all that the machine
-            does, so a process in it is not `nested`.
+        containers: the engine's containers. A container on the host network can reach everything that the host can, so
+            a process in it is not `nested`.
     """
     own_network = [each["Id"] for each in containers if (each.get("HostConfig") or {}).get("NetworkMode") != "host"]
     machine = socket.gethostname()
@@ -84,17 +84,16 @@ def find_place(info: Mapping[str, Any], containers: Sequence[Mapping[str, Any]])
 
 
 def own_container(mounts: str, machine: str) -> str:
-    """Return the id of this process's container, or its first digits: by default they are the host name."""
+    """Return the id of this process's container, or else the host name, which is a prefix of the id by default."""
     found = _OWN_FILE.search(mounts)
     return found[1] if found else machine
 
 
 def taken_ports(containers: Sequence[Mapping[str, Any]], place: EngineLocation) -> dict[int, str]:
-    """Return the TCP ports in use on the engine's machine, each with its holder in words.
+    """Return the TCP ports in use on the engine's host, with a description of each holder.
 
     Args:
-        place: where the engine runs. If it opens published ports on this machine, the ports of local processes are in
-            use too.
+        location: where the engine runs. If it publishes ports on this machine, ports of local processes are included.
     """
     taken: dict[int, str] = {}
     if place in OPENS_PORTS_HERE:
@@ -115,12 +114,12 @@ def _holder_name(container: Mapping[str, Any]) -> str:
 
 def subnets(networks: Sequence[Mapping[str, Any]]) -> set[str]:
     configs = [config for each in networks for config in each["IPAM"]["Config"] or ()]
-    # Engines before 25 accept the address of a host as a subnet, and report it unchanged.
+    # Engines before version 25 accept a subnet with host bits set, and report it unchanged.
     return {str(ipaddress.ip_network(each["Subnet"], strict=False)) for each in configs if each.get("Subnet")}
 
 
 def server_of(inspected: Mapping[str, Any], log: str) -> Server:
-    """Return the state of a server from what the engine's `inspect` says of its container, and from its log."""
+    """Build a server's state from its container's `inspect` data and its log."""
     settings = inspected["NetworkSettings"]
     bindings = {int(port.partition("/")[0]): places for port, places in (settings.get("Ports") or {}).items()}
     return Server(
@@ -154,11 +153,11 @@ def _server_detail(inspected: Mapping[str, Any]) -> str:
 
 
 def leads_to(listed: Mapping[str, Any], address: Address, *, here: bool) -> bool:
-    """Return whether an address leads to a container: to the container's own address, or to a port that it publishes.
+    """Return whether an address is a container's own address or one of its published ports.
 
     Args:
-        listed: the container, as the engine lists it.
-        here: whether it is an address of the engine's machine. A port may be published at all of these (``0.0.0.0``).
+        container: an entry of the engine's container list.
+        on_engine_host: whether the address belongs to the engine's host, so that ports published on ``0.0.0.0`` match.
     """
     networks = (listed.get("NetworkSettings") or {}).get("Networks") or {}
     if address.host in {each.get("IPAddress") for each in networks.values()}:

@@ -1,4 +1,4 @@
-"""Turns errors of Docker's SDK into errors of this package, which say what happened and what to do."""
+"""Translates Docker SDK errors into this package's errors, which explain what happened and what to do."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from valkey_bootstrap.runtimes import listening
 from valkey_bootstrap.runtimes.engine.connection import endpoint, machine_of, no_engine, silent_engine, uses_proxy
 
 API_SECONDS = 30
-"""Seconds that one call to the engine may take. Even on a busy machine a container starts in far less."""
+"""The timeout for one engine API call. Even on a busy machine, a container starts in far less time."""
 
 _SHOWN_NAMES = 4
 _REMOVERS = {"network": "network rm", "container": "rm", "volume": "volume rm"}
@@ -36,21 +36,20 @@ def engine_errors(
     mapped: Callable[[APIError], BootstrapError | None] | None = None,
     seconds: int = API_SECONDS,
 ) -> Iterator[None]:
-    """Turn the SDK's errors in a block into errors of this package.
+    """Translate SDK errors raised in the block into this package's errors.
 
     Args:
-        what: what the block does, as it follows "Docker refused to".
-        mapped: a function that knows what some refusals mean. It returns None for all others, which get a general
-            message.
-        seconds: how long the engine may take to answer, for the message.
+        action: what the block does, phrased to follow "Docker refused to".
+        map_error: translates the API errors that it recognises. If it returns None, a generic message is used.
+        timeout: the request timeout in seconds, used only in the message.
     """
     try:
         yield
     except APIError as error:
         known = mapped(error) if mapped else None
         raise known or _refused(what, error) from error
-    # The SDK raises one of these when it cannot reach the engine. Errors of requests are OSErrors, and errors of
-    # urllib3 appear when a stream breaks off.
+    # The SDK raises one of these when it cannot reach the engine. Errors from `requests` are OSErrors, and `urllib3`
+    # errors occur when a stream is interrupted.
     except (DockerException, OSError, HTTPError) as error:
         raise unavailable(error, seconds) from error
 
@@ -84,7 +83,7 @@ def _full(what: str) -> RuntimeUnavailable:
 
 
 def unavailable(error: BaseException, seconds: int) -> RuntimeUnavailable:
-    """Return the error that says why the engine cannot be asked. Its code is ``no-engine`` if there is no engine."""
+    """Return an error that explains why the engine is unavailable. Its code is ``no-engine`` if there is none."""
     where = endpoint()
     causes = list(_causes(error))
     if _has_cause(causes, PermissionError):
@@ -112,7 +111,7 @@ def unavailable(error: BaseException, seconds: int) -> RuntimeUnavailable:
 
 
 def _obstacle(where: str, reason: str, causes: Sequence[BaseException]) -> RuntimeUnavailable | None:
-    """Return the error if something between this process and the engine failed, and not the engine."""
+    """Return an error if a credential helper or a proxy failed, rather than the engine itself."""
     store_error = next((each for each in causes if isinstance(each, StoreError)), None)
     if store_error:
         return RuntimeUnavailable(
@@ -134,7 +133,7 @@ def _has_cause(causes: Iterable[BaseException], *kinds: type[BaseException]) -> 
 
 
 def _causes(error: BaseException) -> Iterator[BaseException]:
-    """Yield an error and all errors that led to it. The libraries of the SDK store causes in several places."""
+    """Yield an error and all its causes, which the SDK's dependencies store in several different attributes."""
     pending = [error]
     seen: set[int] = set()
     while pending:
@@ -162,7 +161,7 @@ def no_image(message: str, hint: str) -> RuntimeUnavailable:
 
 
 def bad_name(image: str, error: APIError) -> BootstrapError | None:
-    """Return the error for an image name in a wrong format, or None if the engine refused for another reason."""
+    """Return the error for a malformed image name, or None if the request failed for another reason."""
     _, mark, why = said_by(error).rpartition("invalid reference format")
     if not mark:
         return None
@@ -174,10 +173,10 @@ def bad_name(image: str, error: APIError) -> BootstrapError | None:
 
 
 def no_server(image: str, said: str = "") -> RuntimeUnavailable:
-    """Return the error for an image without a server, or with a server that does not tell its version.
+    """Return the error for an image without a server, or with a server that does not report its version.
 
     Args:
-        said: what the server printed instead of its version, "" if the image has no server.
+        output: what the server printed instead of its version, or "" if the image has no server.
     """
     if said:
         message = f"the server of the image {image} does not tell its version: {said.splitlines()[0]}"
@@ -208,7 +207,7 @@ def silent_pull(image: str, seconds: float) -> RuntimeUnavailable:
 
 
 def lacks_program(error: APIError) -> bool:
-    """Return whether a container did not start because its image does not contain the program."""
+    """Return whether a container failed to start because its image does not contain the binary."""
     return _NO_PROGRAM.search(said_by(error)) is not None
 
 
@@ -218,8 +217,8 @@ def gone(error: APIError) -> bool:
 
 
 def control_error(cluster: str, node: str, error: APIError) -> BootstrapError | None:
-    """Return the error for stopping, killing or pausing a node that no longer runs, or None for other refusals."""
-    # Podman says "container state improper".
+    """Return the error for stopping, killing or pausing a node that is not running, or None for other failures."""
+    # Podman reports "container state improper".
     if gone(error) or re.search("is not running|state improper", said_by(error)):
         return not_running(cluster, node)
     return None
@@ -232,7 +231,7 @@ def not_running(cluster: str, node: str) -> NodeFailed:
 
 
 def start_error(node: PlannedNode, error: APIError) -> BootstrapError | None:
-    """Return the error for a node's container that could not be created or started, or None if no known reason fits."""
+    """Return the error for a container that could not be created or started, or None if the cause is unknown."""
     said = said_by(error)
     assert node.container is not None
     for pattern, failure in _START_FAILURES:
@@ -291,12 +290,12 @@ def _no_server_to_start(_node: PlannedNode, container: Container, _said: str) ->
     return no_server(container.image)
 
 
-# Messages about ports name the address on the engine's machine first. Other addresses may follow.
+# In messages about ports, the first address is the one on the engine's host. Others may follow.
 _PUBLISHED = re.compile(r"(?P<host>\d+(?:\.\d+){3}|\]):(?P<port>\d+)")
 _NO_PROGRAM = re.compile(r"executable file .*not found|exec: .*no such file or directory", re.IGNORECASE)
 _START_FAILURES: tuple[tuple[re.Pattern[str], Callable[[PlannedNode, Container, str], BootstrapError]], ...] = (
-    # The messages of engines, in several versions and on several systems, and the error for each. Case matters:
-    # "Address already in use" is about an address on the network, "address already in use" is about a port.
+    # Maps engine messages, across versions and platforms, to errors. Case matters: "Address already in use" refers to
+    # an IP address on the network, and "address already in use" to a port.
     (re.compile("assign requested address"), _bad_publish),
     (re.compile("already allocated|address already in use|orts are not available"), _port_taken),
     (re.compile("Address already in use"), _address_taken),

@@ -1,4 +1,4 @@
-"""Pulls images, and starts short-lived containers to find out their server and the address of ``host-gateway``."""
+"""Pulls images, and runs short-lived containers to detect an image's server and the ``host-gateway`` address."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ from valkey_bootstrap.runtimes.engine.failures import (
 )
 
 SILENT_SECONDS = 60.0
-"""Seconds without news after which a pull has failed. A working pull has some several times a second."""
+"""Seconds without progress after which a pull fails. A healthy pull reports progress several times a second."""
 
 _POLL_SECONDS = 0.1
 _PROBE = "host-gateway.valkey-bootstrap"
@@ -86,10 +86,10 @@ class Images:
             return found
 
     def pull(self, image: str, phase: PhaseReporter) -> None:
-        """Pull an image, and report its layers as progress. This must be called in a thread that anyio started."""
+        """Pull an image, and report progress by layer. Must be called from an anyio worker thread."""
         layers: dict[str, tuple[int, int]] = {}
         for message in _messages(image, partial(self._api.pull, image, stream=True, decode=True)):
-            # Docker 29 sends no "error" any more.
+            # Docker 29 no longer sends "error".
             reason = (message.get("errorDetail") or {}).get("message") or message.get("error")
             if reason:
                 raise not_pulled(image, reason)
@@ -100,10 +100,10 @@ class Images:
                 anyio.from_thread.run_sync(phase.progress, done, f"{megabytes:.0f} MB")
 
     def server(self, image: str, build: str = "") -> tuple[ServerInfo, tuple[str, ...]]:
-        """Return the server that an image contains, and what was assumed about it.
+        """Return the server that an image contains, and any assumptions made about it.
 
-        The image with the id `build` counts, if it is here. The server of one that is not here yet is assumed from its
-        tag.
+        The image with the id `build` takes precedence if it exists locally. For an image that has not been pulled yet,
+        the server is inferred from the tag.
         """
         found = self._inspect(build) if build else None
         found = found or self._inspect(image)
@@ -118,8 +118,8 @@ class Images:
         environment = dict(text.split("=", 1) for text in inspected["Config"].get("Env") or () if "=" in text)
         server = None
         for flavor in _FLAVORS:
-            # Official images name their version in the environment, as a number or as a word like "unstable". If there
-            # is no number, the server is started to print its version.
+            # Official images set their version in an environment variable, as a number or a word like "unstable". If
+            # there is no number, the server is run to print its version.
             version = parse_version(environment.get(f"{flavor.upper()}_VERSION", ""))
             if any(version):
                 server = ServerInfo(flavor, version, image)
@@ -157,7 +157,7 @@ class Images:
             return ACCEPTED in self._output(container)
 
     def written_format(self, server: ServerInfo) -> int:
-        """Return the format of the snapshots of an image's server, 0 if the image is missing or it writes none."""
+        """Return the RDB version of an image's server, or 0 if the image is missing or no snapshot is written."""
         if not server.build:
             return 0
         with self._trial(server, {**WRITES_AT_START, "dir": "/"}) as container:
@@ -172,7 +172,7 @@ class Images:
 
     @contextmanager
     def _trial(self, server: ServerInfo, settings: Mapping[str, str]) -> Iterator[str]:
-        """Run a server with some settings during the block, in a container without a network."""
+        """Run a server with these settings for the duration of the block, in a container without a network."""
         words = [word for key, value in settings.items() for word in (f"--{key}", value)]
         with (
             engine_errors(f"start the server of {server.path} to learn what it can do"),
@@ -201,7 +201,7 @@ class Images:
             return tuple(self._output(container).splitlines())
 
     def _output(self, container: str) -> str:
-        """Return what a container has written, when it has ended."""
+        """Wait for a container to exit, and return its output."""
         self._api.wait(container, timeout=API_SECONDS)
         return str(self._api.logs(container).decode(errors="replace").strip())
 
@@ -215,14 +215,14 @@ class Images:
             self._api.remove_container(container, force=True, v=True)
 
     def host_gateway(self, server: ServerInfo) -> str:
-        """Return the address that the engine puts in place of ``host-gateway``, by which containers reach its machine.
+        """Return the address that the engine substitutes for ``host-gateway``, at which containers reach the host.
 
-        The engine writes it into the ``/etc/hosts`` of a container, where it is read.
+        It is read from the ``/etc/hosts`` of a temporary container.
         """
         host_config = self._api.create_host_config(extra_hosts={_PROBE: "host-gateway"})
         with (
             engine_errors("report the address of `host-gateway`"),
-            # The engine writes the file when it starts the container. The file can be read after the program has ended.
+            # The engine writes the file when it starts the container. It stays readable after the container exits.
             self._temporary_container(
                 server.path, entrypoint=[server.program], command=["--version"], host_config=host_config
             ) as container,
@@ -240,10 +240,11 @@ class Images:
 
 
 def _messages(image: str, lines: Callable[[], Iterator[dict[str, Any]]]) -> Iterator[dict[str, Any]]:
-    """Yield the engine's messages about a pull, until it ends, the task is cancelled, or nothing new comes.
+    """Yield the engine's pull messages until the pull finishes or stalls, or the task is cancelled.
 
-    The SDK waits for the next message without a time limit, and a waiting thread cannot be interrupted. So another
-    thread waits, and keeps running if the pull is given up. The engine stops the pull when this process has ended.
+    The SDK waits for the next message without a timeout, and a blocked thread cannot be interrupted. A separate thread
+    therefore reads the stream, and keeps running if the pull is abandoned. The engine stops the pull when this process
+    exits.
     """
     received: queue.SimpleQueue[dict[str, Any] | BootstrapError | None] = queue.SimpleQueue()
 
@@ -252,7 +253,7 @@ def _messages(image: str, lines: Callable[[], Iterator[dict[str, Any]]]) -> Iter
         try:
             with engine_errors(f"pull {image}", mapped=partial(pull_error, image)):
                 for line in lines():
-                    # Docker 29 repeats what it said of a layer ten times a second, also while no data arrives.
+                    # Docker 29 repeats a layer's status ten times a second, even while no data arrives.
                     layer = line.get("id", "")
                     if last.get(layer) != line:
                         last[layer] = line
@@ -281,7 +282,7 @@ def _messages(image: str, lines: Callable[[], Iterator[dict[str, Any]]]) -> Iter
 
 
 def _note_layer(message: Mapping[str, Any], layers: dict[str, tuple[int, int]]) -> bool:
-    """Store a layer's size, and how much of it has arrived. Return False if the message is about something else."""
+    """Update a layer's downloaded and total size. Return False if the message is not about layer progress."""
     detail = message.get("progressDetail") or {}
     layer = str(message.get("id", ""))
     status = message.get("status")

@@ -1,6 +1,6 @@
-"""Asks the engine for the existing clusters, the state of their containers, and the facts that a new plan needs.
+"""Queries the engine for existing clusters, the state of their containers, and the facts that planning needs.
 
-The functions block. They change no cluster.
+All functions block. None of them modifies a cluster.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ KIND = "docker"
 """The name of this kind of runtime."""
 
 UP = frozenset({"running", "paused"})
-"""The states of containers whose server runs."""
+"""The container states in which the server process exists."""
 
 
 def engine_version(api: APIClient) -> str:
@@ -50,12 +50,12 @@ def engine_version(api: APIClient) -> str:
 
 
 def engine_id(api: APIClient) -> str:
-    """Return a short id of the engine, which can be part of a file's name."""
+    """Return a short engine id that is safe to use in a file name."""
     with engine_errors("report its id"):
         info = api.info()
     found = str(info.get("ID") or "unknown")
     if "BuildahVersion" in info:
-        # This is Podman, which makes up a new id for every answer.
+        # This is Podman, which generates a new id for every response.
         found = sha256(f"{info['Name']} {info['DockerRootDir']}".encode()).hexdigest()
     return "engine-" + re.sub(r"\W", "", found)[:12].lower()
 
@@ -68,12 +68,12 @@ def locate(api: APIClient) -> EngineLocation:
 def survey_engine(
     api: APIClient, images: Images, image: str, names: Collection[str], recorded: ServerInfo | None = None
 ) -> Site:
-    """Return the facts that a plan for containers of this image is made for.
+    """Collect the facts needed to plan containers of this image.
 
     Args:
         names: host names to resolve on this machine.
-        recorded: the server of an existing cluster. Its containers keep their image, and new ones get it, too, even if
-            its name stands for another one by now.
+        recorded: the server of an existing cluster. Existing and new containers use its image, even if the image name
+            now refers to a different one.
     """
     with engine_errors("list containers and networks"):
         info = api.info()
@@ -82,7 +82,7 @@ def survey_engine(
         networks = api.networks()
     place = find_place(info, containers)
     if place == "nested" and is_docker_desktop(info):
-        # Its ports can only be published on the machine around the virtual machine in which all containers run.
+        # Docker Desktop publishes ports only on the host, outside the virtual machine in which all containers run.
         raise RuntimeUnavailable(
             "inside a container of Docker Desktop, this command cannot connect to the servers that it would start",
             code="inside-desktop",
@@ -154,7 +154,7 @@ def list_records(api: APIClient, name: str | None = None) -> tuple[Record, ...]:
 
 
 def _program(container: Mapping[str, Any], record: Record) -> ServerInfo:
-    """Return the server of a container. Those of earlier versions have no label for it, and run the recorded one."""
+    """Return a container's server. Containers created by earlier versions lack the label, and run the recorded one."""
     noted = load_program(container["Labels"].get(labels.PROGRAM, ""))
     return replace(noted or record.program, build=container.get("ImageID", ""))
 
@@ -178,10 +178,10 @@ def _by_cluster(objects: Sequence[dict[str, Any]]) -> dict[str, list[dict[str, A
 
 
 def list_containers(api: APIClient, wanted: Mapping[str, str]) -> list[dict[str, Any]]:
-    """Return the containers of nodes that fit a filter, as the engine lists them. SDK errors are raised unchanged.
+    """List the node containers that match a filter. SDK errors are raised unchanged.
 
-    `docker commit` copies a node's labels to an image, and so to the containers that users start from it. Their names
-    are not those of nodes.
+    `docker commit` copies a node's labels to an image, and so to any container started from it. Such containers are
+    excluded because they are not named after the node.
     """
     found = api.containers(all=True, filters=wanted)
     return list(filter(_has_node_name, found))
@@ -192,9 +192,9 @@ def _has_node_name(container: Mapping[str, Any]) -> bool:
 
 
 def connected_nodes(api: APIClient, cluster: str) -> set[str]:
-    """Return the nodes whose containers run on a network. Without one, a container loses its published ports.
+    """Return the nodes whose containers are running and on a network. Without one, published ports are lost.
 
-    A container with a node's labels and another name counts only if none has the node's name: then it was renamed.
+    A container with a node's labels but a different name is treated as renamed, unless another has the node's name.
     """
     with engine_errors(f"list the containers of {cluster}"):
         labelled = api.containers(all=True, filters={"label": f"{labels.CLUSTER}={cluster}"})
@@ -214,7 +214,7 @@ def find_network(api: APIClient, cluster: str) -> dict[str, Any] | None:
 
 
 def find_container(api: APIClient, cluster: str, node: str) -> dict[str, Any] | None:
-    """Return the node's container as the engine lists it, or None. Errors of the SDK are raised unchanged."""
+    """Return the node's entry in the engine's container list, or None. SDK errors are raised unchanged."""
     # For this filter, names begin with a slash in Docker, but not in Podman.
     found: list[dict[str, Any]] = api.containers(
         all=True, filters={"label": f"{labels.CLUSTER}={cluster}", "name": f"^/?{node}$"}
@@ -223,7 +223,7 @@ def find_container(api: APIClient, cluster: str, node: str) -> dict[str, Any] | 
 
 
 def inspect_running(api: APIClient, cluster: str, node: str) -> dict[str, Any] | None:
-    """Return the engine's `inspect` of a node's container, or None if the container does not run."""
+    """Return the `inspect` data of a node's container, or None if the container is not running."""
     with engine_errors(f"inspect {node}"), suppress(NotFound):
         found = find_container(api, cluster, node)
         if found is not None and found["State"] in UP:
@@ -232,7 +232,7 @@ def inspect_running(api: APIClient, cluster: str, node: str) -> dict[str, Any] |
 
 
 def list_servers(api: APIClient, cluster: str) -> dict[str, tuple[Server, int]]:
-    """Return the server in each container of a cluster and its process id, by node name."""
+    """Return the server state and PID of each container in a cluster, by node name."""
     with engine_errors(f"inspect the containers of {cluster}"):
         listed = list_containers(api, {"label": f"{labels.CLUSTER}={cluster}"})
         found = {each["Labels"].get(labels.NODE, ""): _server_in(api, each["Id"]) for each in listed}
@@ -240,13 +240,13 @@ def list_servers(api: APIClient, cluster: str) -> dict[str, tuple[Server, int]]:
 
 
 def servers_at(api: APIClient, wanted: Mapping[str, Address], place: EngineLocation) -> dict[str, tuple[Server, int]]:
-    """Return the servers in the running containers that some addresses lead to, and their process ids.
+    """Return the server state and PID of the running container behind each address.
 
     Args:
-        wanted: by node name, the addresses at which this machine reaches the nodes.
+        targets: the addresses at which this machine reaches the nodes, by node name.
     """
     hosts = addresses.resolve({address.host for address in wanted.values()})
-    # If the engine runs elsewhere, so may any address that is not of this machine.
+    # If the engine is remote, any non-local address may belong to its host.
     own = {name for name, each in hosts.items() if (each.whose != "elsewhere") == (place in OPENS_PORTS_HERE)}
     found: dict[str, tuple[Server, int]] = {}
     with engine_errors("list containers"):
@@ -262,7 +262,7 @@ def servers_at(api: APIClient, wanted: Mapping[str, Address], place: EngineLocat
 
 
 def _server_in(api: APIClient, container: str) -> tuple[Server, int] | None:
-    """Return the server in a container and its process id, or None if the container was removed after it was listed."""
+    """Return a container's server state and PID, or None if the container was removed after it was listed."""
     try:
         inspected = api.inspect_container(container)
     except NotFound:

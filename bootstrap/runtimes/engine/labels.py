@@ -1,12 +1,12 @@
 """Stores the record of a cluster in the labels of its network, containers and volumes, and reads it back.
 
 The network's labels hold the whole record, with the fields of ``cluster.json``. The labels of each container and volume
-hold the record without nodes, and the part of their own node. So a cluster is still found if its network or its
-containers were pruned while it was stopped.
+hold the record without its node list, plus the entry of their own node. A cluster can therefore be found even if its
+network or its containers were pruned while it was stopped.
 
-Labels cannot be changed after an object was created. When the nodes or the state change, the new record is stored in
-the labels of a new, empty volume. Each change creates another one with the next number. The record with the highest
-number counts. Without one of these volumes, the network's record counts.
+Labels are immutable. When the nodes or the state change, the updated record is stored in the labels of a new, empty
+volume, called a record volume. Each change creates one with the next generation number, and the highest generation is
+authoritative. If there is no record volume, the network's record is used.
 """
 
 from __future__ import annotations
@@ -28,13 +28,13 @@ CLUSTER = "valkey-bootstrap.cluster"
 NODE = "valkey-bootstrap.node"
 """The name of the node that a container or a volume belongs to."""
 MEMBER = "valkey-bootstrap.member"
-"""A node's part of the record, on its container and its volume."""
+"""A node's entry in the record, set on its container and its volume."""
 PROGRAM = "valkey-bootstrap.program"
-"""The server of a container, and the name by which its image was given."""
+"""A container's server, and the name under which its image was specified."""
 RECORD = "valkey-bootstrap.record"
-"""The record. Networks and volumes with a new record have all of it, other objects have it without the nodes."""
+"""The record. Networks and record volumes hold all of it; other resources hold it without the node list."""
 GENERATION = "valkey-bootstrap.generation"
-"""The number of a volume with a new record. Only these volumes have this label, and the highest number counts."""
+"""The generation of a record volume. Only record volumes have this label, and the highest generation wins."""
 
 Labels = Mapping[str, str]
 
@@ -42,26 +42,26 @@ Labels = Mapping[str, str]
 def network_labels(plan: Plan, *, created_at: str, owner: dict[str, Any]) -> dict[str, str]:
     """Return the labels of a cluster's network.
 
-    They have no state: that would come back when the volume with the newer record is pruned.
+    They omit the pending state, which would otherwise reappear if the newer record volume were pruned.
     """
     return record_labels(plan.name, dump_record(plan, created_at=created_at, owner=owner))
 
 
 def record_labels(cluster: str, record: str) -> dict[str, str]:
-    """Return the labels that hold a whole record. A volume with a new record also has its number."""
+    """Return the labels that hold a whole record. A record volume additionally needs `GENERATION`."""
     return {CLUSTER: cluster, RECORD: _compact(json.loads(record))}
 
 
 def renewal_name(cluster: str, generation: int) -> str:
-    """Return the name of a volume with a new record. Volumes of nodes never have names of this form."""
+    """Return the name of a record volume. It cannot collide with the name of a node's volume."""
     return f"valkey-bootstrap.record.{cluster}.{generation}"
 
 
 def generation_of(labels: Labels) -> int:
-    """Return the number of a volume with a new record.
+    """Return the generation of a record volume.
 
     Raises:
-        ValueError: the labels contain no number.
+        ValueError: the labels contain no generation number.
     """
     return int(labels.get(GENERATION, ""))
 
@@ -78,11 +78,11 @@ def read_record(
 ) -> Record:
     """Read the record of a cluster from labels.
 
-    The newest record on a volume counts. If there is none, the network's record counts. If there is no network either,
-    the record is put together from the labels of the nodes.
+    The newest record volume takes precedence, then the network. If neither exists, the record is reconstructed from the
+    labels of the nodes.
 
     Args:
-        network: the labels of the cluster's network, None if there is no network.
+        network: the labels of the cluster's network, or None if there is no network.
         members: for each node, the labels of its container or its volume.
 
     Raises:
@@ -99,9 +99,9 @@ def read_record(
 
 
 def _with_newcomers(text: str, members: Sequence[Labels], runtime: str) -> Record:
-    """Return the network's record, with the nodes that were added later.
+    """Return the network's record, extended with the nodes that were added later.
 
-    The volume with the new record is gone, so only the labels of these nodes show that they belong to the cluster.
+    The record volume is gone, so only the labels of these nodes show that they belong to the cluster.
     """
     record = load_record(text, runtime=runtime, folder="")
     known = {node.name for node in record.nodes}
@@ -127,7 +127,7 @@ def _of_members(members: Sequence[Labels], runtime: str) -> Record:
 
 
 def _counted(document: Mapping[str, Any], nodes: Sequence[dict[str, Any]], runtime: str) -> Record:
-    """Return the record of a cluster whose nodes were changed after its creation, made from each node's part."""
+    """Reconstruct the record of a cluster whose nodes changed after creation, recounting nodes and replicas."""
     record = _of_parts({**document, "spec": {**document["spec"], "nodes": len(nodes)}}, nodes, runtime)
     replicas = fewest_replicas({node.name: node.primary for node in record.nodes})
     asked = record.spec.get("replicas")
@@ -137,11 +137,11 @@ def _counted(document: Mapping[str, Any], nodes: Sequence[dict[str, Any]], runti
 
 
 def _of_parts(document: Mapping[str, Any], nodes: Sequence[dict[str, Any]], runtime: str) -> Record:
-    """Return the record with these nodes. Their parts were written at different times, and may contradict each other.
+    """Build a record from node entries, which were written at different times and may conflict.
 
-    If two nodes have a slot, the one with the higher index keeps it, because it is usually newer. A replica gets
-    another primary if its own is recorded as a replica, or was removed. Nodes with data keep their real slots and
-    primaries when they start, whatever the record says.
+    If two nodes claim a slot, the one with the higher index keeps it, because it is usually newer. A replica is
+    reassigned if its primary is recorded as a replica or was removed. Nodes with data keep their actual slots and
+    primaries when they start, regardless of the record.
     """
     record = load_record(json.dumps({**document, "nodes": _by_index(nodes)}), runtime=runtime, folder="")
     primaries = [node.name for node in record.nodes if node.role == "primary"]

@@ -1,11 +1,11 @@
-"""Locks the name of a cluster for all users of an engine, by creating a volume.
+"""Locks a cluster's name for all users of an engine, by creating a volume.
 
-To take the lock, a command creates the volume with a random mark in its labels. If the volume exists already, the
-engine returns it with its old labels. So the command whose mark is on the volume has the lock. (Names of containers are
-unique too, but a container needs an image. Several networks can have one name.)
+To acquire the lock, a command creates the volume with a random token in its labels. If the volume already exists, the
+engine returns it with its original labels, so the command whose token is on the volume holds the lock. (Container names
+are also unique, but a container needs an image. Network names are not unique.)
 
-A command that is killed does not remove its lock. So the labels also name the process that owns the lock, and the next
-command removes a lock whose owner has ended.
+A killed command does not release its lock. The labels therefore also identify the owning process, and the next command
+removes a lock whose owner has exited.
 """
 
 from __future__ import annotations
@@ -29,18 +29,17 @@ _held: set[str] = set()
 
 
 def take(api: APIClient, name: str) -> str:
-    """Take the lock, and return the mark with which `let_go` releases it.
+    """Acquire the lock, and return the token to pass to `release`.
 
     Raises:
-        Conflict: another command has the lock.
+        Conflict: another command holds the lock.
     """
     mark = secrets.token_hex(8)
     owner = json.dumps(daemons.owner())
     with engine_errors(f"lock the cluster {name}"):
         for _ in range(2):
             api.create_volume(volume_of(name), labels={MARK: mark, OWNER: owner})
-            # The volume is inspected, because the reply above has no labels if the volume is older than the engine's
-            # last restart.
+            # Inspect the volume, because the reply above has no labels if the volume predates the last engine restart.
             found = _inspect(api, name)
             if found is None:
                 continue  # released just now
@@ -59,10 +58,10 @@ def take(api: APIClient, name: str) -> str:
 
 
 def _remove_abandoned(api: APIClient, name: str, mark: str) -> None:
-    """Remove an abandoned lock, unless another command does so at the same moment.
+    """Remove an abandoned lock, unless another command is doing so concurrently.
 
-    That command may have a new lock already, which must stay. So only the command that holds a second lock, named after
-    the old mark, looks at the mark once more and removes the lock.
+    That command may already hold a new lock, which must not be removed. Rechecking the token and removing the lock are
+    therefore guarded by a second lock, named after the old token.
     """
     with suppress(Conflict):
         own = take(api, f"{name}.{mark}")
@@ -71,10 +70,10 @@ def _remove_abandoned(api: APIClient, name: str, mark: str) -> None:
 
 
 def let_go(api: APIClient, name: str, mark: str) -> None:
-    """Release the lock, unless another command has it by now."""
+    """Release the lock, unless another command has acquired it in the meantime."""
     _held.discard(mark)
-    # If the engine cannot be reached, the volume remains. The lock still counts as abandoned: for this process because
-    # its mark is no longer in `_held`, for others as soon as this process has ended.
+    # If the engine is unreachable, the volume remains, but the lock is treated as abandoned: by this process because
+    # the token is no longer in `_held_tokens`, and by others once this process exits.
     with suppress(BootstrapError), engine_errors(f"unlock the cluster {name}"), suppress(NotFound):
         found = _inspect(api, name)
         if found is not None and _mark_of(found) == mark:
@@ -82,7 +81,7 @@ def let_go(api: APIClient, name: str, mark: str) -> None:
 
 
 def volume_of(name: str) -> str:
-    """Return the name of the volume that is the lock. Volumes of nodes never have names of this form."""
+    """Return the name of the lock volume. It cannot collide with the name of a node's volume."""
     return f"valkey-bootstrap.claim.{name}"
 
 
@@ -101,8 +100,8 @@ def _mark_of(volume: dict[str, Any]) -> str:
 def _is_abandoned(volume: dict[str, Any]) -> bool:
     """Return whether a lock is abandoned.
 
-    There are three cases: its owner has ended, its owner is on another machine and the lock is older than
-    `daemons.OLDEST_SECONDS`, or this process released it while the engine could not be reached.
+    There are three cases: its owner has exited, its owner is on another machine and the lock is older than
+    `daemons.STALE_SECONDS`, or this process released it while the engine was unreachable.
     """
     mark = _mark_of(volume)
     try:
@@ -110,5 +109,5 @@ def _is_abandoned(volume: dict[str, Any]) -> bool:
         mine = {**daemons.owner(), "started": None} == {**owner, "started": None}
         return (mine and mark not in _held) or daemons.owner_gone(owner) or daemons.outdated(owner, volume["CreatedAt"])
     except (TypeError, ValueError, KeyError, AttributeError):
-        # This version cannot read these labels, so the lock counts until the user removes the volume.
+        # This version cannot read these labels, so the lock stays valid until the user removes the volume.
         return False

@@ -1,4 +1,4 @@
-"""Reads the logs of nodes, which the engine keeps with their containers. The functions block."""
+"""Reads the container logs of nodes. All functions block."""
 
 from __future__ import annotations
 
@@ -23,19 +23,19 @@ def log_of(api: APIClient, name: str, node: str, tail: int | None) -> str:
 
 
 def log_after(api: APIClient, name: str, node: str, last: str, tail: int | None) -> tuple[str, str] | None:
-    """Return the log lines after a time, and the time of the last line. Return None if there is no container.
+    """Return the log lines after a timestamp and the last line's timestamp, or None if there is no container.
 
-    Times are texts in the form of RFC 3339. "" returns the whole log, or its last `tail` lines.
+    Timestamps are RFC 3339 strings. If `after` is "", return the whole log or its last `tail` lines.
     """
     with engine_errors(f"read the log of {node}"):
         found = find_container(api, name, node)
         if found is None:
             return None
-        # The engine is asked for whole seconds. Lines that were read before are left out below.
+        # The request uses whole seconds. Lines that were already read are filtered out below.
         since = None
         if last:
             since = int(datetime.fromisoformat(last).timestamp())
-        # At least one line is read, even if `tail` is 0: its time shows which lines are new later.
+        # Read at least one line even if `tail` is 0: its timestamp marks where the next read starts.
         wanted: Literal["all"] | int = "all" if tail is None else max(tail, 1)
         content = read_log(api, found["Id"], timestamps=True, since=since, tail=wanted)
     if content is None:

@@ -1,4 +1,4 @@
-"""Connects from inside the network namespace of a container. This needs root on the engine's own machine.
+"""Probes ports from inside a container's network namespace. This requires root on the engine's host.
 
 Only the socket is created inside the namespace. It stays there, and this process uses it like any other socket.
 """
@@ -24,9 +24,9 @@ _CLONE_NEWNET = 0x40000000
 
 
 def can_enter(pids: Iterable[int]) -> bool:
-    """Return whether this process may enter the network namespaces of these processes, and knows them by these ids.
+    """Return whether this process can see these PIDs and enter their network namespaces.
 
-    A container usually hides the other processes of its machine.
+    From inside a container, the host's other processes are usually not visible.
     """
     return (
         sys.platform == "linux" and os.geteuid() == 0 and all(os.access(f"/proc/{pid}/ns/net", os.R_OK) for pid in pids)
@@ -34,12 +34,11 @@ def can_enter(pids: Iterable[int]) -> bool:
 
 
 class NamespaceOrigin:
-    """Connects from inside the network namespace of a container; see `runtimes.base.ProbeOrigin`.
+    """Probes ports from inside a container's network namespace; see `runtimes.base.ProbeOrigin`.
 
     Args:
-        name: the place in words.
-        pid: the id of a process in the namespace, or a function that returns this id. The function returns None if the
-            node does not run.
+        name: a description of the origin.
+        pid: the PID of a process in the namespace, or a function that returns it (None if the node is not running).
     """
 
     among_servers = True
@@ -52,7 +51,7 @@ class NamespaceOrigin:
         self._found: int | None = None
 
     async def dial(self, host: str, port: int, *, timeout: float, ask: ProbeTransport = None) -> ProbeResult:
-        """Names are resolved as the container resolves them."""
+        """Probe a port, resolving the host name as the container would."""
         prepared = await in_thread(self._prepare, host, timeout)
         if isinstance(prepared, ProbeResult):
             return prepared
@@ -60,7 +59,7 @@ class NamespaceOrigin:
         return await contact_at(made, (ip, port), timeout=timeout, ask=question_for(host, ask))
 
     def _prepare(self, host: str, timeout: float) -> tuple[socket.socket, str] | ProbeResult:
-        """Return a socket in the namespace and the IP address of the host, or a `ProbeResult` if either is missing."""
+        """Return a socket in the namespace and the host's IP address, or a `ProbeResult` on failure."""
         pid = self._pid()
         if pid is None:
             return ProbeResult("unreachable")
@@ -73,7 +72,7 @@ class NamespaceOrigin:
         return made, ip
 
     def _pid(self) -> int | None:
-        # The doctor dials every port, so the id is stored. It is looked up again only when that process has ended.
+        # The doctor probes every port, so the PID is cached until that process exits.
         if self._found is None or not Path(f"/proc/{self._found}/ns/net").exists():
             self._found = self._find()
         return self._found
@@ -94,11 +93,10 @@ def socket_inside(pid: int, family: int, kind: int) -> socket.socket | None:
                 if libc.setns(namespace.fileno(), _CLONE_NEWNET) == 0:
                     made.append(socket.socket(family, kind))
         except OSError:
-            # The process has ended since it was found.
+            # The process has exited in the meantime.
             return
 
-    # A new thread enters the namespace, and ends there. A thread of a pool would stay inside, and later calls would run
-    # there.
+    # Use a dedicated thread. A pooled thread would stay in the namespace, and later calls would run there.
     thread = threading.Thread(target=enter)
     thread.start()
     thread.join()
@@ -106,7 +104,7 @@ def socket_inside(pid: int, family: int, kind: int) -> socket.socket | None:
 
 
 def resolve_inside(pid: int, host: str, timeout: float) -> str | None:
-    """Return the address that a name has in a container: from its hosts file, else from its name server."""
+    """Resolve a name as a container would: from its hosts file, or else from its name server."""
     try:
         return str(ipaddress.ip_address(host))
     except ValueError:

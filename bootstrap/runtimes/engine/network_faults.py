@@ -1,4 +1,4 @@
-"""Takes containers off their network, or keeps some of them from reaching each other. The functions block."""
+"""Disconnects containers from their network, or partitions them from each other. All functions block."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _REJECTING = 0x205
 
 
 def set_connected(api: APIClient, cluster: str, node: str, network: str, address: str | None) -> None:
-    """Connect a running container at this address, or without one disconnect it. Its start connects it, too."""
+    """Connect a running container at `address`, or disconnect it if that is None. Starting it also reconnects it."""
     found = inspect_running(api, cluster, node)
     if found is None or (network in found["NetworkSettings"]["Networks"]) == bool(address):
         return
@@ -34,7 +34,7 @@ def set_connected(api: APIClient, cluster: str, node: str, network: str, address
 
 
 def set_blocked(api: APIClient, cluster: str, node: str, addresses: Collection[str], *, blocked: bool) -> None:
-    """Add or delete routes in a running container that lead nowhere. They end with the container."""
+    """Add or delete reject routes in a running container. They disappear when the container stops."""
     found = inspect_running(api, cluster, node)
     if found is None:
         return
@@ -48,7 +48,7 @@ def set_blocked(api: APIClient, cluster: str, node: str, addresses: Collection[s
     with inside:
         for address in addresses:
             route = _pack_rejecting_route(address)
-            with suppress(FileExistsError, ProcessLookupError):  # it is there already, or gone
+            with suppress(FileExistsError, ProcessLookupError):  # already added or already deleted
                 fcntl.ioctl(inside, request, route)
 
 

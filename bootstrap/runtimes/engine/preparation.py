@@ -40,7 +40,7 @@ def prepare_network(api: APIClient, images: Images, plan: Plan, owner: int | Non
         created_at = datetime.now(UTC).isoformat()
         sources = plan.sources
         for record in list_records(api, plan.name):
-            # Only the network was removed. The cluster is older than this process.
+            # Only the network was removed. The cluster predates this process.
             created_at = record.created_at
             owner = None
             sources = record.sources
@@ -79,7 +79,7 @@ def _renew_record(api: APIClient, name: str, record: str) -> None:
         if not stored or stored[latest]["Labels"].get(labels.RECORD) != wanted[labels.RECORD]:
             _store_record(api, name, latest + 1, wanted)
             latest += 1
-        # Remove the volumes with older records, including those that a command left when it was killed here.
+        # Remove older record volumes, including any left by a command that was killed at this point.
         for each in (stored[number] for number in stored if number < latest):
             with suppress(NotFound):
                 api.remove_volume(each["Name"])
@@ -116,7 +116,7 @@ def _facts(images: Images, plan: Plan) -> SymbolValues:
 
 
 def _refuse_foreign_objects(api: APIClient, plan: Plan) -> None:
-    """Raise `Conflict` if an object with a planned name exists and does not belong to the cluster."""
+    """Raise `Conflict` if a resource with a planned name exists and does not belong to the cluster."""
     assert plan.network is not None
     containers = {node.name for node in plan.nodes}
     volumes = {node.container.volume for node in plan.nodes if node.container and node.container.volume}

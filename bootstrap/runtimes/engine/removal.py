@@ -19,7 +19,7 @@ from valkey_bootstrap.runtimes.engine.inventory import list_containers
 from valkey_bootstrap.runtimes.engine.sidecar import PROBE
 
 ENDPOINT_SECONDS = 5.0
-"""Seconds that an engine may take to free the address of a container that has ended."""
+"""Seconds that an engine may take to release the address of an exited container."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,7 +35,7 @@ class OwnedResource:
 def owned_by(api: APIClient, name: str, nodes: Collection[str] | None) -> list[OwnedResource]:
     """Return everything that belongs to a cluster, or only what belongs to some of its nodes."""
     wanted = {"label": f"{labels.CLUSTER}={name}"}
-    # A killed `doctor` may have left some of its containers.
+    # A killed `doctor` may have left probe containers behind.
     probes = {"label": f"{PROBE}={name}"}
     with engine_errors(f"list the containers, volumes and networks of {name}"):
         containers = [
@@ -53,7 +53,7 @@ def owned_by(api: APIClient, name: str, nodes: Collection[str] | None) -> list[O
 
 
 def remove_owned(api: APIClient, owned: OwnedResource) -> str:
-    """Remove one object by its id. Return "" or the reason why it is left."""
+    """Remove a resource by id. Return "" on success, or else the reason for the failure."""
     try:
         with engine_errors("remove it"), suppress(NotFound):
             if owned.kind == "container":
@@ -75,14 +75,14 @@ def _remove_container(api: APIClient, container: str) -> None:
     except APIError as error:
         if error.status_code != 409 or "already in progress" not in said_by(error):
             raise
-        # Another command is removing the container just now, so wait until it is gone.
+        # Another command is already removing the container, so wait until it is gone.
         api.wait(container, timeout=API_SECONDS, condition="removed")
 
 
 def _remove_network(api: APIClient, network: str) -> str:
-    """Remove a network. Return "" or the reason why it is left."""
+    """Remove a network. Return "" on success, or else the reason for the failure."""
     deadline = time.monotonic() + ENDPOINT_SECONDS
-    # When a container has ended, the engine first removes it from the network's list, and frees its address later.
+    # When a container exits, the engine first removes it from the network's list, and releases its address later.
     while True:
         attached = _containers_on(api, network)
         if attached:
@@ -108,6 +108,6 @@ def _try_to_remove_network(api: APIClient, network: str) -> bool:
 
 
 def _containers_on(api: APIClient, network: str) -> list[str]:
-    """Return the containers that are still on a network, in words. A network in use cannot be removed."""
+    """Describe the containers that are still attached to a network, and so prevent its removal."""
     attached = api.inspect_network(network).get("Containers") or {}
     return [f"the container {each['Name']}" for each in attached.values()]

@@ -1,10 +1,10 @@
-"""Runs each node in a container of its own, on a network of the cluster.
+"""Runs each node in its own container, on a dedicated network for the cluster.
 
 For the cluster ``valkey`` it creates a bridge network (``valkey-net``), whose labels hold the cluster's record. For
 every node it creates a volume (``valkey0-data``) and a container (``valkey0``) with a fixed address. All of them have
-the label ``valkey-bootstrap.cluster``. Objects of other tools do not have it, and are never touched.
+the label ``valkey-bootstrap.cluster``. Resources of other tools lack it, and are never touched.
 
-The SDK blocks. So the work is done by functions of other modules in this package, which are called in threads.
+The SDK is blocking, so the work is done in worker threads, by functions from the other modules of this package.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ from valkey_bootstrap.runtimes.stored_state import StoredState
 FOLLOW_SECONDS = 0.2
 
 CREATED_FILE = "created"
-"""The file that says to which cluster the stored secrets belong: it contains `Record.created_at`."""
+"""The file that ties stored secrets to one cluster. It contains `Record.created_at`."""
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -82,9 +82,8 @@ class EngineRuntime:
     """Runs servers in containers; see `runtimes.base.Runtime`.
 
     Args:
-        image: the image of new clusters, None for `DEFAULT_IMAGE`.
-        owner: the id of the process that new clusters belong to, None if they belong to no process. When that process
-            has ended, the clusters are orphans.
+        image: the image for new clusters, or None for `DEFAULT_IMAGE`.
+        owner: the PID of the process that owns new clusters, if any. They become orphans when it exits.
     """
 
     kind = KIND
@@ -113,24 +112,23 @@ class EngineRuntime:
 
     @property
     def _api(self) -> APIClient:
-        """The connection to the engine. The first use connects, and blocks until the engine answers.
+        """The engine's API client. The first access connects, and blocks until the engine responds.
 
-        A forked process connects anew: on a shared connection, it would read the replies to its parent.
+        A forked process reconnects: on a shared connection, it would read replies meant for its parent.
         """
         with self._making:
             if self._made is None or self._made_by != os.getpid():
                 with engine_errors("report its version", seconds=CONTACT_SECONDS):
                     knock(CONTACT_SECONDS)
                     made = connect(timeout=CONTACT_SECONDS, max_pool_size=THREADS)
-                # The first contact has a short time limit, which shows soon whether there is an engine. Later calls may
-                # take longer.
+                # The first request has a short timeout, to detect a missing engine quickly. Later ones may take longer.
                 made.timeout = API_SECONDS
                 self._made = made
                 self._made_by = os.getpid()
             return self._made
 
     async def _call(self, function: Callable[Concatenate[APIClient, P], T], *args: P.args, **kwargs: P.kwargs) -> T:
-        """Call a function that blocks, in a thread. Its first argument is the connection to the engine."""
+        """Call a blocking function in a worker thread, passing the API client as its first argument."""
         return await in_thread(lambda: function(self._api, *args, **kwargs))
 
     def _image(self, record: Record | None) -> str:
@@ -139,10 +137,10 @@ class EngineRuntime:
         return self._given_image or DEFAULT_IMAGE
 
     async def describe(self) -> str:
-        """Return the engine in words, for example ``Docker Engine 28.2.2 at unix:///var/run/docker.sock``.
+        """Describe the engine, for example ``Docker Engine 28.2.2 at unix:///var/run/docker.sock``.
 
         Raises:
-            RuntimeUnavailable: no engine answers. The code is ``no-engine`` if there is no engine at all.
+            RuntimeUnavailable: no engine responds. The code is ``no-engine`` if there is no engine at all.
         """
         return f"Docker Engine {await self._call(engine_version)} at {endpoint()}"
 
@@ -184,9 +182,9 @@ class EngineRuntime:
 
     @asynccontextmanager
     async def claim(self, name: str) -> AsyncIterator[None]:
-        """Take a lock file in the state root, and a lock at the engine."""
+        """Hold both a file lock in the state root and a lock volume on the engine."""
         engine = await self._engine_id()
-        # The lock on the file ends by itself when this process is killed. The engine's lock also keeps out other users
+        # The file lock is released automatically if this process is killed. The engine's lock also excludes other users
         # and other machines, whose lock files are elsewhere.
         async with claimed(self._root, f".{engine}-{name}.lock", name):
             held: list[str] = []
@@ -199,7 +197,7 @@ class EngineRuntime:
 
     async def prepare(self, plan: Plan) -> SymbolValues:
         if not (await self.stored_secrets(plan.name)).files:
-            # An earlier cluster of this name may have left some.
+            # An earlier cluster of the same name may have left secrets behind.
             await in_thread(remove_files, await self._secrets(plan.name))
         return await self._call(prepare_network, self._images, plan, self._owner)
 
@@ -220,7 +218,7 @@ class EngineRuntime:
         await self._call(provide_node, name, node, self._server)
 
     async def note_program(self, name: str, node: str) -> None:
-        """Do nothing, since a container has its program in a label."""
+        """Do nothing, because a container's binary is already recorded in a label."""
 
     async def put(self, name: str, node: str, files: Mapping[str, bytes]) -> None:
         await self._call(put_files, name, node, files)
@@ -264,7 +262,7 @@ class EngineRuntime:
     async def follow(self, name: str, node: str, *, tail: int | None = 0) -> AsyncIterator[str]:
         """Yield whole lines.
 
-        The log is read again and again, because a stream from the engine would end when the container stops.
+        The log is polled, because a stream from the engine would end when the container stops.
         """
         last = ""
         seen = False
@@ -301,7 +299,7 @@ class EngineRuntime:
         return tuple(sorted(left))
 
     async def store_secrets(self, name: str, files: Mapping[str, bytes]) -> None:
-        """Store the files in the state root on this machine, not at the engine."""
+        """Store the files in the state root on this machine, not on the engine."""
         if not files:
             return
         for record in await self.inventory(name):
@@ -309,9 +307,9 @@ class EngineRuntime:
             await in_thread(store_files, await self._secrets(name), {**files, **created})
 
     async def stored_secrets(self, name: str) -> Secrets:
-        """Secrets of an earlier cluster of this name do not count.
+        """Return the stored secrets, ignoring those of an earlier cluster of the same name.
 
-        They remain if another user deleted that cluster, or if it was removed with Docker's own commands.
+        Such secrets remain if another user deleted that cluster, or if it was removed directly with Docker.
         """
         found = await in_thread(stored_files, await self._secrets(name))
         files = dict(found.files)
@@ -329,7 +327,7 @@ class EngineRuntime:
         return self._root / f".{await self._engine_id()}-{name}.{FOLDER}"
 
     async def _engine_id(self) -> str:
-        """Return the engine's id. It is asked only once."""
+        """Return the engine's id. The result is cached."""
         if not self._id:
             self._id = await self._call(engine_id)
         return self._id
@@ -345,21 +343,21 @@ class EngineRuntime:
         return {name: servers.get(name, Server("missing", container=name)) for name in names}
 
     async def _locate(self) -> EngineLocation:
-        """Return where the engine runs. It is asked only once."""
+        """Return where the engine runs. The result is cached."""
         if self._place is None:
             place: EngineLocation = await self._call(locate)
             self._place = place
         return self._place
 
     def vantages(self, record: Record) -> Sequence[ProbeOrigin]:
-        """Return this machine, and the network of each container.
+        """Return probe origins for this machine and for the network of each container.
 
-        If this process may not enter the containers' networks, it starts another container in them to connect.
+        If this process cannot enter the containers' network namespaces, it probes from sidecar containers.
         """
         pids = [pid for (cluster, _), pid in self._pids.items() if cluster == record.name]
         enter = self._place == "local" and can_enter(pids)
-        # If the containers' networks cannot be entered, a local machine stands in for them: it reaches containers as
-        # they reach each other. Otherwise only the connections of clients are tried from here.
+        # If the namespaces cannot be entered but the engine is local, this machine substitutes for them: it reaches
+        # containers as they reach each other. Otherwise it tests only client connectivity.
         here = LocalOrigin(among_servers=self._place == "local" and not enter)
         return (here, *(self._inside(record.name, node.name, enter=enter) for node in record.nodes))
 
@@ -371,7 +369,7 @@ class EngineRuntime:
         )
 
     def _pid_of(self, name: str, node: str) -> int | None:
-        """Return the process id of a node's server, or None if the server does not run. This blocks."""
+        """Return the PID of a node's server, or None if it is not running. This call blocks."""
         known = self._pids.pop((name, node), 0)
         if known:
             return known
@@ -381,14 +379,14 @@ class EngineRuntime:
         return int(found["State"]["Pid"])
 
     async def containers_at(self, addresses: Mapping[str, Address]) -> dict[str, tuple[Server, ProbeOrigin | None]]:
-        """Find the running containers that some addresses lead to. Other tools may have created these containers.
+        """Find the running containers behind these addresses, including containers created by other tools.
 
         Args:
-            addresses: by node name, the addresses at which this machine reaches the nodes.
+            addresses: the addresses at which this machine reaches the nodes, by node name.
 
         Returns:
-            By node name, the state of the container, and a place inside its network from which connections can be
-                tried. The place is None if this process may not enter that network.
+            By node name, the container's state and a probe origin in its network namespace. The origin is None if this
+            process cannot enter the namespace.
         """
         place = await self._locate()
         found = await self._call(servers_at, addresses, place)

@@ -1,8 +1,8 @@
-"""Connects from a container's network by starting another container in it. This needs no root, but takes over a second.
+"""Probes ports from a sidecar container in a node's network. This needs no root, but takes over a second.
 
-The image may contain nothing but a server, so a server makes the connection. It is told to replicate from the address,
-and to log in as a user that does not exist. So it connects, writes to its log what happened, and gets no further. The
-target sees nothing but a failed login.
+The image may contain nothing but a server, so a server makes the connection. It is configured to replicate from the
+target and to authenticate as a nonexistent user. It connects, logs the outcome, and gets no further. The target sees
+only a failed authentication.
 """
 
 from __future__ import annotations
@@ -23,16 +23,16 @@ from valkey_bootstrap.runtimes.engine.failures import engine_errors
 from valkey_bootstrap.runtimes.servers import ProbeOutcome, ProbeResult
 
 PROBE = "valkey-bootstrap.probe"
-"""The label of the containers that connect. Its value is the name of the cluster, which `delete` removes them with."""
+"""The label of probe containers. Its value is the cluster's name, so that `delete` removes them with the cluster."""
 
 START_SECONDS = 5.0
-"""Seconds that the engine may take to start a container, added to the time for connecting."""
+"""Seconds that the engine may take to start a container, added to the connection timeout."""
 
 _REPLY = re.compile(r"Error reply to PING from (?:primary|master): '(?P<said>-[^']*)'", re.IGNORECASE)
 
 _SIGNS: tuple[tuple[str, ProbeOutcome], ...] = (
-    # Texts in the logs of servers (`syncWithPrimary`, `connectWithPrimary` in replication.c). The first one that is
-    # found counts, so precise texts come first.
+    # Server log messages (`syncWithPrimary`, `connectWithPrimary` in replication.c). The first match wins, so more
+    # specific messages come first.
     ("connection refused", "refused"),
     ("no route to host", "unreachable"),
     ("network is unreachable", "unreachable"),
@@ -41,7 +41,7 @@ _SIGNS: tuple[tuple[str, ProbeOutcome], ...] = (
     ("temporary failure in name resolution", "unresolvable"),
     ("name does not resolve", "unresolvable"),
     ("no address associated", "unresolvable"),
-    # Servers log this, with an error number that was never set, if a name cannot be resolved.
+    # Servers log this, with an unset errno, if a name cannot be resolved.
     ("unable to connect to", "unresolvable"),
     ("connection timed out", "silent"),
     ("timeout connecting to the", "silent"),
@@ -54,11 +54,11 @@ _SIGNS: tuple[tuple[str, ProbeOutcome], ...] = (
 
 
 class SidecarOrigin:
-    """Connects from a new container in the network of a node's container; see `runtimes.base.ProbeOrigin`.
+    """Probes ports from a new container that shares a node's network; see `runtimes.base.ProbeOrigin`.
 
     Args:
-        name: the place in words.
-        find: a function that returns the engine's `inspect` of the node's container, or None if it does not run.
+        name: a description of the origin.
+        inspect_node: returns the `inspect` data of the node's container, or None if it is not running.
     """
 
     among_servers = True
@@ -77,7 +77,7 @@ class SidecarOrigin:
         self._find = find
 
     async def dial(self, host: str, port: int, *, timeout: float, ask: ProbeTransport = None) -> ProbeResult:
-        """The result never has a node id, because the connecting server does not ask for one."""
+        """Probe a port. The result never has a node id, because the probing server does not query it."""
         return await in_thread(self._dial, host, port, timeout, ask is not None)
 
     def _dial(self, host: str, port: int, timeout: float, ask: bool) -> ProbeResult:
@@ -108,9 +108,9 @@ class SidecarOrigin:
 
 
 def _arguments(host: str, port: int, timeout: float) -> list[str]:
-    # `--replicaof` makes the server connect. Its login always fails, so the target never sends any data.
+    # `--replicaof` makes the server connect. Authentication always fails, so the target never sends any data.
     settings = {
-        # A server that listens nowhere ends at once, so it gets a Unix socket.
+        # A server without a listener exits immediately, so give it a Unix socket.
         "port": "0",
         "unixsocket": "/tmp/probe.sock",  # noqa: S108 - a container's own
         "save": "",
@@ -137,7 +137,7 @@ def _await_sign(api: docker.APIClient, container: str, timeout: float) -> ProbeR
 
 
 def read_sign(log: str) -> ProbeResult | None:
-    """Return the result from the log of the server that connects, or None if the log does not show it yet."""
+    """Parse the result from the probing server's log. Return None if the log shows no result yet."""
     reply = _REPLY.search(log)
     if reply:
         return ProbeResult("open", reply["said"])
