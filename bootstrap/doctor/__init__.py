@@ -1,1 +1,1 @@
-"""Finds out what is wrong with a cluster: gathers evidence, and lets pure rules judge it."""
+"""Diagnoses a cluster: gathers evidence and evaluates it with pure rules."""

@@ -1,4 +1,4 @@
-"""Writes the command that repairs the append-only file over which a server has stopped."""
+"""Builds the command that repairs a corrupt AOF that made a server exit."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ _DAMAGED_WRITES = re.compile(r"reading the append only file (?P<file>[^\s/]+\.in
 
 
 def file_repair_command(record: Record, node: str, log: str) -> str:
-    """Return the command that cuts off the damaged end of a server's writes, in backticks.
+    """Return the command that truncates the corrupt tail of a server's incremental AOF, in backticks.
 
-    It is "" if the `log` names no such file, since a damaged snapshot cannot be repaired, and for a container without a
-    volume. The command names the file itself. Given the manifest, as the log advises, `valkey-check-aof` 9.1.0 takes
-    the snapshot for damaged, and gives up.
+    The result is "" if `log` names no such file (a corrupt RDB snapshot cannot be repaired) or if the container has no
+    volume. The command names the file itself, although the log suggests the manifest: given the manifest,
+    `valkey-check-aof` 9.1.0 wrongly reports the snapshot as corrupt and aborts.
     """
     damaged = _DAMAGED_WRITES.findall(log)
     if not damaged or record.spec.get("ephemeral"):

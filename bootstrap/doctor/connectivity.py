@@ -1,4 +1,4 @@
-"""Decides which addresses of the nodes are dialled from which places, and dials them."""
+"""Chooses which node addresses to probe from which origins, and runs the probes."""
 
 from __future__ import annotations
 
@@ -18,36 +18,36 @@ from valkey_bootstrap.reconcile.rules.views import NO_NAME, Views, responding_se
 from valkey_bootstrap.runtimes.base import ProbeOrigin, ProbeTransport
 
 DIAL_SECONDS = 1.0
-"""How long a port may take to answer. On the same machine it answers within a millisecond."""
+"""How long a port may take to respond, in seconds. A port on the same machine responds within a millisecond."""
 
 DIALS_AT_ONCE = 64
 
 SLOW_DIALS = 24
-"""How many dials are made from slow places at most. Each of these dials takes about a second."""
+"""The maximum number of probes from slow origins. Each of them takes about a second."""
 
 PAIRS_UP_TO = 16
-"""Up to this many nodes, every node is dialled from every other one. In a larger cluster `PLACES_EACH` applies."""
+"""Up to this many nodes, every node is probed from every other node. Larger clusters use `ORIGINS_PER_NODE`."""
 
 PLACES_EACH = 3
-"""From how many places each node of a larger cluster is dialled."""
+"""The number of origins from which each node of a larger cluster is probed."""
 
 
 @dataclass(frozen=True, slots=True)
 class ProbeTarget:
-    """One address of a node that other nodes or clients are told to use."""
+    """A node address that is announced to other nodes or to clients."""
 
     node: str
     port: Port
     address: Address
-    for_nodes: bool  # otherwise it is for clients
+    for_nodes: bool  # False if it is announced to clients
 
 
 def targets(nodes: Mapping[str, NodeAddresses], views: Views) -> tuple[ProbeTarget, ...]:
-    """Return every address that other nodes or clients are told to use for a node, each once, in the nodes' order."""
+    """Return every address that is announced to nodes or clients, without duplicates and in node order."""
     found = list(_reported_targets(nodes, views))
     known = {target.node for target in found}
     for name, where in nodes.items():
-        # No node reports an address of this node yet. Other nodes will be told to meet it at the known address.
+        # No node reports an address for this node yet. `CLUSTER MEET` will use the known address.
         if name not in known:
             found += _data_and_bus(name, where.meet, where.bus)
     found += _client_targets(nodes, views)
@@ -59,10 +59,10 @@ def _reported_targets(nodes: Mapping[str, NodeAddresses], views: Views) -> Itera
     """Yield the addresses at which the nodes know each other (CLUSTER NODES)."""
     answered = responding_servers(views)
     names = {view.id: name for name, view in answered.items()}
-    # Equal lines of CLUSTER NODES are one object in all views, so each is read only once.
+    # Identical CLUSTER NODES lines share one object across all views, so each is processed only once.
     peers = {id(peer): peer for view in answered.values() for peer in view.peers.values()}
     for peer in peers.values():
-        # The id of a node is not known before the end of the handshake. Until then its address serves as its name.
+        # A node's id is unknown until the handshake completes. Until then its address serves as its name.
         name = str(peer.address) if peer.handshake else names.get(peer.id, "")
         if not name or not peer.address.host:
             continue
@@ -74,36 +74,35 @@ def _reported_targets(nodes: Mapping[str, NodeAddresses], views: Views) -> Itera
 
 
 def _client_targets(nodes: Mapping[str, NodeAddresses], views: Views) -> Iterator[ProbeTarget]:
-    """Yield the addresses to which the nodes send clients, each once."""
+    """Yield the addresses to which the nodes redirect clients, without duplicates."""
     answered = responding_servers(views)
     names = {view.id: name for name, view in answered.items()}
     listed = dict.fromkeys(entry for view in answered.values() for entry in view.listed.items())
     for node_id, address in listed:
         if node_id not in names or address.host in ("", NO_NAME):
             continue
-        # Addresses for clients on other machines need not work here.
+        # Addresses meant for remote clients need not be reachable from this machine.
         where = nodes.get(names[node_id])
         if not (where and where.outward):
             yield ProbeTarget(names[node_id], "data", address, for_nodes=False)
 
 
 def _data_and_bus(name: str, data: Address, bus: Address) -> tuple[ProbeTarget, ...]:
-    """The data address and the bus address that other nodes are told to use for a node."""
     return ProbeTarget(name, "data", data, for_nodes=True), ProbeTarget(name, "bus", bus, for_nodes=True)
 
 
 def _for_clients(address: Address, where: NodeAddresses) -> bool:
-    """Whether CLUSTER NODES shows the address for clients (`cluster-announce-client-ipv4`), not that for nodes."""
+    """Return whether CLUSTER NODES shows the client address (`cluster-announce-client-ipv4`), not the internal one."""
     return where.outward is not None or (where.announced is not None and address == where.announced != where.meet)
 
 
 def choose_dials(
     found: Sequence[ProbeTarget], vantages: Sequence[ProbeOrigin], unlinked: Iterable[tuple[str, str]]
 ) -> Iterator[tuple[ProbeOrigin, ProbeTarget]]:
-    """Choose which targets are dialled from which places.
+    """Choose which targets to probe from which origins.
 
     In an `unlinked` pair, the first node has no link to the second, does not know it, or reports it as failing. These
-    pairs are dialled in large clusters, too. Slow places dial only these pairs.
+    pairs are probed even in large clusters. Slow origins probe only these pairs.
     """
     among = [each for each in vantages if each.among_servers and not each.slow]
     suspects = set(unlinked)
@@ -115,7 +114,7 @@ def choose_dials(
     )
     yield from islice(slow, SLOW_DIALS)
     nodes = {name: index for index, name in enumerate(dict.fromkeys(target.node for target in found))}
-    # If every place sees the network as the servers do, so do clients. Then all places dial the addresses for clients.
+    # If every origin is in the servers' network, so are the clients. All origins then probe the client addresses.
     everywhere = all(each.among_servers for each in vantages)
     for vantage in vantages:
         yield from ((vantage, target) for target in found if not target.for_nodes and not vantage.among_servers)
@@ -133,8 +132,8 @@ def choose_dials(
 async def dial_all(
     pairs: Iterable[tuple[ProbeOrigin, ProbeTarget]], encryption: ssl.SSLContext | None = None
 ) -> tuple[PortProbe, ...]:
-    """Dial targets, many at the same time. The results are in the order of the pairs, without repeated ones."""
-    # Clients and other nodes may be told the same address. It is dialled once.
+    """Probe the targets concurrently. The results are in the order of `pairs`, without duplicates."""
+    # An address that is announced to both clients and nodes is probed only once.
     distinct = {(id(vantage), target.node, target.port, target.address): (vantage, target) for vantage, target in pairs}
     limit = anyio.CapacityLimiter(DIALS_AT_ONCE)
     question: ProbeTransport = encryption or "plain"

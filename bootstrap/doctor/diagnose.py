@@ -1,6 +1,7 @@
 """Applies the rules to the evidence. Each mode has a list of rules, and both lists include `_shared_findings`.
 
-Each rule finds one kind of fault. Whatever makes `status` unhealthy leads to an error here, or follows from one.
+Each rule detects one kind of fault. Anything that makes `status` unhealthy is either reported as an error here or is a
+consequence of one.
 """
 
 from __future__ import annotations
@@ -32,31 +33,31 @@ from valkey_bootstrap.doctor.rules.users import differing_users
 from valkey_bootstrap.reconcile.rules.placeholder_primary import never_met
 
 EVIDENCE_LINES = 3
-"""How many lines of evidence a finding shows. The others are only counted."""
+"""How many lines of evidence a finding shows. The rest are only counted."""
 
 
 def diagnose(evidence: Evidence) -> tuple[Finding, ...]:
-    """Find everything that is wrong, errors first. What the repair of another finding settles is not reported."""
+    """Return all findings, errors first. Problems that the repair of another finding resolves are omitted."""
     found = _replicated_findings(evidence) if isinstance(evidence, ReplicationEvidence) else _cluster_findings(evidence)
     advised = [with_advice(finding, evidence) for finding in _merge(found)]
     return tuple(sorted(advised, key=lambda finding: (finding.level == "warning", finding.turn)))
 
 
 def _shared_findings(evidence: Evidence, found: Sequence[Finding]) -> Iterator[Finding]:
-    """Apply the rules that need nothing from a mode. `found` are the findings so far."""
+    """Apply the rules that are common to all modes. `findings` holds the findings so far."""
     yield from unusable_binary(evidence)
     yield from server_health.early_timeouts(evidence)
     yield from server_health.saving(evidence)
     yield from server_health.versions(evidence)
     if not any(finding.setting == "ACL" for finding in found):
-        # Otherwise the difference is known to do harm, and has its own repair.
+        # An ACL finding means that the difference is known to be harmful, and has its own repair.
         yield from differing_users(evidence)
 
 
 def _cluster_findings(evidence: Evidence) -> list[Finding]:
     agreement = evidence.judge()
 
-    # 1. What is wrong with single servers, and with the way to them. Three causes explain everything else.
+    # 1. Check the individual servers and their connectivity. Three root causes end the diagnosis early.
     found = [
         *cluster_processes.deleted_directories(evidence),
         *not_running(evidence, partial(cluster_processes.bring_back, evidence)),
@@ -69,15 +70,15 @@ def _cluster_findings(evidence: Evidence) -> list[Finding]:
     found += [*reachability.connections(evidence, agreement), *reachability.met_themselves(evidence)]
     found += settings.encryption(evidence)
     if evidence.cluster and evidence.finishing and never_met(evidence.views):
-        # All other faults of these servers follow from that.
+        # All other faults of these servers are consequences of this one.
         words = "the creation of this cluster was interrupted"
         return [*found, Finding("", "unfinished", words, needs=(CompleteFormation("finish it"),))]
     two_clusters = membership.other_cluster(evidence, agreement)
     if two_clusters:
-        # What these nodes say of each other is right.
+        # Nodes of separate clusters are not expected to know each other.
         return [*found, two_clusters]
 
-    # 2. What is wrong with the cluster that these servers form.
+    # 2. Check the cluster that these servers form.
     found += membership.handshakes(evidence, {finding.node for finding in found})
     found += slot_owners.without_identity(evidence)
     apart = _blamed(found)
@@ -103,12 +104,12 @@ def _cluster_findings(evidence: Evidence) -> list[Finding]:
     ]
     found = [*found, *_shared_findings(evidence, found)]
 
-    # 3. What the nodes report, and no rule has explained.
+    # 3. Report the health issues that no rule has explained.
     return [*found, *unexplained(evidence, agreement, found)]
 
 
 def _replicated_findings(evidence: ReplicationEvidence) -> list[Finding]:
-    # 1. What is wrong with single nodes, and with the way to them.
+    # 1. Check the individual nodes and their connectivity.
     found = [*addresses.unusable_addresses(evidence), *addresses.vanished_names(evidence)]
     found += [
         *not_running(evidence, partial(replicated_processes.bring_back, evidence)),
@@ -117,23 +118,23 @@ def _replicated_findings(evidence: ReplicationEvidence) -> list[Finding]:
         *authentication.refused_logins(evidence),
     ]
     if any(finding.cause == "leads-elsewhere" for finding in found):
-        # What the servers at these addresses report says nothing about the deployment.
+        # The servers at these addresses are not part of the deployment, so their reports are irrelevant.
         return found
 
-    # 2. What is wrong with the roles of the servers, with their copies, and with writes.
+    # 2. Check roles, replication and writes.
     found += [*roles.wrong_roles(evidence), *full_sync.failing_copies(evidence)]
     found += roles.unlinked_replicas(evidence, _blamed(found))
     found += roles.later_logins(evidence, _blamed(found))
     found += [*roles.refused_writes(evidence), *replicated_copies.last_copies(evidence)]
 
-    # 3. What keeps the Sentinels from a failover. What they report about a node with a fault follows from that fault.
+    # 3. Check that the Sentinels can fail over. Their reports about a faulty node are only symptoms of its fault.
     found += [*addresses.other_announcements(evidence), *addresses.unreachable_announcements(evidence)]
     found += authentication.refused_sentinels(evidence)
     found += [*sentinels.same_ids(evidence), *permissions.forbidden_sentinels(evidence)]
     found += permissions.renamed_commands(evidence)
     found += sentinels.faulty_sentinels(evidence, _blamed(found))
     found += sentinels.strangers(evidence)
-    # A Sentinel finds the replicas and its peers through the primary. Until then, their numbers say nothing.
+    # A Sentinel discovers replicas and peers through the primary. Until it has, their counts are meaningless.
     if not any(finding.cause in sentinels.UNINFORMED for finding in found):
         found += [*sentinels.too_few(evidence), *sentinels.without_successor(evidence)]
     return [*found, *_shared_findings(evidence, found)]
@@ -144,7 +145,7 @@ def _blamed(found: Iterable[Finding]) -> set[str]:
 
 
 def _merge(found: Iterable[Finding]) -> Iterator[Finding]:
-    """Merge findings with the same node, cause and text into one finding, which has the evidence of all of them."""
+    """Merge findings with the same node, cause and text, combining their evidence."""
     alike: dict[tuple[str, str, str], list[Finding]] = {}
     for finding in found:
         alike.setdefault((finding.node, finding.cause, finding.text), []).append(finding)

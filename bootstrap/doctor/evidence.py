@@ -1,4 +1,4 @@
-"""The values of a diagnosis: the evidence about a cluster, which `gather.py` collects, and the findings."""
+"""The data model of a diagnosis: the evidence that `gather.py` collects, and the findings."""
 
 from __future__ import annotations
 
@@ -25,10 +25,10 @@ from valkey_bootstrap.runtimes.servers import OUTCOME_WORDS, ProbeOutcome, Probe
 Port = Literal["data", "bus"]
 
 AuthFailure = Literal["refused", "needless", "no-user"]
-"""Why a replica cannot log in to its primary.
+"""Why a replica cannot authenticate to its primary.
 
-``needless``: it has a password, but its primary needs none. ``no-user``: its primary does not have its `masteruser`, or
-has turned that user off.
+``needless``: it sends a password, but the primary requires none. ``no-user``: its `masteruser` is missing or disabled
+on the primary.
 """
 
 
@@ -43,10 +43,10 @@ class PortProbe:
     node: str
     port: Port
     address: Address  # as the node announces it, or as other nodes know it
-    vantage: str  # the place from which it was dialled, in words
+    vantage: str  # a description of where the probe ran
     contact: ProbeResult
-    source: str = ""  # the node in whose network that place is, if any
-    among_servers: bool = True  # whether that place sees the network as the servers do, and not as clients do
+    source: str = ""  # the node in whose network the probe ran, if any
+    among_servers: bool = True  # whether the origin has the servers' view of the network, not the clients'
 
     @property
     def outcome(self) -> ProbeOutcome:
@@ -66,20 +66,20 @@ class NodeDetails:
     refused: Mapping[str, str] = field(default_factory=dict)  # command -> the error reply
 
     def number(self, name: str) -> int:
-        """Return a figure of INFO. It is 0 if the server does not report it, or reports -1 for "none"."""
+        """Return a numeric INFO field, or 0 if the server omits it or reports -1 for "none"."""
         text = self.info.get(name, "")
         return int(text) if text.isdecimal() else 0
 
 
 class SyncSample(NamedTuple):
-    """What a replica without a link and its primary report at one moment."""
+    """The state of a disconnected replica and of its primary at one point in time."""
 
     replica: NodeDetails
     primary: NodeDetails
 
 
 class SyncObservation(NamedTuple):
-    """Two looks at a replica without a link, some seconds apart."""
+    """Two samples of a disconnected replica, taken a few seconds apart."""
 
     primary: str
     first: SyncSample
@@ -97,33 +97,33 @@ class Evidence:
 
     views: Views = field(default_factory=dict)
     dials: tuple[PortProbe, ...] = ()
-    before: Views = field(default_factory=dict)  # of an earlier poll, if any; a fault in both polls lasts
+    before: Views = field(default_factory=dict)  # an earlier poll; a fault in both is persistent
     nodes: Mapping[str, NodeAddresses] = field(default_factory=dict)
-    refusals: Mapping[str, str] = field(default_factory=dict)  # of writes, in the servers' words
-    holders: Mapping[int, str] = field(default_factory=dict)  # slot without an owner -> the primary with its keys
-    barred: Mapping[str, str] = field(default_factory=dict)  # replica -> its user, if that may not replicate
+    refusals: Mapping[str, str] = field(default_factory=dict)  # the error replies to writes
+    holders: Mapping[int, str] = field(default_factory=dict)  # unowned slot -> the primary with its keys
+    barred: Mapping[str, str] = field(default_factory=dict)  # replica -> its user, if denied PSYNC
     wrong_logins: Mapping[str, AuthFailure] = field(default_factory=dict)
     details: Mapping[str, NodeDetails] = field(default_factory=dict)
-    servers: Mapping[str, Server] = field(default_factory=dict)  # those that the runtime knows
-    places: Mapping[str, FailureDomain] = field(default_factory=dict)  # the declared ones
-    untried: tuple[str, ...] = ()  # the checks that could not be made, in words
+    servers: Mapping[str, Server] = field(default_factory=dict)  # only those known to the runtime
+    places: Mapping[str, FailureDomain] = field(default_factory=dict)  # as declared by the user
+    untried: tuple[str, ...] = ()  # descriptions of the checks that could not run
     announced: Mapping[str, Address] = field(default_factory=dict)  # where clients should be sent, if known
     expected: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
-    """The right values of the settings that change while a cluster forms, where they are known."""
-    cluster: str = ""  # its name if this tool created it, "" for external servers
-    finishing: str = ""  # the command that completes an interrupted formation or change, if known
-    credentials: Credentials = field(default_factory=Credentials)  # with which the nodes were asked
+    """The correct values, where known, of the settings that are overridden during cluster formation."""
+    cluster: str = ""  # the name of a managed deployment, "" for external servers
+    finishing: str = ""  # completes an interrupted formation or change, if known
+    credentials: Credentials = field(default_factory=Credentials)  # used to query the nodes
     watcher: str = ""  # see `Deployment`
     saves_nothing: bool = False
-    users: Mapping[str, Users] = field(default_factory=dict, repr=False)  # of the nodes that tell them
+    users: Mapping[str, Users] = field(default_factory=dict, repr=False)  # from the nodes that report them
     copies: Mapping[str, SyncObservation] = field(default_factory=dict)  # by replica
-    stray_keys: Mapping[str, Mapping[int, int]] = field(default_factory=dict)  # primary -> another's slot -> number
-    logs: Mapping[str, str] = field(default_factory=dict, repr=False)  # of external servers that are no `servers`
-    lost_files: Mapping[str, LostFiles] = field(default_factory=dict)  # as far as that is seen before a start
-    file_repairs: Mapping[str, str] = field(default_factory=dict)  # server -> its `file_repair_command`
-    stored_shards: Sequence[Sequence[str]] = ()  # by the files of a stopped cluster, if some of its data is damaged
-    start_error: BootstrapError | None = None  # with which `start` would refuse the server binary
-    recorded: Mapping[str, str] = field(default_factory=dict, repr=False)  # the settings in the cluster's record
+    stray_keys: Mapping[str, Mapping[int, int]] = field(default_factory=dict)  # primary -> foreign slot -> key count
+    logs: Mapping[str, str] = field(default_factory=dict, repr=False)  # of external servers not in `servers`
+    lost_files: Mapping[str, LostFiles] = field(default_factory=dict)  # as far as detectable before a start
+    file_repairs: Mapping[str, str] = field(default_factory=dict)  # server -> its `aof_repair_command`
+    stored_shards: Sequence[Sequence[str]] = ()  # read from the files of a stopped cluster with corrupt data
+    start_error: BootstrapError | None = None  # the error with which `start` would reject the server binary
+    recorded: Mapping[str, str] = field(default_factory=dict, repr=False)  # from the cluster's record
 
     @property
     def user(self) -> str:
@@ -131,30 +131,30 @@ class Evidence:
 
     @property
     def has_commands(self) -> bool:
-        """Whether the other commands of this tool work on these nodes. They refuse external Sentinels."""
+        """Whether this tool's other commands support these nodes. They do not support external Sentinels."""
         return self.cluster_mode or bool(self.cluster)
 
     @property
     def notes(self) -> tuple[str, ...]:
-        """What clients have to know, although it is no fault."""
+        """Information for clients that does not indicate a fault."""
         return ()
 
     def judge(self) -> HealthReport:
-        """Judge the health as `status` does: what ends by itself is no fault."""
+        """Check the health as `status` does, ignoring transient issues."""
         return judge(self.views, self.announced, self.refusals, self.before)
 
     def agree(self) -> HealthReport:
-        """Judge strictly, as a command does that waits for the nodes."""
+        """Check strictly for convergence, as the commands that wait for the nodes do."""
         return check_converged(self.views)
 
     def kind_of(self, node: str) -> str:
-        """Return the word for a node in a finding."""
+        """Return the noun that findings use for this node."""
         del node
         return "server"
 
     @property
     def unlinked(self) -> dict[str, str]:
-        """The replicas whose replication link is down, each with its primary. Both of them answer."""
+        """Maps each replica whose replication link is down to its primary, provided that both respond."""
         nodes = responding_servers(self.views)
         names = {view.id: name for name, view in nodes.items()}
         followed = {name: view.primary for name, view in nodes.items() if view.link != "up"}
@@ -162,27 +162,27 @@ class Evidence:
 
     @property
     def refused_replicas(self) -> list[str]:
-        """The replicas that may not authenticate or replicate. Their repeated attempts look like a full sync."""
+        """The replicas that fail to authenticate or may not replicate. Their retries look like a full sync."""
         return list({**self.barred, **self.wrong_logins})
 
     @property
     def logins_to_check(self) -> dict[str, str]:
-        """The servers whose `masterauth` matters, each with a server that has to accept it."""
+        """Maps each server whose `masterauth` matters to a server that must accept it."""
         return self.unlinked
 
     @property
     def not_running(self) -> set[str]:
-        """The nodes that the runtime does not show as running in their network."""
+        """The nodes that the runtime reports as not running or as detached from their network."""
         return {name for name, server in self.servers.items() if server.state != "running"} | self.off_network
 
     @property
     def without_directory(self) -> list[str]:
-        """The local processes that answer, although their directory was deleted."""
+        """The local processes that still respond although their directory was deleted."""
         missing = [name for name, server in self.servers.items() if server.state == "missing" and not server.container]
         return [name for name in missing if name in responding_nodes(self.views)]
 
     def start_again(self, node: str) -> RepairAction:
-        """Return the need to start a stopped server. Of external servers, only containers have a known command."""
+        """Return the action that starts a stopped server. For an external one, only a container gets a command."""
         if self.cluster:
             return CompleteFormation("start it again")
         server = self.servers.get(node)
@@ -191,11 +191,11 @@ class Evidence:
         return ManualAction("start it again")
 
     def if_managed(self, turn: Turn) -> Turn:
-        """Return the turn of a repair that is a command for a cluster of this tool, and work by hand for others."""
+        """Return `phase` for a managed deployment, or `Turn.FIRST` for external servers, whose repair is manual."""
         return turn if self.cluster else Turn.FIRST
 
     def setting(self, node: str, key: str) -> str:
-        """Return the value of one of `ask.SETTINGS`, "" if it is not known."""
+        """Return the value of one of `query_nodes.SETTINGS`, or "" if it is unknown."""
         return self.details.get(node, NodeDetails()).settings.get(key, "")
 
     def log(self, node: str) -> str:
@@ -205,22 +205,22 @@ class Evidence:
         return self.logs.get(node, "")
 
     def alike(self, node: str, key: str) -> tuple[str, ...]:
-        """Return this node, and the others that have the same value of a setting. They get the same fault."""
+        """Return this node and all others with the same value for a setting. They are prone to the same fault."""
         value = self.setting(node, key)
         others = (name for name in self.details if value and self.setting(name, key) == value)
         return tuple(dict.fromkeys((node, *others)))
 
     def shard_of(self, primary: str) -> tuple[str, ...]:
-        """Return a primary, and those of its replicas that answer."""
+        """Return a primary and its responding replicas."""
         nodes = responding_servers(self.views)
         if primary not in nodes:
             return (primary,)
         return (primary, *(name for name, view in nodes.items() if view.myself.primary == nodes[primary].id))
 
     def repair_command(self, *flags: str) -> str:
-        """Return the command line that repairs a cluster whose servers all run, in backticks.
+        """Return the command line that repairs a cluster whose servers are all running, in backticks.
 
-        It takes the steps that are missing, as after an interruption.
+        The command performs the missing steps, as it does after an interruption.
         """
         if self.cluster or self.finishing:
             words = shlex.split(self.finishing or f"valkey-bootstrap start {self.cluster}")
@@ -231,9 +231,9 @@ class Evidence:
         return f"`{shlex.join(['valkey-bootstrap', 'form', *self.credentials.flags, *words])}`"
 
     def address_to_meet(self, node: str) -> str:
-        """Return the address at which other nodes can meet an external server. Its name is the address given for it."""
+        """Return the `CLUSTER MEET` address of an external server. Its name is the address that the user passed."""
         view = responding_servers(self.views).get(node)
-        # Containers cannot meet at the ports that are published on this machine.
+        # Containers cannot reach each other through the ports published on this machine.
         hosts = self.addresses_now(node)
         if view is None or not hosts:
             return node
@@ -250,29 +250,29 @@ class Evidence:
 
     @property
     def off_network(self) -> set[str]:
-        """The containers of a cluster of this tool that run without a network."""
+        """The containers of a managed deployment that are running without a network."""
         running = {name: server for name, server in self.servers.items() if server.state == "running"}
         return {name for name, server in running.items() if self.cluster and server.container and not server.addresses}
 
     @property
     def keeps_users(self) -> bool:
-        """Whether `ACL SAVE` may have stored users and passwords on the servers. A restart does not restore these."""
+        """Whether `ACL SAVE` may have persisted users and passwords, in which case a restart does not reset them."""
         return any(details.settings.get("aclfile") for details in self.details.values()) or not self.details
 
     def silent_at(self, peer: Peer) -> str:
-        """Return the node that a line of CLUSTER NODES is about, if it does not answer, otherwise ""."""
+        """Return the name of the unresponsive node that a CLUSTER NODES line describes, or "" if there is none."""
         silent = self.nodes.keys() - responding_servers(self.views).keys()
         return next((name for name in sorted(silent) if is_at(peer, self.nodes[name])), "")
 
     def call(self, command: str, *arguments: str, nodes: Sequence[str] = (), last: str = "") -> str:
-        """Return the command line that sends a server command to these nodes or to all that answer, in backticks.
+        """Return the command line that sends a server command to `nodes` or to all responding nodes, in backticks.
 
-        `command` is split into words at blanks, `arguments` are not. `last` is a further argument in the language of
-        the shell. One that the user has to fill in is written as ``<NAME>``, which a shell refuses.
+        `command` is split on whitespace; `arguments` are not. `raw_arg` is a final argument in shell syntax, appended
+        without quoting. A placeholder for the user to fill in is written as ``<NAME>``, which a shell rejects.
         """
         answering = responding_servers(self.views)
         if not nodes and len(answering) < len(self.views):
-            # `call` fails if a node does not answer.
+            # `valkey-bootstrap call` fails if any node is unresponsive.
             nodes = list(answering)
         elif len(nodes) > 1 and self.views.keys() == set(nodes):
             nodes = ()
@@ -282,30 +282,30 @@ class Evidence:
         return line
 
     def change(self, command: str, *arguments: str, nodes: Sequence[str] = (), last: str = "") -> str:
-        """Return what `call` returns, for a change of a setting or a user that `set` does not make.
+        """Return a `call_command` for a change to a setting or user that is not made through `set`.
 
-        Servers forget such a change when they restart. Those of a cluster that this tool created get the same from it
-        then. For external servers, the text says that the configuration file has to be changed, too.
+        Such a change is lost on restart. Managed servers then get the same value from this tool. For external servers,
+        the result includes a reminder to update the configuration file.
         """
         return self.call(command, *arguments, nodes=nodes, last=last) + self.in_file
 
     @property
     def in_file(self) -> str:
-        """The end of an advice that changes a setting for good; see `change`."""
+        """The suffix for advice that changes a setting permanently; see `config_command`."""
         if self.cluster:
             return ""
         return ", and change the configuration file, too"
 
     def command(self, verb: str, *words: str, at: str = "") -> str:
-        """Return a command line of this program for this cluster, in backticks.
+        """Return a `valkey-bootstrap` command line for this cluster, in backticks.
 
-        External clusters have no name. They are found through a node that answers: the node `at`, or else the one that
-        knows the most nodes.
+        External clusters have no name, so they are identified by a responding node: `seed_node`, or else the node with
+        the most peers.
         """
         return f"`{shlex.join(['valkey-bootstrap', verb, *self._cluster_flags(at), *words])}`"
 
     def for_cluster(self, verb: str, *words: str) -> str:
-        """Return what `command` returns, with the cluster as the first word where the command takes it there."""
+        """Return a `cli_command` with the cluster as the first positional argument, if the subcommand allows that."""
         if verb == "add-node" or not self.cluster:
             return self.command(verb, *words)
         return f"`{shlex.join(['valkey-bootstrap', verb, self.cluster, *words])}`"
@@ -318,7 +318,7 @@ class Evidence:
         return self.for_cluster(verb, *_node_flags(nodes))
 
     def _cluster_flags(self, at: str) -> tuple[str, ...]:
-        """Return the flags with which a command finds this cluster and logs in; see `command`."""
+        """Return the flags that select this cluster and pass its credentials; see `cli_command`."""
         if self.cluster:
             return ("-c", self.cluster)
         nodes = responding_servers(self.views)
@@ -328,13 +328,13 @@ class Evidence:
         return ("-c", widest, *self.credentials.flags)
 
     def restart(self, node: str, effect: str) -> Restart:
-        """Return the need to restart a server of a cluster that this tool created, with its `effect`."""
+        """Return the action that restarts a managed server. `effect` describes what the restart achieves."""
         if self.saves_nothing:
             effect += ", but deletes the keys that no running replica has"
         return Restart(f"restart it, which {effect}", node)
 
     def restart_if_managed(self, finding: Finding, effect: str) -> Finding:
-        """Return the finding with `restart` in place of its repair, if this tool created the cluster."""
+        """Return the finding with its repair replaced by a restart, if the deployment is managed."""
         if not self.cluster:
             return finding
         return replace(finding, repair="", needs=(self.restart(finding.node, effect),))
@@ -353,18 +353,18 @@ Level = Literal["error", "warning"]
 @takes_old("mend", convert=lambda old, _others: {"repair": old["mend"]})
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """One thing that is wrong with a cluster.
+    """A problem found in a cluster.
 
     Args:
-        node: the node that causes it, "" for the cluster as a whole.
-        cause: a stable name of the cause, for programs.
-        text: what is wrong, in words, without the node's name.
-        repair: what to do about it: a command, a flag, a setting.
-        setting: the setting that causes it, "" if there is none.
-        evidence: the observations that show it, one line each.
-        level: a ``warning`` does not keep the cluster from working.
-        turn: when the repair can be made. Findings of one level are sorted by it.
-        needs: the repair as values, of which the doctor makes one plan. The findings of a `Diagnosis` have none.
+        node: the node that causes it, or "" for the cluster as a whole.
+        cause: a stable, machine-readable identifier of the cause.
+        text: a description of the problem, without the node's name.
+        repair: how to fix it: a command, a flag or a setting.
+        setting: the setting that causes it, or "" if there is none.
+        evidence: the supporting observations, one line each.
+        level: the severity. A ``warning`` does not prevent the cluster from working.
+        turn: the phase in which the repair can run. Findings of the same level are sorted by it.
+        needs: the repair actions, which the doctor merges into one plan. Empty for the findings of a `Diagnosis`.
     """
 
     node: str
@@ -388,7 +388,7 @@ class Finding:
         return self.repair
 
     def as_dict(self) -> dict[str, Any]:
-        """The JSON form."""
+        """Return a JSON-serializable dict."""
         return {
             "node": self.node or None,
             "cause": self.cause,

@@ -1,4 +1,4 @@
-"""Gathers the evidence in every mode: what each node reports, and whether its addresses answer from every place."""
+"""Gathers evidence in every mode: queries each node and probes its addresses from every origin."""
 
 from __future__ import annotations
 
@@ -21,22 +21,23 @@ from valkey_bootstrap.reconcile.rules.views import responding_servers
 from valkey_bootstrap.runtimes.base import ProbeOrigin
 
 SETTLE_SECONDS = 1.5
-"""Seconds before unhealthy nodes are asked again. Handshakes and flags that end by themselves end within this time."""
+"""Seconds to wait before polling unhealthy nodes again. Transient handshakes and flags clear within this time."""
 
 GOSSIP_SECONDS: Mapping[HealthIssueKind, float] = {"unknown": 5.0, "state": 6.0, "address": 6.0, "belief": 8.0}
-"""Doubt -> seconds for which nodes are asked again while they lack news of each other, as in a new cluster.
+"""Issue kind -> seconds to keep polling while gossip is still propagating, as in a new cluster.
 
 A Redis node announces a new role only with its next pings: up to 7.5 seconds later on a busy machine. A primary that
-had lost the majority reports ok up to 5 seconds later (`CLUSTER_MAX_REJOIN_DELAY`). What lasts longer is a fault.
+had lost the majority reports ok up to 5 seconds later (`CLUSTER_MAX_REJOIN_DELAY`). An issue that lasts longer is a
+fault.
 """
 
 
 async def gather(
     clients: Clients, known: AnyEvidence, vantages: Sequence[ProbeOrigin], reporter: Reporter
 ) -> AnyEvidence:
-    """Ask every node, and dial its addresses from every place. Nothing is changed.
+    """Query every node and probe its addresses from every origin, without changing anything.
 
-    This takes about a second, and longer if something does not answer.
+    This takes about a second, or longer if a node or port is unresponsive.
     """
     evidence = await gather_reports(clients, known, reporter, quick=False)
     running = {name for name, server in evidence.servers.items() if server.state in ("running", "paused")}
@@ -50,7 +51,7 @@ async def gather(
 
 
 async def gather_reports(clients: Clients, known: AnyEvidence, reporter: Reporter, *, quick: bool) -> AnyEvidence:
-    """Gather what the nodes report. With `quick`, the many nodes of a cluster give details only about a fault."""
+    """Query the nodes. With `quick`, the many nodes of a cluster are queried for details only if there is a fault."""
     nodes = plural(len(known.nodes), "node")
     with reporter.phase("ask", f"Asking {nodes}", f"Asked {nodes}"):
         evidence = await _poll_until_settled(clients, known)
@@ -70,7 +71,7 @@ async def gather_reports(clients: Clients, known: AnyEvidence, reporter: Reporte
 
 
 async def _poll_until_settled(clients: Clients, known: AnyEvidence) -> AnyEvidence:
-    """Add a health check. Unhealthy nodes are asked again after a pause, unless there is a poll from `before`."""
+    """Add a health check. Unhealthy nodes are polled again after a pause, unless `previous_views` is already set."""
     began = anyio.current_time()
     before = known.before
     while True:
@@ -93,7 +94,7 @@ def _seconds_to_keep_asking(agreement: HealthReport) -> float:
         return SETTLE_SECONDS
     kinds = {doubt.kind for doubt in agreement.doubts}
     if not agreement.only(*GOSSIP_SECONDS):
-        # Other doubts explain these two.
+        # The other issues explain these two.
         kinds -= {"state", "address"}
     gossip_waits = [seconds for kind, seconds in GOSSIP_SECONDS.items() if kind in kinds]
     return min(gossip_waits, default=SETTLE_SECONDS)
@@ -107,12 +108,12 @@ def _dials_to_make(evidence: Evidence, places: Sequence[ProbeOrigin]) -> Iterabl
 
 
 def _handed_out(evidence: ReplicationEvidence) -> list[ProbeTarget]:
-    """Return the addresses that Sentinels hand out to clients."""
+    """Return the addresses that Sentinels advertise to clients."""
     return [
         ProbeTarget(name, "data", watched.address, for_nodes=False)
         for sentinel in evidence.answering_sentinels.values()
         for name, watched in watched_by(sentinel).items()
-        # Addresses for clients on other machines need not work here.
+        # Addresses meant for remote clients need not be reachable from this machine.
         if name in evidence.nodes and not (evidence.cluster and evidence.nodes[name].outward)
     ]
 

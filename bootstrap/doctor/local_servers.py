@@ -1,4 +1,4 @@
-"""Adds what this machine knows of external servers that run on it: their logs, and whether they are frozen."""
+"""Adds evidence about external servers that run on this machine: their logs, and whether they are frozen."""
 
 from __future__ import annotations
 
@@ -34,9 +34,10 @@ def _with_local_facts(evidence: AnyEvidence) -> AnyEvidence:
 
 
 def _own_log(details: NodeDetails) -> str:
-    """Return the last lines that a server has logged, "" if they cannot be read.
+    """Return the last lines of a server's log, or "" if it cannot be read.
 
-    The server names the file, and may run elsewhere behind a tunnel. So only lines with its process id are taken.
+    The path comes from the server, which may be running elsewhere behind a tunnel. Only lines with its pid are used for
+    that reason.
     """
     file = details.settings.get("logfile", "")
     if not file:
@@ -57,7 +58,7 @@ def _end_of(path: Path) -> str:
 
 
 def _frozen(ports: Mapping[str, int]) -> dict[str, Server]:
-    """Return those of the nodes at these ports whose processes were stopped by a signal."""
+    """Return the nodes on these ports whose processes were suspended by a signal."""
     if not ports:
         return {}
     from valkey_bootstrap.runtimes.listening import frozen_listeners

@@ -1,9 +1,9 @@
-"""Turns the needs of all findings into one plan of commands, in every mode. Everything here is pure.
+"""Merges the repair actions of all findings into one plan of commands, in every mode. This module is pure.
 
-Each step is there once, however many findings need it. A command is printed only if it would begin after the steps
-before it. Otherwise the plan has what must come first. If that is not known, the plan ends there, and says why.
+Each step appears once, however many findings request it. A command is included only if its preconditions hold after the
+preceding steps. Otherwise the plan adds its prerequisites. If those are unknown, the plan stops there and explains why.
 
-The subclasses in `operations/advice/` add the steps that change roles, since these differ between the modes.
+The subclasses in `operations/advice/` add the steps that change roles, which differ between modes.
 """
 
 from __future__ import annotations
@@ -33,14 +33,13 @@ from valkey_bootstrap.planning.settings import set_command
 from valkey_bootstrap.reconcile.rules.views import PollFailure
 
 THEN = "; then "
-"""What stands between the steps of one repair."""
 
 
 class Preflight:
-    """Says whether unfinished work lets a command begin. This base class always does; see `PreflightCheck`."""
+    """Checks whether pending state allows a command to run. This base class allows all; see `PreflightCheck`."""
 
     def may_run(self, row: str) -> bool:
-        """`row` names the command as the table of commands and states does."""
+        """Return whether a command may run. `row` is its name in the command/state table."""
         del row
         return True
 
@@ -50,13 +49,13 @@ class Preflight:
 
 
 class RepairBlocked(Exception):
-    """The plan cannot go on. The message says why, or what the user has to do."""
+    """The plan cannot continue. The message gives the reason, or tells the user what to do."""
 
 
 def with_advice(finding: Finding, evidence: Evidence) -> Finding:
-    """Return the finding of a rule with all its `needs`, and with a plan for it alone as its `repair`.
+    """Return the finding with all its actions in `needs`, and with a plan for this finding alone in `repair`.
 
-    Commands that fail show that repair as their hint. The doctor replaces it with steps of the plan for all findings.
+    A failing command shows that repair as its hint. The doctor replaces it with steps from the plan for all findings.
     """
     needs = finding.needs
     if finding.repair:
@@ -67,34 +66,34 @@ def with_advice(finding: Finding, evidence: Evidence) -> Finding:
 
 
 class Planner(Generic[AnyEvidence]):
-    """Adds the steps of a plan, and keeps what they lead to."""
+    """Builds a repair plan step by step, tracking the state that the steps produce."""
 
     def __init__(self, findings: Sequence[Finding], evidence: AnyEvidence, preflight: Preflight) -> None:
         self.steps = StepList(findings)
         self._evidence: AnyEvidence = evidence
         self._preflight = preflight
         self._completing = self.steps.asked(CompleteFormation)
-        self._stopping: list[RequestedAction[Restart]] = []  # the nodes that stop right before all are started
+        self._stopping: list[RequestedAction[Restart]] = []  # nodes to stop just before all are started
         self._settings_for_later: list[RequestedAction[Configure]] = []
         self._is_proven = False  # whether the last step ends with a readiness check
 
     def plan(self) -> tuple[RepairStep, ...]:
-        """Return the steps that repair all findings, in their order."""
+        """Return the steps that repair all findings, in execution order."""
         try:
-            # 1. Keys that the other repairs would delete are kept.
+            # 1. Rescue the keys that other repairs would delete.
             self._rescue()
-            # 2. Every node answers, and the primaries take writes.
+            # 2. Get every node to respond, and the primaries to accept writes.
             self._add_direct(Turn.FIRST)
             self._repair_nodes()
-            # 3. Nodes that are gone, or that do not belong to the deployment, are replaced or removed.
+            # 3. Replace or remove nodes that are gone or do not belong to the deployment.
             self._add_direct(Turn.STOP)
             self._replace_nodes()
-            # 4. All nodes run, and get their roles.
+            # 4. Start all nodes and assign their roles.
             self._complete()
             self._add_direct(Turn.START)
             self._regroup()
             self._wait()
-            # 5. The healthy deployment is changed.
+            # 5. Apply the changes that require a healthy deployment.
             self._set(self._settings_for_later)
             self._change()
             self._add_direct(Turn.GROW)
@@ -102,7 +101,7 @@ class Planner(Generic[AnyEvidence]):
             self._end_early(str(obstacle))
         return tuple(self.steps.found)
 
-    # The modes extend these four.
+    # The subclass for each mode overrides these four methods.
 
     def _rescue(self) -> None:
         self._add_direct(Turn.RESCUE)
@@ -113,16 +112,16 @@ class Planner(Generic[AnyEvidence]):
         )
 
     def _completing_command(self, flags: Sequence[str]) -> str:
-        """Return `start` or `form`. Raises `RepairBlocked` if it would refuse."""
+        """Return the `start` or `form` command line. Raise `RepairBlocked` if the command would refuse to run."""
         return self._evidence.repair_command(*flags)
 
     def _regroup(self) -> None:
         self._refer_to_doctor(self.steps.asked(ReassignReplicas))
 
-    # The steps of all modes.
+    # Steps common to all modes.
 
     def _refer_to_doctor(self, asked: Sequence[RequestedAction[object]]) -> None:
-        """Changes of roles depend on all findings, so a plan for a single one leaves them out."""
+        """Point to the doctor. Role changes depend on all findings, so the plan for a single finding omits them."""
         if asked:
             self.steps.add(f"see which commands repair it: {self._evidence.doctor_command}", asked)
 
@@ -148,25 +147,25 @@ class Planner(Generic[AnyEvidence]):
         restarts = self.steps.asked(Restart)
         for_nodes = self._evidence.for_nodes
 
-        # Case 1: the servers restart one after the other, so that each can get its unsaved keys from another one.
+        # Case 1: a rolling restart, so that each server can recover its unsaved keys from another one.
         if self._evidence.cluster_mode and self._preflight.may_run("start --node"):
             if resumes:
                 self.steps.add_command(for_nodes("start", _nodes_of(resumes)), resumes)
-            # `restart` refuses to work while nodes do not agree.
+            # `restart` refuses to run until the cluster has converged.
             for asked in grouped(restarts, lambda need: need.node):
                 nodes = _nodes_of(asked)
                 self.steps.add_command(f"{for_nodes('stop', nodes)}, then {for_nodes('start', nodes)}", asked)
             self._configure()
             return
 
-        # Case 2: one later command starts them all. Without cluster mode, that one also gives each server its role.
+        # Case 2: one later command starts them all. Without cluster mode, it also assigns their roles.
         self._completing += [RequestedAction(CompleteFormation(each.need.words), each.finding) for each in resumes]
         self._completing += [RequestedAction(CompleteFormation("start it again"), each.finding) for each in restarts]
         self._stopping = restarts
         self._configure()
 
     def _configure(self) -> None:
-        """Change settings. If `set` has to wait, `CONFIG SET` comes first: `start` needs primaries that take writes."""
+        """Fix settings. If `set` must wait, use `CONFIG SET` first, because `start` needs writable primaries."""
         asked = [each for each in self.steps.asked(Configure) if each not in self._settings_for_later]
         if self._evidence.cluster and asked and not self._may_set(asked):
             self.steps.add_command(f"for now {self._evidence.call('CONFIG SET', *_config_words(asked))}", asked)
@@ -175,7 +174,7 @@ class Planner(Generic[AnyEvidence]):
             self._set(asked)
 
     def _may_set(self, asked: Sequence[RequestedAction[Configure]]) -> bool:
-        """Return whether `set` can begin now. It needs an answer from all servers, and no step ends their loading."""
+        """Return whether `set` can run now. All servers must respond, and no step can cut their loading short."""
         if any(isinstance(view, PollFailure) and view.loading for view in self._evidence.views.values()):
             return False
         if self._completing and not self._evidence.cluster_mode:
@@ -183,7 +182,7 @@ class Planner(Generic[AnyEvidence]):
         return self._preflight.may_set(_settings(asked))
 
     def _set(self, asked: Sequence[RequestedAction[Configure]]) -> None:
-        """Add the commands after which servers keep these settings, also when they restart."""
+        """Add the commands that apply these settings and persist them across restarts."""
         evidence = self._evidence
         if not evidence.cluster:
             for alike in grouped(asked, lambda need: (need.key, need.value)):
@@ -200,12 +199,12 @@ class Planner(Generic[AnyEvidence]):
         command = self._completing_command(("--timeout", str(timeout)) if timeout else ())
         if self._stopping:
             self.steps.add_command(self._evidence.for_nodes("stop", _nodes_of(self._stopping)), self._stopping)
-        # The command waits until all nodes agree, and all replicas are in sync.
+        # The command waits until the nodes have converged and all replicas are in sync.
         self.steps.add_command(command, [*self._completing, *self.steps.asked(Wait)])
         self._is_proven = True
 
     def _finish_for_changes(self) -> None:
-        """Have an interrupted change finished, if the commands of the last turn would refuse because of it."""
+        """Request that an interrupted change be finished if it would block the commands of the last phase."""
         refused = [each.finding for each in self.steps.asked(RunCommand) if not self._preflight.may_run(each.need.row)]
         refused += [each.finding for each in self._settings_for_later if not self._preflight.may_set(_settings([each]))]
         if refused and not self._completing:
@@ -227,7 +226,7 @@ class Planner(Generic[AnyEvidence]):
         asked = self.steps.asked(RunCommand)
         scaling = [each for each in asked if each.need.verb == "scale"]
         if scaling:
-            # It gives every primary its replicas.
+            # `scale` gives every primary its replicas, so it replaces `add-node`.
             asked = [
                 RequestedAction(scaling[0].need, each.finding) if each.need.verb == "add-node" else each
                 for each in asked

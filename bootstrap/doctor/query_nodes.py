@@ -1,4 +1,4 @@
-"""Asks nodes for what a `NodeView` does not hold: all of INFO, some settings, and their bus links."""
+"""Queries nodes for the details that a `NodeView` lacks: the full INFO, selected settings and cluster bus links."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ _QUESTIONS: tuple[Command, ...] = (("INFO",), ("CONFIG", "GET", *SETTINGS), ("CL
 
 
 async def read_node_details(clients: Clients, names: Iterable[str], *, links: bool = False) -> dict[str, NodeDetails]:
-    """Ask these nodes for their details, and with `links` for their bus links. Unresponsive nodes are left out."""
+    """Query these nodes for their details, including bus links if `links` is set. Unresponsive nodes are omitted."""
     questions = _QUESTIONS if links else _QUESTIONS[:-1]
     results, _ = await run_per_node(names, lambda name: clients.run(name, *questions))
     return {name: make_node_details(replies) for name, replies in results.items()}
@@ -38,7 +38,7 @@ async def read_node_details(clients: Clients, names: Iterable[str], *, links: bo
 async def read_barred(
     clients: Clients, replicas: Mapping[str, str], details: Mapping[str, NodeDetails]
 ) -> dict[str, str]:
-    """Return those of `replicas` (replica -> primary) that may not replicate, with the user that they log in as."""
+    """Return the `replicas` (replica -> primary) that lack permission to replicate, each with its user."""
     users = {name: details[name].settings.get("masteruser") or DEFAULT_USER for name in replicas if name in details}
 
     async def is_barred(replica: str) -> bool:
@@ -51,7 +51,7 @@ async def read_barred(
 
 
 async def read_wrong_logins(clients: Clients, replicas: Mapping[str, str]) -> dict[str, AuthFailure]:
-    """Return those of `replicas` (replica -> primary) that cannot log in to their primary, and why not."""
+    """Return the `replicas` (replica -> primary) that cannot authenticate to their primary, each with the reason."""
 
     async def check_login(replica: str) -> AuthFailure | None:
         (reply,) = await clients.run(replica, ("CONFIG", "GET", "masteruser", "masterauth"))
@@ -69,17 +69,17 @@ async def read_wrong_logins(clients: Clients, replicas: Mapping[str, str]) -> di
 
 
 def judge_login(user: str, password: str, known: Reply) -> AuthFailure | None:
-    """Return why a primary refuses the login of a replica, None if it accepts it.
+    """Return why a primary rejects a replica's credentials, or None if it accepts them.
 
-    `known` is the primary's reply to ``ACL GETUSER``, with the SHA-256 hashes of the passwords. `user` is "" for the
-    default user.
+    `acl_user` is the primary's reply to ``ACL GETUSER``, which has the SHA-256 hashes of the passwords. `user` is ""
+    for the default user.
     """
     rules = _pair_up(known or ())
     flags = rules.get("flags", ())
     if user and "on" not in flags:
         return "no-user"
     if "nopass" in flags:
-        # The server accepts any password then, but refuses AUTH without a user.
+        # With `nopass`, the server accepts any password, but rejects AUTH without a username.
         if password and not user:
             return "needless"
         return None
@@ -90,7 +90,7 @@ def judge_login(user: str, password: str, known: Reply) -> AuthFailure | None:
 
 
 def make_node_details(replies: Sequence[Reply]) -> NodeDetails:
-    """Make the details of a node from its replies to `_QUESTIONS`. The last one may be missing."""
+    """Parse a node's replies to `_QUERIES`. The last reply may be missing."""
     refused = {
         " ".join(command[:2]): reply.text
         for command, reply in zip(_QUESTIONS, replies, strict=False)
@@ -107,7 +107,7 @@ def make_node_details(replies: Sequence[Reply]) -> NodeDetails:
 
 
 def _pair_up(items: Sequence[Any]) -> dict[Any, Any]:
-    """Return the mapping for a reply in which names and values alternate."""
+    """Convert a flat list of alternating names and values to a dict."""
     return dict(zip(items[::2], items[1::2], strict=False))
 
 

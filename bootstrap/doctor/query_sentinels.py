@@ -1,4 +1,4 @@
-"""Gathers what a failover needs beyond the reports of the Sentinels: their ids, and their access to the servers."""
+"""Queries the failover prerequisites that Sentinel views lack: the Sentinels' ids and their access to the servers."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ from valkey_bootstrap.reconcile.sentinel_commands import (
 _CONNECTION_NAME = re.compile(r"sentinel-(?P<id>\w{8})-cmd")
 
 _IDLE_SECONDS = 2
-"""A Sentinel pings every second. A connection that is idle for longer belongs to one that is gone."""
+"""A Sentinel pings every second, so a connection that is idle for longer than this belongs to a dead one."""
 
 _CONTAINERS = ("CONFIG", "CLIENT")
 """The commands whose subcommands have their own ACL rules."""
 
 DISCOVERY_SECONDS = 12.0
-"""How long a Sentinel may need to learn of a node. It sends INFO every 10 s, and a hello message every 2 s."""
+"""How long a Sentinel may take to discover a node. It sends INFO every 10 s and a hello message every 2 s."""
 
 _POLL_SECONDS = 0.25
 
@@ -40,7 +40,7 @@ _Client = Mapping[str, str]
 
 
 async def with_sentinel_access(clients: Clients, evidence: ReplicationEvidence) -> ReplicationEvidence:
-    """Add the ids of the Sentinels, and what each server lets them do."""
+    """Add the ids of the Sentinels and their permissions on each server."""
     if not evidence.answering_sentinels:
         return evidence
     replies, _ = await run_per_node(evidence.answering_sentinels, lambda name: clients.run(name, ("SENTINEL", "MYID")))
@@ -65,14 +65,14 @@ async def _read_active_clients(clients: Clients, server: str) -> list[_Client]:
 
 
 def _sentinel_users(evidence: ReplicationEvidence, connected: Mapping[str, Sequence[_Client]]) -> set[str]:
-    """Return the users as which the Sentinels have authenticated. A Sentinel does not tell its `auth-user`."""
+    """Return the users that the Sentinels authenticated as. A Sentinel does not expose its `auth-user`."""
     if evidence.cluster and not evidence.watcher:
         return {evidence.user}
     everywhere = [each for listed in connected.values() for each in listed if "user" in each]
     named = {each["user"] for each in everywhere if _CONNECTION_NAME.fullmatch(each.get("name", ""))}
     if named:
         return named
-    # Without the permission for CLIENT SETNAME, only their commands show them. Other clients send these, too.
+    # If CLIENT SETNAME is denied, Sentinels are recognizable only by their commands, which other clients send too.
     reports = [report for name in connected for report in evidence.reports_on(name).values()]
     is_connected = any(not report.refused and "s_down" not in report.faults for report in reports)
     pinging = {each["user"] for each in everywhere if each.get("cmd") in ("ping", "info", "publish")}
@@ -106,20 +106,20 @@ def _acl_rule(command: Command, reason: str) -> str:
 
 
 async def _read_unknown_commands(clients: Clients, server: str) -> tuple[list[str], list[str]]:
-    """Return the commands of Sentinels that `rename-command` has renamed, and those that it has disabled."""
+    """Return the commands used by Sentinels that `rename-command` has renamed, and those that it has disabled."""
     names = list(dict.fromkeys(command[0] for command in SENTINEL_COMMANDS))
     [infos] = await clients.run(server, ("COMMAND", "INFO", *names))
     if not isinstance(infos, list) or all(infos):
         return [], []
     unknown = [name for name, info in zip(names, infos, strict=False) if not info]
-    # This list has a renamed command under its original name.
+    # COMMAND LIST shows a renamed command under its original name.
     [listed] = await clients.run(server, ("COMMAND", "LIST"))
     disabled = [name for name in unknown if isinstance(listed, list) and name.lower() not in listed]
     return [name for name in unknown if name not in disabled], disabled
 
 
 async def watch_sentinels(clients: Clients, evidence: ReplicationEvidence, reporter: Reporter) -> ReplicationEvidence:
-    """Poll until the Sentinels know all nodes, or have had the time for it. Nothing else shows whether they will."""
+    """Poll until the Sentinels discover all nodes or time runs out. There is no other way to tell if they will."""
     with reporter.phase("watch", "Watching the Sentinels", "Watched the Sentinels"):
         with anyio.move_on_after(DISCOVERY_SECONDS):
             while evidence.judge().of("sentinel"):

@@ -1,6 +1,6 @@
-"""What findings need from the commands of this tool. `planner.py` makes one plan of all needs of a run.
+"""The repair actions that findings request. `planner.py` merges all actions of a run into one plan.
 
-The `words` of a need say what its command does for the node of the finding: "restart it, which restores its password".
+An action's `advice` describes what its command does for the finding's node: "restart it, which restores its password".
 """
 
 from __future__ import annotations
@@ -10,19 +10,19 @@ from enum import IntEnum
 
 
 class Turn(IntEnum):
-    """When a repair can be made. Each turn needs more nodes that answer and agree than the one before it."""
+    """The phase in which a repair can run. Each phase needs more responsive, converged nodes than the previous one."""
 
-    RESCUE = -1  # keeps keys that the other repairs would delete
-    FIRST = 0  # work by hand, and commands for single servers
+    RESCUE = -1  # preserves keys that other repairs would delete
+    FIRST = 0  # manual work, and commands for individual servers
     STOP = 1  # stops or removes a node
-    START = 2  # starts nodes, finishes a change, or takes the steps that are missing
+    START = 2  # starts nodes, finishes a change, or performs missing steps
     WAIT = 3
     GROW = 4  # changes a healthy cluster
 
 
 @dataclass(frozen=True, slots=True)
 class ManualAction:
-    """Work by hand, or a command that goes to servers without any decision. The `words` name it."""
+    """Manual work, or a command that is sent to servers without any checks. `advice` spells it out."""
 
     words: str
     turn: Turn = Turn.FIRST
@@ -30,7 +30,7 @@ class ManualAction:
 
 @dataclass(frozen=True, slots=True)
 class Restart:
-    """A server of this tool has to stop and start. Then it has the settings and the login that this tool gave it."""
+    """Stops and starts a managed server, which restores the settings and credentials that this tool gave it."""
 
     words: str
     node: str
@@ -38,7 +38,7 @@ class Restart:
 
 @dataclass(frozen=True, slots=True)
 class Resume:
-    """A frozen server of this tool has to go on."""
+    """Resumes a frozen managed server."""
 
     words: str
     node: str
@@ -46,7 +46,7 @@ class Resume:
 
 @dataclass(frozen=True, slots=True)
 class Configure:
-    """A setting needs another value for good: on all nodes of a cluster of this tool, or on these external `nodes`."""
+    """Changes a setting permanently: on all nodes of a managed deployment, or on the given external `nodes`."""
 
     words: str
     key: str
@@ -56,12 +56,12 @@ class Configure:
 
 @dataclass(frozen=True, slots=True)
 class ReplaceDead:
-    """The cluster has to do without nodes that are gone. The plan says how, since that depends on all of them."""
+    """Replaces or removes dead nodes. The planner decides how, because that depends on all of them."""
 
 
 @dataclass(frozen=True, slots=True)
 class ForceFullSync:
-    """A replica has to be emptied, so that it gets a full copy. If `node` is a primary, its `successor` takes over."""
+    """Empties a replica to force a full sync. If `node` is a primary, its `successor` is promoted first."""
 
     words: str
     node: str
@@ -70,7 +70,7 @@ class ForceFullSync:
 
 @dataclass(frozen=True, slots=True)
 class Promote:
-    """Without cluster mode, `node` has to become the primary instead of `former`, which may or may not answer."""
+    """Promotes `node` in place of `old_primary`, which may or may not respond. Not used in cluster mode."""
 
     words: str
     node: str
@@ -79,27 +79,27 @@ class Promote:
 
 @dataclass(frozen=True, slots=True)
 class AwaitFailover:
-    """External Sentinels are about to promote a replica. All other repairs depend on which one that is."""
+    """Waits for external Sentinels to promote a replica. All other repairs depend on which one they choose."""
 
     words: str
 
 
 @dataclass(frozen=True, slots=True)
 class CompleteFormation:
-    """All servers have to run and know each other, and each needs its slots or its primary: `start` or `form`."""
+    """Runs `start` or `form`, so that all servers are up, know each other, and have their slots or their primary."""
 
     words: str
-    timeout: int = 0  # in seconds, if the usual one is too short
+    timeout: int = 0  # in seconds; set if the default is too short
 
 
 @dataclass(frozen=True, slots=True)
 class ReassignReplicas:
-    """Replicas have to follow other primaries. The plan says which, since that depends on all of them."""
+    """Moves replicas to other primaries. The planner decides which, because that depends on all of them."""
 
 
 @dataclass(frozen=True, slots=True)
 class RunCommand:
-    """A command that only changes a healthy cluster. `verb` and `arguments` are its words, without the cluster."""
+    """Runs a subcommand that requires a healthy cluster. `arguments` does not include the cluster."""
 
     words: str
     verb: str
@@ -107,7 +107,7 @@ class RunCommand:
 
     @property
     def row(self) -> str:
-        """Its row in the table of commands and states. The rows of `set` have its first flag."""
+        """The command's row in the command/state table. The rows for `set` include its first flag."""
         if self.verb == "set":
             return f"set {self.arguments[0]}"
         return self.verb
@@ -115,7 +115,7 @@ class RunCommand:
 
 @dataclass(frozen=True, slots=True)
 class Wait:
-    """Something advances, and ends by itself."""
+    """Waits for something that is in progress and will finish on its own."""
 
     words: str
 

@@ -1,4 +1,4 @@
-"""The evidence about a primary with its replicas and Sentinels, and the commands that findings about them print."""
+"""The evidence about a primary with its replicas and Sentinels, and the command lines that their findings suggest."""
 
 from __future__ import annotations
 
@@ -23,33 +23,33 @@ from valkey_bootstrap.reconcile.rules.replication_views import (
 )
 
 _PONG_SECONDS = 0.5
-"""How long a Sentinel may wait for a pong from a node that works. It flags a dead one only much later."""
+"""The longest a healthy node takes to reply to a Sentinel's ping. A dead node is flagged only much later."""
 
 
 class SentinelAccess(NamedTuple):
-    """What a server reports about the connections of Sentinels, and about the commands that these need."""
+    """What a server reports about Sentinel connections and about the commands that Sentinels need."""
 
-    connections: Sequence[str] = ()  # for each connected Sentinel, the beginning of its id
-    lacking: Mapping[str, Sequence[str]] = {}  # each user of the Sentinels -> the ACL rules that it lacks
+    connections: Sequence[str] = ()  # the id prefix of each connected Sentinel
+    lacking: Mapping[str, Sequence[str]] = {}  # Sentinel user -> the ACL rules that it lacks
     renamed: Sequence[str] = ()  # commands
     disabled: Sequence[str] = ()  # commands that were renamed to ""
-    refuses_replicaof: bool = False  # whether that command is renamed, or forbidden for the user of the doctor
+    refuses_replicaof: bool = False  # whether REPLICAOF is renamed, or denied to the doctor's user
 
 
 @dataclass(frozen=True, slots=True)
 class ReplicationEvidence(Evidence):
-    """Everything that is known about a deployment without cluster mode. `details` and `users` are of servers only."""
+    """Everything that is known about a deployment without cluster mode. `details` and `users` cover servers only."""
 
     cluster_mode: ClassVar[bool] = False
 
-    sentinels: tuple[str, ...] = ()  # all of them, whether they answer or not
-    primary_name: str = ""  # by which they know the primary
-    logins: Mapping[str, Credentials] = field(default_factory=dict, repr=False)  # with which each node was asked
-    locked: Mapping[str, bool] = field(default_factory=dict)  # whether it asks for a password, where that is known
-    shard: ShardState | None = None  # what `start` would decide on, if the primary of a managed deployment is in doubt
+    sentinels: tuple[str, ...] = ()  # including unresponsive ones
+    primary_name: str = ""  # the name under which the Sentinels monitor the primary
+    logins: Mapping[str, Credentials] = field(default_factory=dict, repr=False)  # used to query each node
+    locked: Mapping[str, bool] = field(default_factory=dict)  # by node, where known
+    shard: ShardState | None = None  # the input from which `start` would choose, if the managed primary is unclear
     sentinel_access: Mapping[str, SentinelAccess] = field(default_factory=dict)  # by server
-    sentinel_ids: Mapping[str, str] = field(default_factory=dict)  # the `myid` of each Sentinel that tells it
-    waited_for_sentinels: bool = False  # whether they have had the time to learn of all nodes
+    sentinel_ids: Mapping[str, str] = field(default_factory=dict)  # the `myid` of each Sentinel that reports it
+    waited_for_sentinels: bool = False  # whether they have had time to discover all nodes
 
     def judge(self) -> HealthReport:
         return judge_replicated(self.views, self.refusals)
@@ -62,7 +62,7 @@ class ReplicationEvidence(Evidence):
 
     @property
     def logins_to_check(self) -> dict[str, str]:
-        """All servers count, since the primary becomes a replica after a failover."""
+        """Covers all servers, because the primary becomes a replica after a failover."""
         primary = self.primary
         replicas = [name for name in self.answering_servers if name != primary]
         if primary is None or primary not in self.answering_servers or not replicas:
@@ -79,12 +79,12 @@ class ReplicationEvidence(Evidence):
 
     @property
     def chosen(self) -> str:
-        """The server that `start` would make the primary, "" if that was not looked up."""
+        """The server that `start` would make the primary, or "" if that was not determined."""
         return choose_primary(self.shard) if self.shard else ""
 
     @property
     def primary(self) -> str | None:
-        """The server that leads. It may be one that only the Sentinels reach."""
+        """The current primary. It may be reachable only by the Sentinels."""
         chosen = self.answering_servers.get(self.chosen)
         if chosen is not None and chosen.follows is None:
             return chosen.id
@@ -100,7 +100,7 @@ class ReplicationEvidence(Evidence):
         return {name: watched[node] for name, watched in known.items() if node in watched}
 
     def works_for_sentinels(self, node: str) -> bool:
-        """Return whether a Sentinel has a working connection to a node, and nothing shows that this is old news."""
+        """Return whether a Sentinel reports a working connection to a node, with no sign that the report is stale."""
         if node in self.servers and self.servers[node].state != "running":
             return False
         reports = self.reports_on(node).values()
@@ -115,8 +115,8 @@ class ReplicationEvidence(Evidence):
         return tuple(dict.fromkeys((primary, *self.answering_servers)))
 
     def call(self, command: str, *arguments: str, nodes: Sequence[str] = (), last: str = "") -> str:
-        """See `Evidence.call`. Since `call` refuses external Sentinels and their servers, these get `valkey-cli`."""
-        # In one order, so that the plan finds equal repairs.
+        """See `Evidence.call_command`. External nodes get `valkey-cli`, because `call` does not support them."""
+        # Use a fixed order, so that the planner can merge identical repairs.
         nodes = [name for name in self.nodes if name in nodes]
         if self.cluster:
             return Evidence.call(self, command, *arguments, nodes=nodes, last=last)
@@ -134,7 +134,7 @@ class ReplicationEvidence(Evidence):
 
     @property
     def doctor_command(self) -> str:
-        """For external Sentinels it names all nodes, since Sentinels only learn of replicas that have a link."""
+        """Lists all nodes for external Sentinels, because Sentinels discover only connected replicas."""
         if self.cluster:
             return self.for_cluster("doctor")
         nodes = dict.fromkeys([*self.sentinels, *self.nodes])
@@ -142,23 +142,23 @@ class ReplicationEvidence(Evidence):
         return f"`{shlex.join(words)}`"
 
     def replicaof(self, primary: str, nodes: Sequence[str]) -> str:
-        """Return the commands that make some servers replicas of a primary."""
+        """Return the commands that make `nodes` replicas of `primary`."""
         where = self.handed_out(primary)
         return self.call("REPLICAOF", where.host, str(where.port), nodes=nodes)
 
     def start_or(self, words: str, by_hand: str) -> RepairAction:
-        """Return the need for `start`, which does what the `words` say. For external nodes, it is work `by_hand`."""
+        """Return a `start` action described by `advice`, or a manual action for external nodes."""
         return CompleteFormation(words) if self.cluster else ManualAction(by_hand)
 
     def rewrite_or(self, sentinel: str, by_hand: str | Wait) -> RepairAction:
-        """Return the need to start a Sentinel with a new file. For an external one, it is work `by_hand`."""
+        """Return the action that restarts a Sentinel with a new config file, or `fallback` for an external one."""
         if self.cluster:
             return Restart("restart it, which writes its configuration anew", sentinel)
         return by_hand if isinstance(by_hand, Wait) else ManualAction(by_hand)
 
     @property
     def notes(self) -> tuple[str, ...]:
-        """Which of the servers and the Sentinels ask clients for a password. Empty if none does, or if they differ."""
+        """Notes whether the servers, the Sentinels or both require a password. Empty if none do, or if it varies."""
         servers, sentinels = self.need_password(sentinels=False), self.need_password(sentinels=True)
         if servers is None or sentinels is None or not (servers or sentinels):
             return ()
@@ -170,12 +170,12 @@ class ReplicationEvidence(Evidence):
         return (f'Clients need a password for {which}. A mistake with that of the Sentinels reads "No master found"',)
 
     def need_password(self, *, sentinels: bool) -> bool | None:
-        """Return whether the Sentinels, or else the servers, ask for a password. None if that is unknown or mixed."""
+        """Return whether the Sentinels (or the servers) require a password, or None if that is unknown or mixed."""
         answers = {locked for name, locked in self.locked.items() if (name in self.sentinels) == sentinels}
         return answers.pop() if len(answers) == 1 else None
 
 
 def watched_by(sentinel: SentinelView) -> dict[str, MonitoredInstance]:
-    """Return all servers and peers that a Sentinel knows, by their names."""
+    """Return all servers and peers that a Sentinel knows, keyed by name."""
     leader = {sentinel.leader.name: sentinel.leader} if sentinel.leader else {}
     return {**sentinel.replicas, **sentinel.others, **leader}

@@ -1,4 +1,4 @@
-"""Collects the steps of a plan, and keeps for each one the findings that it is for."""
+"""Collects the steps of a repair plan, and tracks which findings each step addresses."""
 
 from __future__ import annotations
 
@@ -17,24 +17,24 @@ _MOST_NAMES = 3
 
 @dataclass(frozen=True, slots=True)
 class RepairStep:
-    """One step of the plan that repairs a cluster.
+    """One step of a cluster's repair plan.
 
     Args:
-        text: what to do, with its commands in backticks.
-        findings: the findings that it is for, by their positions in `Diagnosis.findings`.
+        text: what to do, with commands in backticks.
+        findings: the findings that the step addresses, as indexes into `Diagnosis.findings`.
     """
 
     text: str
     findings: tuple[int, ...]
 
     def as_dict(self) -> dict[str, Any]:
-        """The JSON form."""
+        """Return a JSON-serializable dict."""
         return {"text": self.text, "findings": list(self.findings)}
 
 
 @dataclass(frozen=True, slots=True)
 class RequestedAction(Generic[N_co]):
-    """A need, and the position of the finding that has it."""
+    """A repair action, and the index of the finding that requests it."""
 
     need: N_co
     finding: int
@@ -47,13 +47,13 @@ class Worded(Protocol):
 
 @dataclass(slots=True)
 class StepList:
-    """The steps so far. A report shows each finding above the first step that is for it."""
+    """The steps planned so far. A report shows each finding above the first step that addresses it."""
 
     findings: Sequence[Finding]
     found: list[RepairStep] = field(default_factory=list)
 
     def asked(self, kind: type[N]) -> list[RequestedAction[N]]:
-        """Return all needs of one kind."""
+        """Return all requested actions of one type."""
         return [
             RequestedAction(need, position)
             for position, finding in enumerate(self.findings)
@@ -65,9 +65,9 @@ class StepList:
         self.found.append(RepairStep(text, tuple(dict.fromkeys(each.finding for each in asked))))
 
     def add_command(self, command: str, asked: Sequence[RequestedAction[Worded]]) -> None:
-        """Add one step for several needs. It has the words of each, and names the nodes wherever "it" is not clear.
+        """Add one step for several actions, combining their advice and naming the nodes where "it" is ambiguous.
 
-        A need without words is met along the way. At least one must have some.
+        An action with empty advice is covered without being mentioned. At least one action must have advice.
         """
         by_words: dict[str, list[str]] = {}
         for each in asked:

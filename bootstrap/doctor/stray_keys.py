@@ -1,4 +1,4 @@
-"""Asks primaries for keys in slots of other primaries. No client finds these, and no node reports them by itself."""
+"""Queries primaries for keys in slots that they do not own. Clients cannot see such keys, and no node reports them."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from valkey_bootstrap.reconcile.rules.views import NodeView, responding_servers
 
 
 async def with_stray_keys(clients: Clients, evidence: Evidence) -> Evidence:
-    """Add the stray keys of database 0, unless slots move meanwhile, or nodes do not agree who has them."""
+    """Add the stray keys of database 0, unless slots migrate during the check or the nodes disagree on ownership."""
     agreement = check_converged(evidence.views)
     if not agreement.only("hidden"):
         return evidence
@@ -31,7 +31,7 @@ async def with_stray_keys(clients: Clients, evidence: Evidence) -> Evidence:
 
 
 async def _stray_keys(name: str, view: NodeView, clients: Clients) -> dict[int, int]:
-    """Return slot -> number of keys. Other slots are only counted if the node's own do not have all its keys."""
+    """Return slot -> key count. Foreign slots are counted only if the node's own do not account for all its keys."""
     [before] = await clients.run(name, ("DBSIZE",))
     own = await _count(name, expand(view.myself.slots), clients)
     [after] = await clients.run(name, ("DBSIZE",))
@@ -41,14 +41,14 @@ async def _stray_keys(name: str, view: NodeView, clients: Clients) -> dict[int, 
     if elsewhere <= 0:
         return {}
     foreign = await _count(name, expand(gaps(view.myself.slots)), clients)
-    # The keys of a range that is on its way to this node are in their slots already, but `DBSIZE` leaves them out.
+    # Keys of a range that this node is importing already show up in their slots, but `DBSIZE` excludes them.
     if sum(foreign.values()) > elsewhere + abs(after - before):
         return {}
     return foreign
 
 
 async def _count(name: str, slots: Iterable[int], clients: Clients) -> dict[int, int]:
-    """Return the number of keys in those of the slots that have some."""
+    """Return the key count of each non-empty slot among `slots`."""
     ordered = sorted(slots)
     replies = await clients.run(name, *(("CLUSTER", "COUNTKEYSINSLOT", str(slot)) for slot in ordered))
     return {slot: reply for slot, reply in zip(ordered, replies, strict=True) if isinstance(reply, int) and reply}

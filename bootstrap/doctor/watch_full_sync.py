@@ -1,4 +1,4 @@
-"""Watches replicas without a link for a few seconds, to see whether their full copies advance."""
+"""Samples disconnected replicas for a few seconds to see whether their full syncs are making progress."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.rules.views import PollFailure, responding_servers
 
 LOOK_SECONDS = 1.2
-"""The pause between two looks. A primary counts the keys that it has written once a second."""
+"""Seconds between two samples. A primary updates its count of saved keys once a second."""
 
 MOST_LOOKS = 4
 
 
 async def watch_copies(clients: Clients, evidence: AnyEvidence, reporter: Reporter) -> AnyEvidence:
-    """Add a first and a last look at each replica without a link, and at its primary."""
+    """Add a first and a last sample of each disconnected replica and its primary."""
     primaries = _copying(evidence)
     first = await _look(clients, primaries)
     if not first:
@@ -41,11 +41,11 @@ async def watch_copies(clients: Clients, evidence: AnyEvidence, reporter: Report
 
 
 def _copying(evidence: Evidence) -> dict[str, str]:
-    """Return replica -> primary for the replicas that may log in to a primary that answers, but are not in sync."""
+    """Return replica -> primary for out-of-sync replicas whose primary responds and does not reject them."""
     nodes = responding_servers(evidence.views)
     names = {view.id: name for name, view in nodes.items()}
     followed = {name: view.primary for name, view in nodes.items() if view.link == "down"}
-    # A replica that loads its copy does not say whose it is.
+    # A replica that is loading a snapshot does not report its primary.
     loading = {name for name, view in evidence.views.items() if isinstance(view, PollFailure) and view.loading}
     if loading:
         lines = [peer for view in nodes.values() for peer in view.peers.values() if peer.id not in names]

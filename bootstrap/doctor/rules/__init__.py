@@ -1,1 +1,1 @@
-"""The rules of the doctor, which are pure. Those in this directory apply in every mode; `diagnose.py` lists all."""
+"""The doctor's rules, all pure functions. Those in this directory apply in every mode; `diagnose.py` lists them all."""

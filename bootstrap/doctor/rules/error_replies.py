@@ -1,4 +1,4 @@
-"""Finds out from its error reply why a server refuses writes or every command."""
+"""Uses a server's error reply to explain why it refuses writes or all commands."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from valkey_bootstrap.reconcile.rules.views import responding_servers
 from valkey_bootstrap.reconcile.rules.writes import NO_ANSWER, PROBE_KEY
 
 _USABLE_MEMORY = 0.75
-"""The share of the memory of a machine or a container that servers may fill."""
+"""The fraction of a machine's or container's memory that servers may use."""
 
 REPAIR_DISK = "free some space, and make its folder writable"
 REPAIR_SNAPSHOTS = f"{REPAIR_DISK}; or, if its log says `fork`, set `vm.overcommit_memory=1` on its machine"
@@ -38,7 +38,8 @@ def explain(evidence: Evidence, name: str, words: str) -> Finding:
 
 
 def _explain_reply(evidence: Evidence, name: str, reply: str) -> Finding:  # noqa: PLR0911 - one for each error
-    # Only the setting that causes the refusal is changed for good (`Configure`). Other cures use `Evidence.call`.
+    # Only the setting that causes the error is changed permanently (`Configure`). Other fixes use
+    # `Evidence.call_command`.
     match reply.partition(" ")[0]:
         case "NOREPLICAS":
             return _too_few_in_sync(evidence, name)
@@ -54,7 +55,7 @@ def _explain_reply(evidence: Evidence, name: str, reply: str) -> Finding:  # noq
             repair += "; if it has written already, only `SHUTDOWN NOSAVE` ends it, and the server with it"
             return Finding(name, "busy", f"runs a {kind.lower()} that does not end", repair)
         case "LOADING":
-            # A server answers only between two pieces of its data, so this advances.
+            # A loading server replies only between chunks of data, so a reply means that it is making progress.
             need = Wait("wait until it has loaded everything")
             return Finding(name, "loading", "is still loading its data", needs=(need,))
         case _ if reply == NO_ANSWER:
@@ -70,7 +71,7 @@ def _too_few_in_sync(evidence: Evidence, name: str) -> Finding:
     finding = Finding(name, "too-few-in-sync", "refuses writes: too few of its replicas are in sync", setting=key)
     lagging = _lagging(evidence, name)
     if not evidence.cluster and not responding_servers(evidence.views).keys() >= set(lagging):
-        # External servers that do not answer may be gone for good.
+        # Unresponsive external servers may be gone permanently.
         lagging = []
     possible = _replicas_in_sync(evidence, name) + len(lagging)
     if lagging and possible >= int(evidence.setting(name, key) or 0):
@@ -85,7 +86,7 @@ def _too_few_in_sync(evidence: Evidence, name: str) -> Finding:
 
 
 def _fewest_replicas(evidence: Evidence) -> int:
-    """Return the smallest number of replicas that a primary with slots has, whether they answer or not."""
+    """Return the lowest replica count of any primary with slots, including unresponsive replicas."""
     nodes = responding_servers(evidence.views).values()
     owners = [view for view in nodes if view.myself.slots]
     return min((sum(peer.primary == view.id for peer in view.peers.values()) for view in owners), default=0)
@@ -95,7 +96,7 @@ def _memory_full(evidence: Evidence, name: str) -> Finding:
     key = "maxmemory"
     finding = Finding(name, "memory-full", "refuses writes: its memory is full", setting=key)
     nodes = _alike_in_shard(evidence, name, key)
-    # `set` gives all nodes the same limit, at which none may be full.
+    # `set` gives all nodes the same limit, so it must be high enough for each of them.
     concerned = evidence.details if evidence.cluster else nodes
     used = max(evidence.details.get(each, NodeDetails()).number("used_memory") for each in (name, *concerned))
     recorded = _recorded_number(evidence, key)
@@ -109,7 +110,7 @@ def _memory_full(evidence: Evidence, name: str) -> Finding:
 
 
 def _recorded_number(evidence: Evidence, key: str) -> int:
-    """Return the value with which the servers of this tool start, for a setting whose default is 0."""
+    """Return the value that managed servers start with, for a setting whose default is 0."""
     value = as_servers_read(evidence.recorded).get(key, "")
     return int(value) if value.isdecimal() else 0
 
@@ -122,7 +123,7 @@ def _alike_in_shard(evidence: Evidence, primary: str, key: str) -> tuple[str, ..
 def _cannot_save(evidence: Evidence, name: str, reply: str) -> Finding:
     words = "refuses writes: it cannot save data to its disk"
     if name in evidence.servers and evidence.servers[name].state == "missing":
-        # Another finding says that its folder was deleted, and how it can end without a loss.
+        # Another finding reports the deleted directory, and how to shut the server down without losing data.
         return Finding(name, "cannot-save", words, setting="dir", needs=(evidence.start_again(name),))
     if "AOF" in reply:
         repair = REPAIR_DISK
@@ -141,7 +142,7 @@ def _may_not_write(evidence: Evidence, name: str, reply: str) -> Finding:
         advice = "allow the user all keys"
         permission = "~*"
     else:
-        # Which keys another user needs is not known.
+        # The key patterns that another user needs are unknown.
         advice = "allow the user its own keys and the key of this test"
         permission = f"~*{PROBE_KEY}"
     change = evidence.change(
@@ -152,9 +153,9 @@ def _may_not_write(evidence: Evidence, name: str, reply: str) -> Finding:
 
 
 def _lagging(evidence: Evidence, name: str) -> list[str]:
-    """Return the replicas that a primary lacks: they do not answer, are not connected to it, or have left it.
+    """Return a primary's missing replicas: those that are unresponsive, are disconnected, or have left it.
 
-    Other findings say why.
+    Other findings explain why.
     """
     nodes = responding_servers(evidence.views)
     ids = {view.id: each for each, view in nodes.items()}
@@ -169,7 +170,7 @@ def _lagging(evidence: Evidence, name: str) -> list[str]:
 
 
 def _replicas_in_sync(evidence: Evidence, name: str) -> int:
-    """Return how many replicas count for `min-replicas-to-write`: those that have answered their primary lately."""
+    """Return how many replicas count towards `min-replicas-to-write`: those that have recently sent an ack."""
     count = evidence.details.get(name, NodeDetails()).info.get("min_slaves_good_slaves", "")
     if count.isdecimal():
         return int(count)
@@ -179,10 +180,10 @@ def _replicas_in_sync(evidence: Evidence, name: str) -> int:
 
 
 def _has_room(evidence: Evidence, name: str, wanted: int) -> bool:
-    """Return whether the machine and the container of a server are known to have this many bytes for it.
+    """Return whether a server's machine and container are known to have this many bytes of memory for it.
 
-    Otherwise the kernel would end the server. Other nodes on the same machine may need as much, and a quarter is left
-    for everything else.
+    Otherwise the kernel would kill the server. Other nodes on the same machine may need as much, and a quarter is
+    reserved for everything else.
     """
     total = evidence.details.get(name, NodeDetails()).number("total_system_memory")
     hosts = {each: where.meet.host for each, where in evidence.nodes.items()}

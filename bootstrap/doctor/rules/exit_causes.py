@@ -1,4 +1,4 @@
-"""Reads from the log of a server why it has ended."""
+"""Determines from a server's log why it exited."""
 
 from __future__ import annotations
 
@@ -8,18 +8,18 @@ from typing import NamedTuple
 from valkey_bootstrap.planning.configuration import ACL_FILE
 
 UNREADABLE_DATA = "append-only"
-"""The name of every cause that keeps a server from loading its own data files, also a snapshot."""
+"""The name shared by all causes that prevent a server from loading its own data files, including RDB snapshots."""
 
 
 class ExitCause(NamedTuple):
-    """Why a server has ended."""
+    """The reason why a server exited."""
 
-    name: str  # stable, for programs
+    name: str  # stable and machine-readable
     text: str
 
 
 _LOG_CAUSES: tuple[tuple[str, str, str], ...] = (
-    # What a server logs before it ends, the stable name of the cause, and its text.
+    # The log message that precedes the exit, the stable name of the cause, and its description.
     ("Address already in use", "port-taken", "its port is in use"),
     ("assign requested address", "no-address", "this machine lacks the address at which it listens"),
     ("can't update cluster config file", "nodes-conf-unsaved", "it could not save its nodes.conf"),
@@ -44,13 +44,13 @@ _LOG_CAUSES: tuple[tuple[str, str, str], ...] = (
 )
 
 _MODULE = re.compile(r"(failed to load: (?P<reason>.*)\n.*)?Can't load module from (?P<path>\S+): server aborting")
-"""What a server logs before it ends because it cannot load a module. What the module itself logs has another form."""
+"""Logged before a server exits because it cannot load a module. The module's own messages have a different format."""
 
 _ACL = re.compile(r"because of ACL errors: (?P<lines>.*?)\.? WARNING: ACL errors")
-"""What a server logs before it ends because of its ACL file. It quotes no passwords (`ACLLoadFromFile`, acl.c)."""
+"""Logged before a server exits because of its ACL file. It contains no passwords (`ACLLoadFromFile`, acl.c)."""
 
 _STARTING = " is starting oO0OoO0OoO0Oo"
-"""What every server logs when it starts, once it has read its configuration."""
+"""Logged by every server at startup, once it has read its configuration."""
 
 
 _LOADING = "Server initialized"
@@ -58,19 +58,19 @@ _LOADED = "Ready to accept connections"
 """Between these two lines, a server loads its data files."""
 
 _COMPLAINT = re.compile(r"\d # (?!WARNING)")
-"""The beginning of a line about a problem, unless that is one of the warnings about the machine at every start."""
+"""Matches the start of an error line, excluding the warnings about the machine that appear at every startup."""
 
 _ASKED_TO_END = re.compile("shutdown", re.IGNORECASE)
 
 _CRASH_REPORT = re.compile(r"^-{6} STACK TRACE -{6}$.*?(?=^\S+ .* is starting oO0|\Z)", re.MULTILINE | re.DOTALL)
-"""More than a hundred lines for the server's developers, which follow the reason of a crash."""
+"""Matches the stack trace and debug output, over a hundred lines, that follow the reason for a crash."""
 
 _OF_EVERY_SENTINEL = re.compile(r"^.*<lua> Unable to determine .*$", re.MULTILINE)
-"""What every Sentinel of Valkey 9.1 logs when it starts. It quotes the error "unknown command", and does no harm."""
+"""Logged by every Valkey 9.1 Sentinel at startup. It contains "unknown command", but is harmless."""
 
 
 def cause_in_log(log: str) -> ExitCause:
-    """Return why the last run of a server ended. The name is ``died`` if no cause is known."""
+    """Return why a server last exited. The name is ``died`` if the cause is unknown."""
     _, _, last_run = log.rpartition(_STARTING)
     log = _OF_EVERY_SENTINEL.sub("", _CRASH_REPORT.sub("", last_run))
     module_error = _MODULE.search(log)
@@ -91,7 +91,7 @@ def cause_in_log(log: str) -> ExitCause:
 
 
 def _gave_up_loading(log: str) -> bool:
-    """Return whether a server ended by itself while it loaded its data, in whichever words it says why."""
+    """Return whether a server exited on its own while loading its data, regardless of the error message."""
     _, began, rest = log.partition(_LOADING)
     if not began or _LOADED in rest or _ASKED_TO_END.search(rest):
         return False
@@ -99,6 +99,6 @@ def _gave_up_loading(log: str) -> bool:
 
 
 def last_words(log: str, number: int) -> list[str]:
-    """Return the last lines of a log that are not empty. Of a crash, these are the ones with its reason."""
+    """Return the last non-empty lines of a log. After a crash, these are the lines that give its reason."""
     lines = _CRASH_REPORT.sub("", log).splitlines()
     return [line.rstrip() for line in lines if line.strip()][-number:]

@@ -1,4 +1,4 @@
-"""Judges replicas without a link to their primary: whether their full copy advances, and otherwise why not."""
+"""Checks whether the full sync of a disconnected replica is making progress, and explains why if it is not."""
 
 from __future__ import annotations
 
@@ -17,39 +17,39 @@ from valkey_bootstrap.reconcile.rules.views import responding_servers
 SyncProgress = Literal["advances", "repeats", "stands", "unknown"]
 
 REPEATS = 2
-"""How many failed attempts show that the next one will fail, too."""
+"""The number of failed attempts after which the next one is expected to fail too."""
 
 STANDING_SECONDS = 5
-"""How long a copy may last before it counts that nothing of it advances. Servers count their progress once a second."""
+"""How long a full sync must run before a lack of progress counts. Servers update their progress once a second."""
 
 STANDING_SECONDS_ON_DISK = 60
-"""The same for a copy that is written to a file first. Only every 1024th key of it shows, which may take long."""
+"""The same for a disk-based sync. Progress shows only every 1024 keys, which can take a long time."""
 
 FILLING_SECONDS = 300
-"""Old drops of replicas only count if the present writes would fill the output buffer within this time."""
+"""Past replica disconnections count only if the current write rate would fill the output buffer within this time."""
 
 USUAL_DELAY = 5
 LONGEST_DELAY = 30
-"""Values of `repl-diskless-sync-delay`, the seconds for which a primary waits for further replicas."""
+"""Values of `repl-diskless-sync-delay`: how many seconds a primary waits for more replicas."""
 
 USUAL_TIMEOUT = 60
 """The default of `repl-timeout`, in seconds."""
 
 LINES_PER_ATTEMPT = 10
-"""A replica tries again every second, and logs up to this many lines each time."""
+"""A replica retries every second and logs up to this many lines each time."""
 
 _USUAL_BUFFER = 256 * MEGABYTE
 _BUFFER_FACTOR = 4
 
 _ATTEMPT = "Full resync from"
 _SUCCESS = re.compile("sync: Finished with success|Successful partial resynchronization")
-"""What a replica logs when it begins to get a full copy, and when it is in sync."""
+"""Logged by a replica when a full sync starts, and when it is in sync."""
 
 _DROPPED = re.compile(r"flags=S\b.* omem=(?P<bytes>\d+) .*output buffer limits")
-"""What a primary logs when it cuts a replica off because of `client-output-buffer-limit`."""
+"""Logged by a primary when it disconnects a replica because of `client-output-buffer-limit`."""
 
 _IN_FULL_SYNC = re.compile(",state=(?!online)")
-"""Matches the line in INFO of a primary about a replica that waits for a full sync, or receives it."""
+"""Matches a primary's INFO line for a replica that is waiting for or receiving a full sync."""
 
 _TIMED_OUT = re.compile("Disconnecting timedout replica|Timeout receiving bulk data|timeout: no data nor PING")
 _CANNOT_STORE = re.compile("Opening the temp file|Write error or short write|Failed trying to rename the temp DB")
@@ -59,7 +59,7 @@ _OF_REPLICATION = re.compile("MASTER|PRIMARY|SYNC|[Rr]eplica|NOPERM|RDB")
 
 
 class _Reason(NamedTuple):
-    """Why copies fail, what shows that, and what helps."""
+    """Why a full sync fails, with the evidence and the repair."""
 
     text: str
     setting: str
@@ -68,10 +68,10 @@ class _Reason(NamedTuple):
 
 
 def progress(evidence: Evidence, replica: str) -> SyncProgress:
-    """Return how the full copy of a replica gets on. The first case that applies decides."""
+    """Classify the progress of a replica's full sync. The first matching case wins."""
     watch = evidence.copies[replica]
 
-    # Case 1: it was done while the doctor watched.
+    # Case 1: it finished during the observation.
     if watch.last.replica.info.get("master_link_status") == "up":
         return "advances"
 
@@ -83,14 +83,14 @@ def progress(evidence: Evidence, replica: str) -> SyncProgress:
     if _marks(watch.last.replica, watch.last.primary) > _marks(watch.first.replica, watch.first.primary):
         return "advances"
 
-    # Case 4: the primary will not begin soon, or nothing has happened for a while.
+    # Case 4: the primary will not start it soon, or nothing has happened for a while.
     if _is_postponed(watch) or _is_overdue(watch):
         return "stands"
     return "unknown"
 
 
 def is_certain(evidence: Evidence, replica: str) -> bool:
-    """Return whether a longer look would not change the `progress`. A copy that advances may begin again and again."""
+    """Return whether more samples would not change `sync_progress`. A sync that advances may still keep restarting."""
     watch = evidence.copies[replica]
     match progress(evidence, replica):
         case "advances":
@@ -133,7 +133,7 @@ def _finding(evidence: Evidence, replica: str, cause: str, words: str) -> Findin
 
 
 def _marks(replica: NodeDetails, primary: NodeDetails) -> tuple[int, ...]:
-    """Return figures that grow while a copy advances, that of the last stage first."""
+    """Return counters that increase as a full sync advances, latest stage first."""
     return (
         replica.number("loading"),
         replica.number("loading") and replica.number("loading_loaded_bytes"),
@@ -150,7 +150,7 @@ def _is_postponed(watch: SyncObservation) -> bool:
 
 
 def _is_overdue(watch: SyncObservation) -> bool:
-    """Return whether the primary had been writing the copy, or the replica waiting for it, long at the first look."""
+    """Return whether, at the first sample, the primary had been saving or the replica waiting for too long."""
     primary = watch.first.primary
     on_disk = primary.settings.get("repl-diskless-sync") == "no"
     usual = STANDING_SECONDS_ON_DISK if on_disk else STANDING_SECONDS
@@ -160,7 +160,7 @@ def _is_overdue(watch: SyncObservation) -> bool:
 
 
 def _needless_copies(watch: SyncObservation) -> int:
-    """Return how many more full copies a primary has begun since its start than it has replicas."""
+    """Return the number of full syncs that a primary has begun since startup, minus its number of replicas."""
     primary = watch.last.primary
     return primary.number("sync_full") - max(1, primary.number("connected_slaves"))
 
@@ -171,11 +171,11 @@ def _failed_attempts(evidence: Evidence, replica: str) -> int:
     first, last = watch.first.primary, watch.last.primary
     if evidence.log(replica) and evidence.log(watch.primary):
         if _logged(evidence, watch.primary, _DROPPED):
-            # A replica may load the whole copy before it notices that it was cut off.
+            # A replica may load the entire snapshot before it notices that it was disconnected.
             return len(_drops_at_present_limit(evidence, replica))
         since_success = _SUCCESS.split(evidence.log(replica))[-1]
         return since_success.count(_ATTEMPT) - 1
-    # The counters are as old as the server. They count if it begins anew now, or if the reason is still there.
+    # The counters cover the server's whole uptime. Use them only if the sync has just restarted or the cause persists.
     begun = last.number("sync_full") - first.number("sync_full")
     if begun >= REPEATS or (begun and watch.first.replica.number("master_sync_in_progress")):
         return _needless_copies(watch)
@@ -192,7 +192,7 @@ def _buffer_fills(watch: SyncObservation) -> bool:
 
 
 def _drops_at_present_limit(evidence: Evidence, replica: str) -> list[str]:
-    """Return the lines in which the primary has cut a replica off, unless its limit was raised since."""
+    """Return the primary's log lines about disconnected replicas, unless the buffer limit has since been raised."""
     primary = evidence.copies[replica].primary
     limits = _buffer_limits(evidence.copies[replica].last.primary)
     lowest = min(filter(None, limits), default=0)
@@ -201,14 +201,14 @@ def _drops_at_present_limit(evidence: Evidence, replica: str) -> list[str]:
 
 
 def _buffer_limits(primary: NodeDetails) -> tuple[int, int]:
-    """Return the hard and the soft limit for the writes that wait for a replica, in bytes. 0 stands for none."""
+    """Return the hard and soft output buffer limits for replicas, in bytes. 0 means unlimited."""
     of_replicas = limits_by_class(primary.settings.get(BUFFER_LIMITS, "")).get("replica", "replica 0 0 0")
     _, hard, soft, _ = plain_value(of_replicas).split()
     return int(hard), int(soft)
 
 
 def _reasons(evidence: Evidence, replica: str, *, repeats: bool) -> Iterator[_Reason]:
-    """Yield the reasons that the logs and the settings of both nodes show, the most certain one first."""
+    """Yield the causes that the logs and settings of both nodes indicate, most certain first."""
     watch = evidence.copies[replica]
     primary = watch.primary
     shard = evidence.shard_of(primary)
@@ -245,7 +245,7 @@ def _reasons(evidence: Evidence, replica: str, *, repeats: bool) -> Iterator[_Re
     if repeats and not evidence.log(primary) and any(_buffer_limits(watch.last.primary)):
         # Nothing else is known, and this is the usual reason.
         yield _buffer_too_small(evidence, replica)
-    # A primary ends the process that writes a copy if no replica waits for it any more.
+    # A primary kills the child process that writes the snapshot once no replica is waiting for it.
     anew = evidence.call("CLIENT KILL TYPE replica", nodes=[primary])
     words = f"let it begin anew: {anew}; if that does not help, see the logs of both nodes"
     yield _Reason("", "", last_lines(evidence, replica, primary), ManualAction(words, Turn.FIRST))
@@ -260,7 +260,7 @@ def _buffer_too_small(evidence: Evidence, replica: str) -> _Reason:
         seen = f"{watch.primary} has logged {plural(len(drops), 'time')} that it cut a replica off for this limit"
     else:
         seen = f"{watch.primary} has begun {primary.number('sync_full')} full copies since its start"
-    # Without a soft limit, since a copy may take any time.
+    # Set no soft limit, because a full sync can take arbitrarily long.
     hard, soft = _buffer_limits(primary)
     wanted = max(_USUAL_BUFFER, hard, _BUFFER_FACTOR * limit, _BUFFER_FACTOR * soft) // MEGABYTE
     words = f"allow {wanted} MB for these writes"
@@ -269,7 +269,7 @@ def _buffer_too_small(evidence: Evidence, replica: str) -> _Reason:
 
 
 def last_lines(evidence: Evidence, *nodes: str) -> tuple[str, ...]:
-    """Return the last complaint about replication in the log of each of these nodes, after the name of its node."""
+    """Return the last replication error in each node's log, prefixed with the node's name."""
     found = []
     for node in nodes:
         lines = _logged(evidence, node, _OF_REPLICATION)[-LINES_PER_ATTEMPT:]

@@ -1,4 +1,4 @@
-"""Finds a server whose keys would be deleted by its next full sync, and so by the repair of its link or its role."""
+"""Finds a server that would lose its keys in the full sync that repairing its link or role triggers."""
 
 from __future__ import annotations
 
@@ -10,17 +10,17 @@ from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.reconcile.rules.views import responding_servers
 
 _FAR_MORE = 2
-"""A replica with more than this many times the keys of its primary is not just behind it."""
+"""A replica with more than this many times its primary's keys is not merely lagging."""
 
 
 PromotionFactory = Callable[[str, str], RepairAction]
-"""Takes some words and a server, and returns the need to make that server the primary."""
+"""Takes the advice and a server name, and returns the action that promotes that server."""
 
 
 def last_copy(
     evidence: Evidence, primary_name: str, unlinked: Collection[str], take_over: PromotionFactory
 ) -> Iterator[Finding]:
-    """Compare a primary with the servers of its shard that have no link to it. All of them answer."""
+    """Compare a primary's key count with those of the disconnected servers in its shard. All of them must respond."""
     nodes = responding_servers(evidence.views)
     primary = nodes[primary_name]
     fuller = [name for name in unlinked if nodes[name].key_count > _FAR_MORE * primary.key_count]

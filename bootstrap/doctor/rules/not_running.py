@@ -1,4 +1,4 @@
-"""Finds nodes that are stopped, paused or gone, and reads from their logs why."""
+"""Finds nodes that are stopped, paused or missing, and looks for the cause in their logs."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure, respon
 from valkey_bootstrap.runtimes.servers import Server
 
 LAST_LOG_LINES = 2
-"""How many lines from the end of its log show why a server stopped."""
+"""The number of trailing log lines shown as evidence of why a server stopped."""
 
 LOST_FILES: Mapping[LostFiles, str] = {
     "data": "its data files are gone",
@@ -25,10 +25,10 @@ LOST_FILES: Mapping[LostFiles, str] = {
 
 
 NOT_CONNECTED = ("unreachable", "no-connection")
-"""The codes of nodes at whose address nothing accepts a connection."""
+"""The poll failure codes that mean that nothing accepts connections at a node's address."""
 
 RecoveryFactory = Callable[[str], tuple[RepairAction, ...]]
-"""Returns what a stopped node needs. That depends on where its mode keeps other copies of the keys."""
+"""Returns the actions that recover a stopped node. They depend on where its mode keeps other copies of the keys."""
 
 
 def not_running(evidence: Evidence, bring_back: RecoveryFactory) -> Iterator[Finding]:
@@ -62,7 +62,7 @@ def _paused(evidence: Evidence, name: str, server: Server) -> Finding:
 
 
 def _stopped(evidence: Evidence, name: str, server: Server, needs: tuple[RepairAction, ...]) -> Finding:
-    # The engine says whether a container ran out of memory. Its log does not.
+    # Only the container engine reports an OOM kill; the log does not.
     cause, why = cause_in_log(f"{server.log}\n{server.detail}")
     view = evidence.views.get(name)
     if isinstance(view, PollFailure) and view.port_taken:
@@ -89,7 +89,7 @@ def port_taken(name: str, view: PollFailure, needs: tuple[RepairAction, ...]) ->
 
 
 def _death_repair(evidence: Evidence, cause: str, name: str, server: Server) -> str:
-    """Return what to do before a stopped server is started again. The cause is one that `cause_in_log` returns."""
+    """Return what to do before restarting a stopped server. `cause` is a name from `find_exit_cause`."""
     if cause == "memory" and server.memory:
         size = f"{2 * server.memory // MEGABYTE}m"
         return f"allow it twice the memory: `docker update --memory {size} --memory-swap {size} {server.container}`"
@@ -111,7 +111,7 @@ def _death_repair(evidence: Evidence, cause: str, name: str, server: Server) -> 
 
 
 def unusable_binary(evidence: Evidence) -> Iterator[Finding]:
-    """Find out whether the server binary was replaced by one that cannot read the data files."""
+    """Check whether the server binary was replaced by one that cannot read the data files."""
     error = evidence.start_error
     if error is not None:
         yield Finding("", "server-foreign-files", error.message, error.hint)

@@ -1,4 +1,4 @@
-"""Decides which findings waiting cannot cure, so that a command ends long before its deadline."""
+"""Selects the findings that waiting cannot resolve, so that a command can fail long before its deadline."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ LASTING = frozenset({
     "announce-host-elsewhere", "not-bound", "bus-port-blocked", "bus-port-not-published", "data-port-blocked",
     "data-port-not-published", "sentinel-login",
 })  # fmt: skip
-"""The causes that stay until a setting, a user or a firewall is changed."""
+"""The causes that persist until a setting, a user or a firewall is changed."""
 
 
 def lasting(evidence: Evidence, findings: Sequence[Finding], awaited: Collection[str] | None = None) -> list[Finding]:
-    """Return the findings that keep nodes apart for good, or clients out. It is empty as long as waiting may help.
+    """Return the findings that permanently disconnect nodes or lock clients out, or [] while waiting may still help.
 
-    An address that only clients need, or that only this machine cannot reach, keeps no nodes apart. With `awaited`,
-    only causes count that hold up one of these nodes.
+    An address that only clients need, or that only this machine cannot reach, does not disconnect nodes. With
+    `awaited`, only causes that block one of those nodes count.
     """
     if any(isinstance(view, PollFailure) and view.code == "busy" for view in evidence.views.values()):
-        return []  # for example a server that loads its data
+        return []  # for example, a server that is loading its data
     apart = _nodes_apart(evidence, awaited or evidence.views.keys())
 
     def lasts(finding: Finding) -> bool:
@@ -42,7 +42,7 @@ def lasting(evidence: Evidence, findings: Sequence[Finding], awaited: Collection
 
 
 def _nodes_apart(evidence: Evidence, awaited: Collection[str]) -> set[str]:
-    """Return the nodes that lack a connection to another one. As in findings, "" stands for the whole cluster."""
+    """Return the nodes that are missing a connection to a peer. As in findings, "" stands for the whole cluster."""
     nodes = responding_servers(evidence.views)
     unlinked = evidence.unlinked
     apart: set[str] = set()
@@ -50,7 +50,7 @@ def _nodes_apart(evidence: Evidence, awaited: Collection[str]) -> set[str]:
         if doubt.node not in awaited:
             continue
         primary = unlinked.get(doubt.node, "") if doubt.kind == "replication" else ""
-        # A replica that its primary knows is only copying data, which may take long.
+        # A replica that is attached to its primary is just syncing, which can take a long time.
         if not primary or _port_of(nodes[doubt.node]) not in nodes[primary].attached:
             apart |= {doubt.node, doubt.about or primary}
     return apart

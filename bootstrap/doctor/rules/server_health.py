@@ -1,4 +1,4 @@
-"""Finds what is wrong with replication, with saving to disk and with versions."""
+"""Checks replication, persistence and server versions."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.rules.views import responding_servers
 
 _FORBIDDEN = re.compile(r"NOPERM (?:User (?P<user>\S+) has no permissions|.*)")
-"""What a primary replies to a replica whose user may not replicate."""
+"""A primary's reply to a replica whose user lacks permission to replicate."""
 
 NEEDLESS_LOGIN = "without any password configured"
-"""What a server that needs no password replies to a login without a user."""
+"""The reply of a server without a password to AUTH without a username."""
 
 
 def early_timeouts(evidence: Evidence) -> Iterator[Finding]:
-    """Find replicas that give their primary up before its next sign of life, whenever no client writes."""
+    """Find replicas that time out before their primary's next ping whenever there are no writes."""
     key = "repl-timeout"
     nodes = responding_servers(evidence.views)
     names = {view.id: name for name, view in nodes.items()}
@@ -40,9 +40,9 @@ def early_timeouts(evidence: Evidence) -> Iterator[Finding]:
 
 
 def refused_login(evidence: Evidence, replica: str, primary: str, lines: tuple[str, ...]) -> Finding | None:
-    """Find out whether a primary refuses its replica, from the replica's log and from what both answered.
+    """Check whether a primary rejects its replica, using the replica's log and the replies of both.
 
-    `primary` is "" if it does not answer. The first case that applies decides.
+    `primary` is "" if it is unresponsive. The first matching case wins.
     """
     logged = "".join(lines)
     wrong = evidence.wrong_logins.get(replica)
@@ -81,14 +81,14 @@ def refused_login(evidence: Evidence, replica: str, primary: str, lines: tuple[s
 
 
 def _with_same_login(evidence: Evidence, replica: str) -> tuple[str, ...]:
-    """Return the nodes that log in to a primary as the same user as this replica, now or after a failover."""
+    """Return the nodes that authenticate to a primary as the same user as this replica, now or after a failover."""
     user = evidence.setting(replica, "masteruser")
     others = (name for name in evidence.details if evidence.setting(name, "masteruser") == user)
     return tuple(dict.fromkeys((replica, *others)))
 
 
 def _give_password(evidence: Evidence, replica: str, primary: str) -> str:
-    """Return how replicas get their password. If they log in as the same user as the doctor, that one is known."""
+    """Describe how to set the replicas' password. It is known if they authenticate as the same user as the doctor."""
     login = evidence.credentials
     change = partial(evidence.change, "CONFIG SET masterauth", nodes=_with_same_login(evidence, replica))
     if login.password is not None and evidence.user == (evidence.setting(replica, "masteruser") or DEFAULT_USER):
@@ -97,7 +97,7 @@ def _give_password(evidence: Evidence, replica: str, primary: str) -> str:
 
 
 def _forbidden_user(logged: str) -> str:
-    """Return the user who may not replicate according to a replica's log, "" if the log does not say so."""
+    """Return the user that a replica's log shows was denied replication, or "" if there is none."""
     forbidden = _FORBIDDEN.search(logged)
     if forbidden is None:
         return ""
@@ -105,20 +105,20 @@ def _forbidden_user(logged: str) -> str:
 
 
 def why_no_link(evidence: Evidence, node: str) -> tuple[str, ...]:
-    """The line of a replica's log that best explains why it has no link to its primary."""
+    """Return the line of a replica's log that best explains why its replication link is down."""
     lines = _logged(evidence, node, "MASTER", "PRIMARY", "SYNC", "NOPERM")[-LINES_PER_ATTEMPT:]
     refused = tuple(line for line in lines if "NOPERM" in line or "AUTH" in line)
     return (refused or lines)[-1:]
 
 
 def _logged(evidence: Evidence, node: str, *marks: str) -> tuple[str, ...]:
-    """The lines of a node's log that contain one of these words."""
+    """Return the lines of a node's log that contain any of these substrings."""
     lines = evidence.log(node).splitlines()
     return tuple(line.strip() for line in lines if any(mark in line for mark in marks))
 
 
 def saving(evidence: Evidence) -> Iterator[Finding]:
-    """Find servers that cannot write to their disk. `refused_writes` reports those that refuse writes because of it."""
+    """Find servers that cannot write to disk. `check_refused_writes` reports those that refuse writes as a result."""
     files = {"aof_last_write_status": "its append-only file", "rdb_last_bgsave_status": "a snapshot"}
     for name, details in evidence.details.items():
         failing = {status: what for status, what in files.items() if details.info.get(status, "ok") != "ok"}

@@ -1,4 +1,4 @@
-"""Finds out from its errors why a running node does not answer."""
+"""Uses the poll error to explain why a running node does not respond."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ CREDENTIALS_ADVICE = "give the password with --password-file or VALKEY_BOOTSTRAP
 
 
 def explain_silence(evidence: Evidence, name: str, view: PollFailure) -> Finding:  # noqa: PLR0911 - one per code
-    """Explain why a node did not answer. Each mode has better explanations for failed connections and credentials."""
+    """Explain why a node did not respond. Each mode has better explanations for connection and credential errors."""
     match view.code:
         case "forbidden":
             return forbidden(evidence, name, view.reason)
@@ -73,7 +73,7 @@ def protected(evidence: Evidence, node: str, seen_as: str) -> Finding:
 
 
 def certificate(evidence: Evidence, node: str, seen_as: str) -> Finding:
-    """The finding for a server whose certificate clients do not accept. `seen_as` contains OpenSSL's message."""
+    """Report a server whose certificate clients reject. `observed` contains OpenSSL's message."""
     if "expired" in seen_as.lower():
         cause = "certificate-expired"
         words = "its certificate has expired"
@@ -100,8 +100,8 @@ def certificate(evidence: Evidence, node: str, seen_as: str) -> Finding:
 def all_refuse(servers: Views) -> bool:
     """Return whether the credentials are wrong for a whole managed deployment, so that no restart would help.
 
-    The stored password may be lost, or the caller may have passed another one. It is right if one server accepts it,
-    and a single refusal among several servers shows nothing.
+    The stored password may be lost, or the caller may have passed a different one. It is correct if any server accepts
+    it, and a single rejection among several servers is inconclusive.
     """
     refusing = [view for view in servers.values() if isinstance(view, PollFailure) and view.code == "login"]
     return not responding_servers(servers) and (len(refusing) > 1 or len(refusing) == len(servers))

@@ -1,4 +1,4 @@
-"""Finds users that differ between nodes. A client of such a user works on some nodes, or until a failover."""
+"""Finds ACL users that differ between nodes. Their clients work only on some nodes, or only until a failover."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def differing_users(evidence: Evidence) -> Iterator[Finding]:
 
 
 def keeping_users(evidence: Evidence) -> tuple[RepairAction, ...]:
-    """Return what a repair of a user needs to outlast a restart: an ACL file may have the fault, too."""
+    """Return the actions that make a user's repair survive a restart, because an ACL file may have the same fault."""
     if evidence.cluster and evidence.keeps_users and evidence.users and not evidence.watcher:
         return (_users_of_most(evidence),)
     return ()
@@ -38,7 +38,7 @@ def _users_of_most(evidence: Evidence) -> RunCommand:
 
 
 def with_same_user(evidence: Evidence, node: str, user: str) -> tuple[str, ...]:
-    """Return this node, and the others on which a user has the same rules. After a failover, they show the fault."""
+    """Return this node and all others on which a user has the same rules. A failover exposes the same fault there."""
     if node not in evidence.users:
         return (node,)
     rules = evidence.users[node].get(user)
@@ -46,7 +46,7 @@ def with_same_user(evidence: Evidence, node: str, user: str) -> tuple[str, ...]:
 
 
 def _difference(name: str, by_node: Mapping[str, Users]) -> str:
-    """Say on which nodes a user is missing, or else on which it has other rules than on most."""
+    """Describe on which nodes a user is missing, or else on which its rules differ from the majority's."""
     groups: dict[AclRules | None, list[str]] = {}
     for node, users in by_node.items():
         groups.setdefault(users.get(name), []).append(node)

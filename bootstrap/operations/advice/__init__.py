@@ -1,1 +1,1 @@
-"""Diagnoses a cluster, and makes one plan of the repairs. Nothing is changed."""
+"""Diagnoses a cluster and builds a single repair plan, without changing anything."""

@@ -1,4 +1,4 @@
-"""Adds the repair steps that only clusters have, and rehearses `start` and `form`. Everything here is pure."""
+"""Adds the cluster-specific repair steps, and runs preflight checks for `start` and `form`. This module is pure."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ _NO_FAILOVER = "cluster-replica-no-failover"
 
 
 class ClusterPlanner(Planner[Evidence]):
-    """Keeps what the nodes will report after the steps so far, and rehearses each command on that."""
+    """Predicts the nodes' views after the steps so far, and checks each command against them."""
 
     def __init__(self, findings: Sequence[Finding], evidence: Evidence, rehearsal: PreflightCheck) -> None:
         super().__init__(findings, evidence, rehearsal)
@@ -40,11 +40,14 @@ class ClusterPlanner(Planner[Evidence]):
         self._views = evidence.views
         self._dead: list[DeadNode] = []
         if self.steps.asked(ReplaceDead):
-            # The election that this allows would begin at the same time as the `failover` of a later step.
+            # Enabling failover now would start an election that races with the `failover` of a later step.
             self._settings_for_later = [each for each in self.steps.asked(Configure) if each.need.key == _NO_FAILOVER]
 
     def _rescue(self) -> None:
-        """Any change in the cluster ends the servers whose folder was deleted, so all commands refuse to begin."""
+        """Stop the plan if keys exist only on servers whose directory was deleted.
+
+        Any cluster change makes these servers exit, so all commands refuse to run.
+        """
         unsaved = [each.node for each in self.steps.findings if (each.cause, each.level) == ("folder-deleted", "error")]
         if unsaved:
             self._add_direct(Turn.FIRST, only_cause="folder-deleted")
@@ -74,7 +77,7 @@ class ClusterPlanner(Planner[Evidence]):
         self._views = replacement.views
         self._is_proven = replacement.is_complete
         if replacement.is_complete:
-            # What the findings about these nodes need besides is done with that.
+            # These steps also cover the `CompleteFormation` actions of the findings about these nodes.
             done = {each.finding for each in asked}
             self._completing = [each for each in self._completing if each.finding not in done]
         else:
@@ -82,7 +85,7 @@ class ClusterPlanner(Planner[Evidence]):
             self._completing += [RequestedAction(CompleteFormation(words), each.finding) for each in asked]
 
     def _start_stopped(self, asked: Sequence[RequestedAction[ReplaceDead]]) -> None:
-        """A stopped server would come back with its memory of the dead ones, and may be the one that takes over."""
+        """Start stopped servers first: they would come back remembering the dead nodes, and one may be a successor."""
         cluster = self._rehearsal.cluster
         if not isinstance(cluster, ManagedDeployment) or not any(node.slots for node in self._dead):
             return
@@ -95,7 +98,7 @@ class ClusterPlanner(Planner[Evidence]):
         self.steps.add(f"start the other servers: {self._evidence.for_nodes('start', stopped)}", asked)
 
     def _refill(self) -> None:
-        """Only a replica that was reset asks for a full copy. Any other goes on from its offset."""
+        """Reset replicas to force a full sync. Without a reset, a replica resumes from its offset."""
         for asked in grouped(self.steps.asked(ForceFullSync), lambda need: need.node):
             need = asked[0].need
             if need.successor:
@@ -128,7 +131,7 @@ class ClusterPlanner(Planner[Evidence]):
             views = after_forgetting(views, known - {view.id for view in nodes.values()})
         error = self._rehearsal.refusal_to_complete(self._goal(), views)
         if error is not None:
-            # Because of one server that is no member, `form` objects to the keys of all.
+            # A single non-member server makes `form` object to the keys on all servers.
             blamed = [name for name in error.nodes if nodes[name].alone] or error.nodes
             reasons = listing([f"{name} {error.nodes[name]}" for name in blamed], 3, separator="; ")
             raise RepairBlocked(
@@ -136,7 +139,7 @@ class ClusterPlanner(Planner[Evidence]):
             )
 
     def _goal(self) -> Layout:
-        """Return the shards that the cluster has once it is complete."""
+        """Return the layout that the cluster will have once it is complete."""
         cluster = self._rehearsal.cluster
         nodes = responding_servers(self._views)
         if isinstance(cluster, ManagedDeployment) and nodes.keys() == cluster.addresses.keys():

@@ -29,7 +29,7 @@ from valkey_bootstrap.reconcile.users import read_users
 
 
 async def collect_evidence(deployment: Deployment, clients: Clients, reporter: Reporter, *, quick: bool) -> Evidence:
-    """Return the evidence. With `quick`, no address is dialled, and no log is read."""
+    """Collect the evidence. With `quick`, skip probing addresses and reading logs."""
     known = known_of(deployment)
     if known.cluster_mode:
         unfinished = await interrupted(deployment, clients)
@@ -79,7 +79,7 @@ def _only_sentinels_lag(evidence: ReplicationEvidence) -> bool:
 
 
 async def _find_start_error(cluster: ManagedDeployment, clients: Clients) -> BootstrapError | None:
-    """Run the check with which `start` refuses a binary that cannot read the data. A container keeps its image."""
+    """Run the check that makes `start` reject a binary that cannot read the data. A container keeps its image."""
     record = cluster.record
     stopped = [name for name in cluster.addresses if name not in record.running]
     if not stopped or record.network is not None:
@@ -93,7 +93,7 @@ async def _find_start_error(cluster: ManagedDeployment, clients: Clients) -> Boo
 
 
 async def _find_locked(deployment: Deployment, views: Views) -> dict[str, bool]:
-    """Return for each node that can be reached whether it refuses a client without a login."""
+    """Return, for each reachable node, whether it rejects unauthenticated clients."""
     reached = {name for name, view in views.items() if not isinstance(view, PollFailure) or view.code == "login"}
     addresses = {node.name: node.addresses.control for node in deployment.nodes if node.name in reached}
     anonymous = deployment.access.with_login(replace(deployment.credentials, user=None, password=None))

@@ -1,4 +1,4 @@
-"""Plans how a cluster does without the nodes that are gone: who takes over, and which keys are given up."""
+"""Plans how a cluster recovers from dead nodes: which replicas are promoted, and which keys are lost."""
 
 from __future__ import annotations
 
@@ -24,20 +24,20 @@ from valkey_bootstrap.reconcile.rules.commands import Meet
 from valkey_bootstrap.reconcile.rules.views import Views, responding_servers
 
 _STALE_FACTOR = 2
-"""A server with more than this many times the keys of the present owners does not count as an old copy of theirs."""
+"""A server with more than this many times the keys of the current owners is not treated as a stale copy of them."""
 
 
 @dataclass(slots=True)
 class Replacement:
-    """The steps that replace dead nodes, and what they lead to.
+    """Plans the steps that replace dead nodes, and tracks the resulting state.
 
-    `failover` and `remove-node` are preferred, since they wait for their effect and prove it. If they would refuse, the
-    plan sends the servers' own commands, and `start` or `form` does the rest.
+    `failover` and `remove-node` are preferred, because they wait for their effect and verify it. If they would refuse
+    to run, the plan uses raw server commands, and `start` or `form` does the rest.
 
     Args:
-        views: what the nodes report after the steps so far.
-        is_complete: whether the steps end with a cluster that was proven.
-        obstacle: what keeps the plan from going on, "" if nothing does.
+        views: the predicted views after the steps so far.
+        is_complete: whether the steps end with a verified cluster.
+        blocker: why the plan cannot continue, or "" if it can.
     """
 
     evidence: Evidence
@@ -60,7 +60,7 @@ class Replacement:
 
     def _take_over(self, node: DeadNode, *, only_one: bool) -> None:
         evidence = self.evidence
-        # Of the dead primary, `failover` also understands that a replica has taken over meanwhile.
+        # Given the dead primary's name, `failover` also copes with a replica having been promoted in the meantime.
         if only_one and node.name and self.rehearsal.may_fail_over(node.name, self.views):
             command = evidence.command("failover", node.name)
         else:
@@ -77,7 +77,7 @@ class Replacement:
         self.views = after_takeover(self.views, node.id, node.successor)
 
     def _if_gone(self, dead: Sequence[DeadNode]) -> str:
-        """Return the condition under which a step may be taken, if a user may still bring these servers back."""
+        """Return the condition that prefixes a step if the user might still bring these servers back."""
         names = [node.name for node in dead if node.name]
         if self.evidence.cluster or not names:
             return ""
@@ -87,9 +87,9 @@ class Replacement:
         return f"if {listing(names)} {verb} gone for good, "
 
     def _remove(self, dead: Sequence[DeadNode]) -> bool:
-        """Add the step with `remove-node`, and return whether that is possible."""
+        """Add a `remove-node` step if possible, and return whether it was added."""
         nodes = responding_servers(self.views).values()
-        # `remove-node` would give the slots to the primaries that have some, and leave an empty server without a task.
+        # `remove-node` would give the slots to primaries that already own some, leaving an empty server unused.
         has_spare = any(view.myself.role == "primary" and not view.myself.slots for view in nodes)
         if has_spare or not all(node.name for node in dead):
             return False
@@ -108,7 +108,7 @@ class Replacement:
         self.is_complete = True
 
     def _give_up_damaged(self, damaged: Sequence[DeadNode]) -> None:
-        """Plan for servers of this tool whose damaged files have the only copy of their keys. `start` refuses these."""
+        """Plan for managed servers whose corrupt files hold the only copy of their keys. `start` rejects them."""
         names = tuple(node.name for node in damaged)
         again = "and run the doctor again once it has started"
         self.texts += [f"{repair_of_files(self.evidence, name)}, {again}" for name in names]
@@ -123,7 +123,7 @@ class Replacement:
 
     def _forget(self, dead: Sequence[DeadNode]) -> None:
         for node in dead:
-            # `start` and `form` forget the former id of a server by themselves, unless it owns slots.
+            # `start` and `form` automatically forget a server's former id, unless it owns slots.
             if self._is_former_id(node) and not (node.loses_keys or node.heir):
                 continue
             self._release_orphans(node)
@@ -142,7 +142,7 @@ class Replacement:
         return all(line.faults and line.address.port in ports for line in lines)
 
     def _release_orphans(self, node: DeadNode) -> None:
-        """A replica refuses to forget its primary, also one that has no slots any more."""
+        """Reset a dead node's replicas. A replica refuses to forget its primary, even one without slots."""
         for name, view in responding_servers(self.views).items():
             if view.myself.primary == node.id:
                 reset = self.evidence.call("CLUSTER RESET SOFT", nodes=[name])
@@ -150,13 +150,13 @@ class Replacement:
                 self.views = after_reset(self.views, name)
 
     def _knowing(self, node: DeadNode, dead: Sequence[DeadNode]) -> list[str]:
-        """Return the nodes that know a dead one. Those that do not answer now probably do."""
+        """Return the nodes that know a dead node. Currently unresponsive nodes are assumed to know it."""
         nodes = responding_servers(self.views)
         gone = {each.name for each in dead}
         return [name for name in self.views if name not in gone and (name not in nodes or node.id in nodes[name].peers)]
 
     def _settle_servers_without_identity(self, dead: Sequence[DeadNode]) -> None:
-        """Plan for the servers of `former_ids`. `form` takes no server that has keys and is not in the cluster."""
+        """Plan for the servers from `find_former_ids`. `form` rejects a non-member server that has keys."""
         heirs = {node.heir for node in dead}
         for name in former_ids(responding_servers(self.evidence.views)):
             if name in heirs:
@@ -195,9 +195,10 @@ def _giving_up(dead: Sequence[DeadNode]) -> str:
 
 
 def _is_minority(views: Views) -> bool:
-    """Return whether most owners of slots do not answer.
+    """Return whether most slot owners are unresponsive.
 
-    If only the network is split, the other side has the majority: it goes on, and replaces the primaries on this side.
+    In a network partition, the other side then has the majority: it keeps running and replaces the primaries on this
+    side.
     """
     nodes = responding_servers(views).values()
     owners = {peer.id for view in nodes for peer in view.peers.values() if peer.slots}

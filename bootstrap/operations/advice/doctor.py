@@ -1,4 +1,4 @@
-"""Finds out what is wrong with a cluster: gathers evidence, diagnoses it, and plans the repairs."""
+"""Runs the doctor: gathers evidence, diagnoses the problems, and plans the repairs."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from valkey_bootstrap.reconcile.rules.views import responding_servers
 from valkey_bootstrap.runtimes.stored_state import InjectedFault
 
 _ALL_INTERFACES = (EVERYWHERE, "::", "")
-"""The hosts of a port that is published on every address of this machine."""
+"""The host values of a port that is published on all interfaces of this machine."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,12 +39,12 @@ class Diagnosis:
 
     Args:
         status: the state of the cluster, as its nodes report it.
-        findings: what is wrong, errors first.
+        findings: the problems found, errors first.
         evidence: the facts that the findings are based on.
-        remap: announced address -> the address that works from this machine, for clients that can map addresses. It is
-            empty if clients on this machine can use the announced addresses.
-        steps: the plan that repairs all findings: each step once, in the order in which they work.
-        notes: what clients have to know, although it is no fault: which nodes ask for a password.
+        remap: announced address -> the address that is reachable from this machine, for clients that support address
+            remapping. Empty if clients on this machine can use the announced addresses.
+        steps: the plan that repairs all findings, in execution order and without duplicates.
+        notes: information for clients that does not indicate a fault: which nodes require a password.
     """
 
     status: Status
@@ -65,7 +65,7 @@ class Diagnosis:
         return tuple(finding for finding in self.findings if finding.level == "error")
 
     def as_dict(self) -> dict[str, Any]:
-        """Return the JSON form: that of `Status`, with ``findings``, ``steps``, ``notes``, ``dials`` and more."""
+        """Return a JSON-serializable dict: that of `Status`, plus findings, steps, notes, ``dials`` and more."""
         return {
             **self.status.as_dict(),
             "format_version": FORMAT_VERSION,
@@ -89,7 +89,7 @@ class Diagnosis:
 
 
 async def examine(deployment: Deployment, reporter: Reporter, *, quick: bool = False) -> Diagnosis:
-    """Find out what is wrong, in every mode. With `quick`, the nodes are only asked, and no address is dialled."""
+    """Diagnose a deployment of any mode. With `quick`, only query the nodes, without probing their addresses."""
     # 1. Gather the evidence.
     async with deployment.all_clients() as clients:
         evidence = await collect_evidence(deployment, clients, reporter, quick=quick)
@@ -98,7 +98,7 @@ async def examine(deployment: Deployment, reporter: Reporter, *, quick: bool = F
     logged_in = {name: view for name, view in evidence.views.items() if logins[name].password}
     open_nodes = await find_open_nodes(deployment, logged_in)
 
-    # 2. Diagnose it. All other findings may follow from injected faults.
+    # 2. Diagnose it. Injected faults replace the other findings, which may only be their symptoms.
     findings = _on_purpose(deployment, state.stored.faults) or _with_unfinished_work(diagnose(evidence), state)
     if isinstance(deployment, ManagedDeployment) and deployment.record.blank and not evidence.cluster_mode:
         findings = _of_interrupted_creation(findings)
@@ -116,14 +116,14 @@ async def examine(deployment: Deployment, reporter: Reporter, *, quick: bool = F
 
 
 def plan_repairs(findings: Sequence[Finding], evidence: Evidence, rehearsal: PreflightCheck) -> tuple[RepairStep, ...]:
-    """Return the steps that repair all findings, in their order. This function is pure."""
+    """Return the steps that repair all findings, in execution order. This function is pure."""
     if isinstance(evidence, ReplicationEvidence):
         return ReplicationPlanner(findings, evidence, rehearsal).plan()
     return ClusterPlanner(findings, evidence, rehearsal).plan()
 
 
 def _of_interrupted_creation(findings: Sequence[Finding]) -> tuple[Finding, ...]:
-    """Replace the findings about nodes that do not run, where no node has files."""
+    """Collapse the findings about stopped or missing nodes into one, for a deployment in which no node has files."""
     others = [finding for finding in findings if finding.cause not in ("server-stopped", "server-missing")]
     if len(others) == len(findings):
         return tuple(findings)
@@ -153,7 +153,7 @@ def _open_sentinels(deployment: Deployment) -> tuple[Finding, ...]:
 
 
 def _with_steps(findings: Sequence[Finding], steps: Sequence[RepairStep]) -> tuple[Finding, ...]:
-    """Return the findings, each with the steps that are for it as its repair."""
+    """Return the findings, each with its `repair` set to the steps that address it."""
     return tuple(
         replace(finding, repair=THEN.join(step.text for step in steps if position in step.findings), needs=())
         for position, finding in enumerate(findings)
@@ -166,11 +166,11 @@ def _on_purpose(deployment: Deployment, faults: Sequence[InjectedFault]) -> tupl
 
 
 def _with_unfinished_work(findings: Sequence[Finding], state: ClusterState) -> tuple[Finding, ...]:
-    """Add the interrupted work that the nodes do not show, or show as something else."""
+    """Add findings for interrupted operations that the nodes do not reveal, or that look like other faults."""
     unfinished = []
     for each in state.lasting:
         if each.condition is Condition.PROTECTING and any(finding.level == "error" for finding in findings):
-            # The nodes that have the password refuse this tool and each other.
+            # Nodes that already have the password reject this tool and each other.
             return (Finding("", "unfinished", each.text, needs=(ManualAction(each.advice),)),)
         if each.condition in (Condition.PROTECTING, Condition.SETTING, Condition.LOADING):
             needs = (ManualAction(each.advice, Turn.GROW),)
@@ -178,7 +178,7 @@ def _with_unfinished_work(findings: Sequence[Finding], state: ClusterState) -> t
         if each.condition in (Condition.RESHAPING, Condition.UPGRADING):
             finish = CompleteFormation("unless that command is still at work, finish it")
             unfinished.append(Finding("", "unfinished", each.text, level="warning", needs=(finish,)))
-            # These settings belong to that command.
+            # The temporary settings belong to the interrupted command.
             findings = [finding for finding in findings if finding.cause != "formation-settings"]
     return (*findings, *unfinished)
 
@@ -186,7 +186,7 @@ def _with_unfinished_work(findings: Sequence[Finding], state: ClusterState) -> t
 def remap(nodes: Sequence[Node], evidence: Evidence) -> dict[Address, Address]:
     """Map announced addresses that clients on this machine cannot reach to addresses that they can reach.
 
-    Announced addresses without such an alternative are left out.
+    Announced addresses without such an alternative are omitted.
     """
     reached = {(dial.node, dial.address) for dial in evidence.dials if not dial.source and dial.outcome == "open"}
     answering = responding_servers(evidence.views)
@@ -213,7 +213,7 @@ def _published_addresses(evidence: Evidence, node: str) -> list[Address]:
 
 
 def _from_this_machine(address: Address) -> Address:
-    """Return the address that a client on this machine dials to reach a listening socket."""
+    """Return the address that a client on this machine connects to in order to reach a listening socket."""
     if address.host in _ALL_INTERFACES:
         return Address(LOOPBACK, address.port)
     return address

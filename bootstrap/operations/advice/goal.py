@@ -1,4 +1,4 @@
-"""Decides the goal of a plan from the evidence: which nodes are gone, and which shards the others form."""
+"""Derives the target of a repair plan from the evidence: which nodes are dead, and which shards the rest form."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ from valkey_bootstrap.reconcile.rules.views import LATE, NodeView, Peer, PollFai
 
 @dataclass(frozen=True, slots=True)
 class DeadNode:
-    """A node id that no server will have again, unless the user brings one back that this tool cannot start.
+    """A node id that is gone permanently, unless the user revives a server that this tool cannot start.
 
     Args:
-        name: the server that had it, "" if that is not among the nodes, or has another id now.
-        slots: those of its slots that no other node has taken over.
-        successor: the replica with the best copy of their keys, "" if there is none.
-        heir: the server that has its keys under a new id, "" if there is none.
+        name: the server that had this id, or "" if it is not among the nodes or now has a different id.
+        slots: its slots that no other node has claimed.
+        successor: the replica with the best copy of the keys in these slots, or "" if there is none.
+        restarted_as: the server that has its keys under a new id, or "" if there is none.
     """
 
     id: str
@@ -43,7 +43,7 @@ class DeadNode:
 
 
 def find_dead(evidence: Evidence) -> list[DeadNode]:
-    """Return the nodes that no other node reaches, and that no repair of a single server brings back."""
+    """Return the nodes that no peer can reach and that repairing a single server cannot recover."""
     nodes = responding_servers(evidence.views)
     absent = _lines_of_absent(nodes)
     names = {node_id: _name_at(evidence, lines) for node_id, lines in absent.items()}
@@ -54,7 +54,7 @@ def find_dead(evidence: Evidence) -> list[DeadNode]:
     ]
     returning = {names[node_id]: lines[0] for node_id, lines in absent.items() if node_id not in dead_ids}
     heirs = {old.id: name for name, old in former_ids(nodes).items()}
-    # The slots that a server without its `nodes.conf` claims are not taken over.
+    # Ignore the slot claims of servers that have lost their `nodes.conf`.
     unclaimed = unclaimed_slots({name: view for name, view in nodes.items() if name not in heirs.values()})
     found = []
     for node_id in dead_ids:
@@ -66,7 +66,7 @@ def find_dead(evidence: Evidence) -> list[DeadNode]:
 
 
 def _lines_of_absent(nodes: Mapping[str, NodeView]) -> dict[str, list[Peer]]:
-    """Return what these nodes report about all others, by id."""
+    """Return these nodes' CLUSTER NODES entries for all other nodes, grouped by id."""
     found: dict[str, list[Peer]] = {}
     for peer in lines_of_silent(nodes):
         if not peer.handshake:
@@ -79,7 +79,7 @@ def _name_at(evidence: Evidence, lines: Sequence[Peer]) -> str:
 
 
 def _is_down(evidence: Evidence, name: str, lines: Sequence[Peer]) -> bool:
-    # Only stopped servers have lost files. The other nodes need not have noticed the stop yet.
+    # Only stopped servers have lost files. The other nodes may not have noticed the stop yet.
     if name in evidence.lost_files:
         return True
     return all(line.faults or not line.connected for line in lines)
@@ -89,10 +89,10 @@ def _is_gone(evidence: Evidence, name: str) -> bool:
     # Case 1: no server is known at its address.
     if not name:
         return True
-    # Case 2: `start` brings a server of this tool back, unless that needs keys to be given up.
+    # Case 2: `start` recovers a managed server, unless that would lose data.
     if evidence.cluster:
         return evidence.lost_files.get(name) in ("all", "damaged") and had_only_copy(evidence, name)
-    # Case 3: an external server does not answer, and no container or process of it is known.
+    # Case 3: an external server is unresponsive, and has no known container or process.
     view = evidence.views.get(name)
     return isinstance(view, PollFailure) and view.code in ("unreachable", *LATE) and name not in evidence.servers
 
@@ -105,9 +105,9 @@ def _successor(node_id: str, nodes: Mapping[str, NodeView], returning: Mapping[s
 
 
 def completed_layout(evidence: Evidence, views: Views, dead: Collection[DeadNode]) -> Layout:
-    """Return the shards of all servers that stay. `views` are those after the `dead` nodes were replaced.
+    """Return the layout of all remaining servers. `views` are the views after the `dead` nodes were replaced.
 
-    Servers without a task lead the shards that were lost. The others become replicas where these are needed most.
+    Unused servers become the primaries of the lost shards. The rest become replicas where they are needed most.
     """
     nodes = responding_servers(views)
     present = current_layout(nodes, _returning(evidence, nodes, dead))
@@ -131,7 +131,7 @@ def completed_layout(evidence: Evidence, views: Views, dead: Collection[DeadNode
 
 
 def _returning(evidence: Evidence, nodes: Mapping[str, NodeView], dead: Collection[DeadNode]) -> dict[str, LostNode]:
-    """Return what the nodes report about those that do not answer now, but will after their repair."""
+    """Return what the nodes report about peers that are unresponsive now but will be back after their repair."""
     dead_ids = {node.id for node in dead}
     found = {}
     for node_id, lines in _lines_of_absent(nodes).items():
@@ -142,14 +142,14 @@ def _returning(evidence: Evidence, nodes: Mapping[str, NodeView], dead: Collecti
 
 
 def _had_slots(name: str, nodes: Mapping[str, NodeView], holders: Mapping[int, str]) -> bool:
-    """Return whether a primary without slots still has keys of some, or other nodes show it with some."""
+    """Return whether a primary without slots still holds keys of some, or other nodes still list it as an owner."""
     node_id = nodes[name].id if name in nodes else ""
     lines = [view.peers[node_id] for view in nodes.values() if node_id in view.peers]
     return name in holders.values() or any(line.slots for line in lines)
 
 
 def _shards_for(free: Sequence[SlotRange], serving: Sequence[Shard], idle: Sequence[Shard]) -> int:
-    """Return how many shards of the usual size these slots fill."""
+    """Return how many shards of average size these slots fill."""
     if not serving:
         return len(idle)
     usual = (SLOTS - count(free)) / len(serving)

@@ -18,12 +18,12 @@ from valkey_bootstrap.reconcile.rules.views import responding_servers
 
 
 async def with_lost_files(cluster: ManagedDeployment, evidence: Evidence) -> Evidence:
-    """Add which servers have lost their data files, and the commands that repair damaged ones."""
+    """Add which servers have lost their data files, and the commands that repair corrupt files."""
     runtime, record = cluster.runtime, cluster.record
     states = {name: server.state for name, server in evidence.servers.items()}
     stopped = [name for name in cluster.addresses if states.get(name) in ("stopped", "missing")]
     lost = await _find_lost_files(cluster, stopped, evidence) if stopped else {}
-    # Of running servers, only plain ones report whether they are replacing their files after a full sync.
+    # Only servers without cluster mode report, while running, whether they are rewriting files after a full sync.
     plain = servers_of(evidence.views)
     settled = record.with_files & {
         name for name, view in plain.items() if not view.writes_files and view.link != "down"

@@ -1,4 +1,4 @@
-"""Says what the nodes will report after a step of a plan, so that the next command can be rehearsed on that."""
+"""Predicts the nodes' views after a repair step, as input for the preflight check of the next command."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from valkey_bootstrap.reconcile.rules.views import NodeView, Peer, View, Views, 
 
 
 def after_takeover(views: Views, dead_id: str, replica: str) -> Views:
-    """The replica has the slots of the dead primary, and its other replicas follow it."""
+    """Return the views in which `replica` has taken the dead primary's slots and its other replicas."""
     nodes = responding_servers(views)
     if replica not in nodes:
         return views
@@ -44,14 +44,14 @@ def after_forgetting(views: Views, ids: Collection[str]) -> Views:
 
 
 def after_reset(views: Views, name: str) -> Views:
-    """The node has no keys, no slots and no primary, and knows no other node."""
+    """Return the views in which the node has no keys, slots, primary or peers."""
     view = responding_servers(views)[name]
     own = replace(view.myself, flags=frozenset({"myself", "master"}), primary=None, slots=(), open_slots=())
     return {**views, name: replace(view, peers={view.id: own}, keys={}, link="")}
 
 
 def after_meeting(views: Views, member: str, name: str) -> Views:
-    """The `member` knows the node `name`."""
+    """Return the views in which `member` knows the node `name`."""
     nodes = responding_servers(views)
     line = replace(nodes[name].myself, flags=nodes[name].myself.flags - {"myself"})
     return {**views, member: replace(nodes[member], peers={**nodes[member].peers, line.id: line})}

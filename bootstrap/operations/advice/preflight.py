@@ -1,4 +1,4 @@
-"""Lets the commands of a plan decide whether they would begin, by their own pure functions. No node is asked."""
+"""Checks whether the commands of a plan would run, using their own pure decision functions. No node is queried."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from valkey_bootstrap.reconcile.rules.views import NodeView, Views
 
 @dataclass(frozen=True, slots=True)
 class PreflightCheck(Preflight):
-    """A cluster, and what earlier commands have left in it. Each method gets the views that its command would get."""
+    """Checks commands against a cluster and its pending state. Each method takes the views its command would see."""
 
     cluster: Deployment
     lasting: Sequence[PendingState]
@@ -42,7 +42,7 @@ class PreflightCheck(Preflight):
         return self._may_begin(intent_to_set(settings))
 
     def _may_begin(self, intent: Intent) -> bool:
-        """Return whether the table of commands and states lets a command begin."""
+        """Return whether the command/state table allows a command to run."""
         try:
             decide(intent, self.lasting)
         except Conflict:
@@ -55,7 +55,7 @@ class PreflightCheck(Preflight):
         return bool(lost) and best_replica(dead, views, lost) is not None
 
     def may_hand_over(self, views: Views) -> bool:
-        """Return whether `failover` would replace a primary that answers."""
+        """Return whether `failover` would replace a responding primary."""
         return check_converged(views, self.cluster.announced).healthy
 
     def may_remove(self, request: RemoveNodes, views: Views) -> bool:
@@ -72,7 +72,7 @@ class PreflightCheck(Preflight):
         return self._may_begin(intent_of(request))
 
     def refusal_to_complete(self, goal: Layout, views: Views) -> BootstrapError | None:
-        """Return the error of `start`, or of `form` with the shards of the goal. None if the command would begin."""
+        """Return the error that `start`, or `form` with the target's shards, would raise, or None if it would run."""
         if isinstance(self.cluster, ManagedDeployment):
             name = self.cluster.name
             faults = admit(recorded_plan(self.cluster), views, managed=True)
@@ -80,7 +80,7 @@ class PreflightCheck(Preflight):
             name = ""
             views = {node: view for node, view in views.items() if goal.shard_of(node)}
             faults = admit(self._plan_of(goal, views), views, managed=False, by_shards=True)
-        # Earlier steps are for the nodes that do not answer or refuse the login, and for wrongly announced ports.
+        # Earlier steps handle unresponsive nodes, authentication failures and wrongly announced ports.
         left = [
             fault
             for fault in faults

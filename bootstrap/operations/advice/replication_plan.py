@@ -1,7 +1,7 @@
-"""Adds the repair steps that promote a server without cluster mode, and checks `start`. Everything here is pure.
+"""Adds the repair steps that promote a server without cluster mode, and checks `start`. This module is pure.
 
-For a managed deployment, most plans end with one `start`: it resumes and starts all nodes, gives every server its role,
-and waits until a failover would work. External nodes get the commands of `valkey-cli`.
+For a managed deployment, most plans end with a single `start`: it resumes and starts all nodes, assigns every server
+its role, and waits until a failover would work. External nodes get `valkey-cli` commands.
 """
 
 from __future__ import annotations
@@ -39,17 +39,17 @@ class ReplicationPlanner(Planner[ReplicationEvidence]):
             self._promote_managed(asked)
             self.steps.add(f"start the other nodes again: {self._completing_command(())}", asked)
         if is_deposing:
-            # The other repairs were chosen for the former roles, and some would restore these.
+            # The other repairs assume the old roles, and some would restore them.
             raise RepairBlocked("leave the rest until all nodes have their new roles, which takes some seconds")
 
     def _replace_nodes(self) -> None:
-        """A stopped managed primary does no harm before `start`. So `failover` can follow the repairs that it needs."""
+        """Plan `failover` after the repairs that it needs. A stopped managed primary is harmless until `start`."""
         asked = self.steps.asked(Promote)
         if asked and self._evidence.cluster:
             self._promote_managed(asked)
 
     def _promote_managed(self, asked: Sequence[RequestedAction[Promote]]) -> None:
-        """`failover` promotes a replica that is not in sync only if no primary answers."""
+        """Promote a managed server. `failover` promotes an out-of-sync replica only if no primary responds."""
         evidence = self._evidence
         need = asked[0].need
         successor = evidence.answering_servers.get(need.node)
@@ -59,7 +59,7 @@ class ReplicationPlanner(Planner[ReplicationEvidence]):
             others = [name for name, view in evidence.views.items() if name != need.node and self._runs(name, view)]
             if others:
                 commands.append(evidence.for_nodes("stop", others))
-        # Not earlier, since Sentinels with these permissions could demote it.
+        # Grant the permissions only now, because Sentinels that have them could demote the successor.
         lacking = evidence.sentinel_access.get(need.node, SentinelAccess()).lacking.get(evidence.user)
         if lacking and need.former in evidence.answering_servers:
             commands.append(evidence.call("ACL SETUSER", evidence.user, *lacking, nodes=[need.node]))
@@ -94,9 +94,10 @@ class ReplicationPlanner(Planner[ReplicationEvidence]):
             )
 
     def _promote_external(self, asked: Sequence[RequestedAction[Promote]]) -> None:
-        """The Sentinels forget their primary first, or they would undo the promotion.
+        """Promote an external server. The Sentinels must forget their primary first, or they would undo it.
 
-        `SENTINEL FAILOVER` cannot choose the successor, and refuses one that is unknown or was long without a link.
+        `SENTINEL FAILOVER` cannot target a specific replica, and rejects one that is unknown or has been disconnected
+        for a long time.
         """
         evidence = self._evidence
         successor = asked[0].need.node
@@ -118,7 +119,7 @@ class ReplicationPlanner(Planner[ReplicationEvidence]):
         self._configure_absent(asked)
 
     def _configure_absent(self, asked: Sequence[RequestedAction[Promote]]) -> None:
-        """Nodes that return with their old files would restore the old roles."""
+        """Reconfigure the unresponsive nodes, whose old config files would restore the old roles when they return."""
         evidence = self._evidence
         successor = asked[0].need.node
         where = evidence.handed_out(successor)

@@ -1,4 +1,4 @@
-"""Finds what is wrong with the members of a cluster: ids, foreign nodes, handshakes, config epochs."""
+"""Checks cluster membership: node ids, foreign nodes, handshakes and config epochs."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from valkey_bootstrap.reconcile.rules.topology import trapped_replicas, unowned_
 from valkey_bootstrap.reconcile.rules.views import Peer, responding_servers
 
 FORGOTTEN_SECONDS = 60
-"""How long servers refuse a node after ``CLUSTER FORGET``, unless `cluster-blacklist-ttl` says otherwise."""
+"""The default of `cluster-blacklist-ttl`: for how many seconds servers ignore a node after ``CLUSTER FORGET``."""
 
 
 def identities(evidence: Evidence) -> Iterator[Finding]:
-    """Find different nodes with the same id, and nodes that the user gave twice, by two addresses."""
+    """Find distinct nodes that share an id, and nodes that the user passed twice under different addresses."""
     nodes = responding_servers(evidence.views)
     first: dict[str, str] = {}
     for name, view in nodes.items():
@@ -43,7 +43,7 @@ def identities(evidence: Evidence) -> Iterator[Finding]:
 
 
 def not_formed(evidence: Evidence) -> Finding | None:
-    """Find out whether all external servers that answer are new, so that only `form` can help them."""
+    """Return a finding if all responding external servers are new, in which case only `form` helps."""
     nodes = responding_servers(evidence.views)
     if evidence.cluster or not nodes or not all(view.blank and not view.keys for view in nodes.values()):
         return None
@@ -55,10 +55,10 @@ def strangers(evidence: Evidence) -> Iterator[Finding]:
     """Find nodes that the members know, but that do not belong to the cluster."""
     nodes = responding_servers(evidence.views)
     if len(nodes) < len(evidence.views):
-        # An unknown id may be that of a member that did not answer.
+        # An unknown id may belong to an unresponsive member.
         return
     ids = {view.id for view in nodes.values()}
-    # `slots` and `replication` report dead nodes that own slots, or that a member follows.
+    # `check_slots` and `check_replication_links` report dead nodes that own slots or still have replicas.
     needed = {peer.id for view in nodes.values() for peer in view.peers.values() if peer.slots}
     needed |= {view.myself.primary or "" for view in nodes.values()}
     joined: dict[str, Peer] = {}
@@ -75,18 +75,18 @@ def strangers(evidence: Evidence) -> Iterator[Finding]:
 
 
 def _lost_node(name: str, lost: Peer) -> Finding:
-    """The finding for a dead node that the member `name` still knows."""
+    """Report a dead node that the member `name` still knows."""
     words = f"the nodes still know a node that is gone: {short_id(lost.id)}"
     line = f"{name} knows {short_id(lost.id)} at {lost.address} ({','.join(sorted(lost.flags))})"
     return Finding("", "lost-node", words, evidence=(line,), needs=(ReplaceDead(),))
 
 
 def _merged(evidence: Evidence, strangers: Sequence[Peer]) -> Finding:
-    """The finding for nodes of another cluster that were told to meet this one, so that both are one cluster now.
+    """Report nodes of another cluster that met this one, merging the two clusters.
 
-    For each slot, the primary with the higher config epoch has won. The other one has deleted its keys of the slot. So
-    the cluster with more slots is kept, and the nodes of the other one are removed from it: they hand over their slots
-    with all keys, and are reset.
+    For each slot, the primary with the higher config epoch has won, and the loser has deleted its keys in that slot.
+    The repair therefore keeps the cluster with more slots and removes the nodes of the other one: their slots and keys
+    are migrated, and they are reset.
     """
     theirs = expand(pair for peer in strangers for pair in peer.slots)
     others = sorted(str(peer.address) for peer in strangers)
@@ -113,7 +113,7 @@ def unknown(evidence: Evidence, agreement: HealthReport, blamed: Collection[str]
             continue
         mutual = nodes[doubt.node].id not in nodes[doubt.about].peers
         if mutual and (doubt.node in alone, doubt.node) < (doubt.about in alone, doubt.about):
-            # One meeting introduces both. It is reported for the node that knows no other one.
+            # One `CLUSTER MEET` introduces both nodes, so report only the isolated one.
             continue
         if doubt.node in alone:
             node = doubt.node
@@ -126,7 +126,7 @@ def unknown(evidence: Evidence, agreement: HealthReport, blamed: Collection[str]
 
 
 def _introduce(evidence: Evidence, unaware: str, node_id: str) -> CompleteFormation:
-    """Return the need to introduce a node to the node `unaware`, which may have been told to forget it."""
+    """Return the action that introduces a node to `observer`, which may have been told to forget it."""
     nodes = responding_servers(evidence.views)
     if nodes[unaware].blank and sum(node_id in view.peers for view in nodes.values()) == 1:
         return CompleteFormation("add it to the cluster")
@@ -135,7 +135,7 @@ def _introduce(evidence: Evidence, unaware: str, node_id: str) -> CompleteFormat
 
 
 def other_cluster(evidence: Evidence, agreement: HealthReport) -> Finding | None:
-    """Find out whether the user gave nodes of two complete clusters. If they met, one would lose its keys."""
+    """Return a finding if the user passed nodes of two complete clusters. If they met, one would lose its keys."""
     nodes = responding_servers(evidence.views)
     for doubt in agreement.of("unknown"):
         one, other = nodes[doubt.node], nodes[doubt.about]
@@ -146,9 +146,9 @@ def other_cluster(evidence: Evidence, agreement: HealthReport) -> Finding | None
 
 
 def handshakes(evidence: Evidence, blamed: Collection[str]) -> Iterator[Finding]:
-    """Find handshakes that do not end: the node reported them both times that it was asked."""
+    """Find stuck handshakes: those that a node reported in both polls."""
     before = responding_servers(evidence.before)
-    # Earlier findings blame these nodes already. That is not repeated for every node that tries to reach them.
+    # These nodes already have findings. Do not report them again for every node that tries to reach them.
     blamed_addresses = {where.meet for name, where in evidence.nodes.items() if name in blamed}
     for name, view in responding_servers(evidence.views).items():
         if name not in before or name in blamed:

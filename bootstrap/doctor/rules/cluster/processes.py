@@ -1,4 +1,4 @@
-"""Finds cluster nodes that do not answer or have lost their files, and says how they come back with their keys."""
+"""Finds cluster nodes that are unresponsive or have lost their files, and suggests how to recover their data."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from valkey_bootstrap.reconcile.rules.views import HIDDEN, NodeView, PollFailure
 
 
 def bring_back(evidence: Evidence, name: str) -> tuple[RepairAction, ...]:
-    """Return what a stopped server needs. If it has lost the only copy of some keys, these have to be given up."""
+    """Return the actions that recover a stopped server. If it lost the only copy of some keys, they are discarded."""
     if name not in evidence.lost_files:
         return (evidence.start_again(name),)
     lost_shards = [shard for shard in evidence.stored_shards if evidence.lost_files.keys() >= set(shard)]
@@ -38,14 +38,14 @@ def bring_back(evidence: Evidence, name: str) -> tuple[RepairAction, ...]:
 
 
 def repair_of_files(evidence: Evidence, name: str) -> str:
-    """Say how to get back the keys that only the damaged files of this server have."""
+    """Describe how to recover keys that exist only in this server's corrupt files."""
     advice = f"no other node has the keys of {name}: put a backup in its folder"
     fix = evidence.file_repairs.get(name)
     return f"{advice}, or cut off what is damaged with {fix}" if fix else advice
 
 
 def had_only_copy(evidence: Evidence, name: str) -> bool:
-    """Return whether the nodes show a silent server with slots, and with no replica that has its files."""
+    """Return whether the nodes report that an unresponsive server owns slots and has no replica with intact files."""
     nodes = responding_servers(evidence.views)
     lines = {peer for view in nodes.values() for peer in view.peers.values()}
     unclaimed = unclaimed_slots(nodes)
@@ -55,10 +55,10 @@ def had_only_copy(evidence: Evidence, name: str) -> bool:
 
 
 def deleted_directories(evidence: Evidence) -> Iterator[Finding]:
-    """Find servers that run without their directory.
+    """Find running servers whose directory was deleted.
 
-    A server saves its `nodes.conf` at every change of the cluster, and ends if it cannot (`clusterSaveConfigOrDie`). So
-    nothing may change while some keys are only on such servers.
+    A server saves its `nodes.conf` on every cluster change and exits if that fails (`clusterSaveConfigOrDie`). The
+    cluster must therefore not change while some keys exist only on such servers.
     """
     folderless = evidence.without_directory
     if not folderless:
@@ -66,7 +66,7 @@ def deleted_directories(evidence: Evidence) -> Iterator[Finding]:
     nodes = responding_servers(evidence.views)
     replicas = [each for each, view in nodes.items() if view.link == "up" and each not in folderless]
     copied = {nodes[each].myself.primary for each in replicas}
-    # A replica has no keys that its primary lacks, if that one answers or has its files.
+    # A replica's keys are safe if its primary responds or still has its files.
     stopped = {name for name, server in evidence.servers.items() if server.state in ("stopped", "paused")}
     lines = [peer for view in nodes.values() for peer in view.peers.values()]
     kept = {view.id for view in nodes.values()} | {peer.id for peer in lines if evidence.silent_at(peer) in stopped}
@@ -76,7 +76,7 @@ def deleted_directories(evidence: Evidence) -> Iterator[Finding]:
 
 
 def _folder_deleted(evidence: Evidence, name: str, unsaved: Sequence[str]) -> Finding:
-    """Say how to give a server a new folder without losing data. `unsaved` servers have the only copy of some keys."""
+    """Report a deleted directory, with a repair that loses no data. `unsaved` servers hold the only copy of keys."""
     nodes = responding_servers(evidence.views)
     node = nodes[name]
     words = "runs, but its folder was deleted: it can save nothing, and ends when the cluster changes"
@@ -88,22 +88,22 @@ def _folder_deleted(evidence: Evidence, name: str, unsaved: Sequence[str]) -> Fi
         return finding(f"leave it until the keys of {listing(unsaved)} are saved: {why}")
     if node.link == "down" and any(view.id == node.myself.primary for view in nodes.values()):
         return finding("let it replicate again before you end it")
-    # A primary waits until its replicas have all writes before it ends.
+    # Before a primary exits, it waits for its replicas to catch up.
     shutdown = evidence.call("SHUTDOWN NOSAVE", nodes=[name])
     return finding(f"end it, since another node has the same keys: {shutdown}", needs=(evidence.start_again(name),))
 
 
 def _rescue(evidence: Evidence, name: str) -> str:
-    """Say how to save the keys that a server has only in memory."""
+    """Describe how to save the keys that a server has only in memory."""
     nodes = responding_servers(evidence.views)
     urgently = "before anything changes in the cluster, since that ends the server"
-    # Case 1: all primaries answer, which `save` needs.
+    # Case 1: all primaries respond, as `save` requires.
     if not unclaimed_slots(nodes):
         return f"save the keys {urgently}: {evidence.for_cluster('save', f'{evidence.cluster}-rescued')}"
     # Case 2: a replica refuses SYNC while it has no primary, so there is no command to print.
     if nodes[name].myself.role != "primary":
         return f"save its keys {urgently}"
-    # Case 3: only this server's snapshot can be had.
+    # Case 3: only this server's RDB snapshot can be fetched.
     where = evidence.nodes[name].control
     login = evidence.credentials
     cli = f"{login.cli_variable}valkey-cli {login.cli_flags()}"
@@ -111,7 +111,7 @@ def _rescue(evidence: Evidence, name: str) -> str:
 
 
 def silence(evidence: Evidence) -> Iterator[Finding]:
-    """Find servers that do not answer as nodes of a cluster, although they run as far as is known."""
+    """Find servers that appear to be running but do not respond as cluster nodes."""
     down = evidence.not_running
     for name, view in evidence.views.items():
         if isinstance(view, NodeView) and not view.cluster_mode and name not in down:
@@ -128,7 +128,11 @@ def silence(evidence: Evidence) -> Iterator[Finding]:
 
 
 def _plain_server(evidence: Evidence, name: str, view: NodeView) -> Finding:
-    """Cluster mode breaks a server that is in use: it does not start with `replicaof`, and serves no key at first."""
+    """Report a server that is not in cluster mode.
+
+    Enabling cluster mode breaks a server that is in use: it does not start with `replicaof`, and initially serves no
+    keys.
+    """
     finding = partial(Finding, name, "no-cluster-mode", "is not in cluster mode", setting="cluster-enabled")
     uses = []
     if view.link:
@@ -149,7 +153,7 @@ def _plain_server(evidence: Evidence, name: str, view: NodeView) -> Finding:
 
 
 def _explain(evidence: Evidence, name: str, view: PollFailure) -> Finding | None:
-    """Explain why a node did not answer. None if a failed dial explains it better."""
+    """Explain why a node did not respond. Return None if a failed probe explains it better."""
     if view.code in NOT_CONNECTED:
         return _unreachable(evidence, name, view)
     if view.code == "login":
@@ -174,7 +178,7 @@ def _unreachable(evidence: Evidence, name: str, view: PollFailure) -> Finding | 
 
 
 def _linked(evidence: Evidence, name: str) -> bool:
-    """Whether another node has a working link to this node, and does not flag it."""
+    """Return whether another node has a working link to this node and does not flag it."""
     if name not in evidence.nodes:
         return False
     where = evidence.nodes[name].meet
@@ -183,7 +187,7 @@ def _linked(evidence: Evidence, name: str) -> bool:
 
 
 def _login(evidence: Evidence, name: str, view: PollFailure) -> Finding:
-    """Explain a refused login: either the login is wrong, or this node has another password than the others."""
+    """Explain an authentication failure: either the credentials are wrong, or this node has a different password."""
     refusing = [
         each for each, other in evidence.views.items() if isinstance(other, PollFailure) and other.code == "login"
     ]

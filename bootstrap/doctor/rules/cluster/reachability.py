@@ -1,4 +1,4 @@
-"""Finds wrong ports and addresses, from what nodes announce, what containers publish, and which dials failed."""
+"""Finds wrong ports and addresses by comparing announced addresses, published container ports and probe results."""
 
 from __future__ import annotations
 
@@ -31,10 +31,10 @@ _MAP_ADDRESSES = "let clients map addresses: add `--client LIBRARY` to this comm
 
 
 def connections(evidence: Evidence, agreement: HealthReport) -> tuple[Finding, ...]:
-    """Find addresses that other nodes or clients are told to use, and that do not lead to their node."""
+    """Find addresses announced to nodes or clients that do not reach the right node."""
     nodes = responding_servers(evidence.views)
     missing = {node for _, node in lacking_more(agreement.of("link", "unknown"))}
-    # A node that reports another one as failing works itself. Whether a node answers this tool does not matter here.
+    # A node that flags another as failing is itself working. Whether a node responds to this tool is irrelevant here.
     missing |= {each.about for each in agreement.of("flag")}
     lacking = {nodes[each.node].myself.primary for each in agreement.of("replication")}
     unreplicated = {name for name, view in nodes.items() if view.id in lacking}
@@ -42,7 +42,7 @@ def connections(evidence: Evidence, agreement: HealthReport) -> tuple[Finding, .
 
 
 def lacking_more(doubts: Iterable[HealthIssue]) -> Iterator[tuple[HealthIssue, str]]:
-    """Yield each doubt about a connection of two nodes, with the one of them that lacks more connections."""
+    """Yield each issue between two nodes, paired with whichever of the two is missing more connections."""
     among = [doubt for doubt in doubts if doubt.about]
     lacking = Counter(name for pair in {frozenset((each.node, each.about)) for each in among} for name in pair)
     for doubt in among:
@@ -64,7 +64,7 @@ def met_themselves(evidence: Evidence) -> Iterator[Finding]:
 
 
 def one_way(evidence: Evidence, node: str) -> Iterator[str]:
-    """Describe each node that this node has a bus connection to, but that has none to this node (CLUSTER LINKS)."""
+    """Describe each bus link from this node that has no link in the opposite direction (CLUSTER LINKS)."""
     views = responding_servers(evidence.views)
     if node not in views:
         return
@@ -74,7 +74,7 @@ def one_way(evidence: Evidence, node: str) -> Iterator[str]:
 
 
 class _OwnPort(NamedTuple):
-    """The port on which a dialled server listens."""
+    """The port on which a probed server listens."""
 
     number: int  # 0 if it is not known
     announce_setting: str  # the setting that announces another port
@@ -82,11 +82,11 @@ class _OwnPort(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class _Connections:
-    """Explains failed dials, and dials that reached another server."""
+    """Explains probes that failed or reached the wrong server."""
 
     evidence: Evidence
-    ids: Mapping[str, str]  # of the nodes that answered
-    missing: Collection[str]  # the nodes that other nodes do not reach
+    ids: Mapping[str, str]  # of the responding nodes
+    missing: Collection[str]  # the nodes that other nodes cannot reach
     unreplicated: Collection[str]  # the primaries that a replica is not connected to
 
     def findings(self) -> Iterator[Finding]:
@@ -94,7 +94,7 @@ class _Connections:
         off_network = self.evidence.off_network
         views = self.evidence.views.items()
         standalone = {name for name, view in views if isinstance(view, NodeView) and not view.cluster_mode}
-        # About nodes outside of this set nothing is known, not even whether their servers run.
+        # Nothing is known about nodes outside this set, not even whether their servers are running.
         known = {*self.evidence.servers, *self.ids}
         known |= {dial.node for dial in self.evidence.dials if dial.outcome == "open"}
         for dial in self.evidence.dials:
@@ -116,7 +116,7 @@ class _Connections:
     def _explain_outcome(self, dial: PortProbe) -> Finding | None:
         if dial.outcome != "open":
             return self._explain_failure(dial)
-        # A bus port does not say whose it is.
+        # A bus port does not identify its node.
         if dial.port == "bus" and dial.node in self.missing:
             return self._other_port(dial)
         return self._led_elsewhere(dial)
@@ -137,7 +137,7 @@ class _Connections:
             data_port = self._data_port(dial.node, tls=tls)
             bus_port = data_port + BUS_OFFSET if data_port else 0
             return _OwnPort(bus_port, "cluster-announce-bus-port")
-        # Nodes tell clients with TLS the ports for TLS (`shouldReturnTlsInfo`).
+        # Nodes announce their TLS ports to TLS clients (`shouldReturnTlsInfo`).
         if self.evidence.credentials.tls:
             return _OwnPort(self._data_port(dial.node, tls=True), "cluster-announce-tls-port")
         return _OwnPort(self._data_port(dial.node, tls=False), "cluster-announce-port")
@@ -154,7 +154,7 @@ class _Connections:
         return external and works and dial.outcome != "refused"
 
     def _not_its_own(self, dial: PortProbe) -> Finding | None:
-        """The finding for a local process of this tool that announces another address than its own to the nodes."""
+        """Report a managed local process that announces an address other than its own to its peers."""
         host = dial.address.host
         where = self.evidence.nodes.get(dial.node)
         server = self.evidence.servers.get(dial.node)
@@ -173,7 +173,7 @@ class _Connections:
         )
 
     def _announcing(self, dial: PortProbe, finding: Finding, *, otherwise: str = "") -> Finding:
-        """Return the finding for a wrong address or name with its repair. `otherwise` is another way to repair it."""
+        """Add the repair to a finding about a wrong address or hostname. `alternative` is another way to fix it."""
         evidence = self.evidence
         if evidence.cluster and otherwise and evidence.announced.get(dial.node) == dial.address:
             # This is the name that it should announce.
@@ -193,7 +193,7 @@ class _Connections:
         return replace(finding, repair="; or ".join(filter(None, (otherwise, repair))))
 
     def _own_address(self, dial: PortProbe) -> str:
-        """Return another address than the dialled one at which nodes reach an external server, "" if none is known."""
+        """Return an address, other than the probed one, at which nodes reach an external server, or "" if unknown."""
         server = self.evidence.servers.get(dial.node)
         if server is not None and server.container:
             return next((host for host in server.addresses if host != dial.address.host), "")
@@ -204,7 +204,7 @@ class _Connections:
         return where.meet.host if all_local or not where.meet.loopback else ""
 
     def _other_port(self, dial: PortProbe) -> Finding | None:
-        """The finding for a server on this machine that announces a port at which it is not reached."""
+        """Report a server on this machine that announces a port on which it is not reachable."""
         server = self.evidence.servers.get(dial.node)
         own = self._own_port(dial)
         if server is not None and server.container:
@@ -219,7 +219,7 @@ class _Connections:
         return Finding(dial.node, "announced-port-differs", words, repair, setting, (str(dial),))
 
     def _led_elsewhere(self, dial: PortProbe) -> Finding | None:
-        """The finding for a successful connection that led to another server, or that the server then refused."""
+        """Report a probe that connected, but reached the wrong server or was then rejected."""
         said = dial.contact.answer
         if said.startswith("-DENIED"):
             line = f"{dial.address}, tested from {dial.vantage}, answers {said[1:].split()[0]}"
@@ -273,7 +273,7 @@ class _Connections:
         return Finding(dial.node, cause, words, f"{repair}; or {_MAP_ADDRESSES}", ANNOUNCE_IP, (str(dial),))
 
     def _not_bound(self, dial: PortProbe) -> Finding | None:
-        """The finding for a server that does not listen on the address that it announces."""
+        """Report a server that does not listen on the address that it announces."""
         server = self.evidence.servers.get(dial.node)
         translated = server is not None and server.container and dial.address.host not in server.addresses
         bind = self.evidence.setting(dial.node, "bind")
@@ -281,14 +281,14 @@ class _Connections:
         everywhere = not {"*", "0.0.0.0", "::*", "::"}.isdisjoint(bound)  # noqa: S104
         if dial.outcome != "refused" or not bound or everywhere or translated or dial.address.host in bound:
             return None
-        # Other machines reach it only at an address that is not loopback.
+        # Prefer non-loopback addresses, the only ones that other machines can reach.
         bound.sort(key=lambda host: Address(host, dial.address.port).loopback)
         if dial.address.loopback or not Address(bound[0], dial.address.port).loopback:
             command = self.evidence.change(f"CONFIG SET cluster-announce-ip {bound[0]}", nodes=[dial.node])
             repair = f"announce the address that it listens on: {command}"
         else:
-            # CONFIG SET would only open the data port there, and not the bus port. With an address that its machine
-            # does not have, such as that of a router, the server would not start.
+            # CONFIG SET would bind only the data port, not the bus port. The server would fail to start with an address
+            # that its machine does not have, such as a router's.
             repair = (
                 f"write `bind {bind} {dial.address.host}` in its configuration file, or `bind *` if its machine has no "
                 "such address, and restart it"
@@ -311,7 +311,7 @@ class _Connections:
         return Finding(dial.node, cause, words, repair, evidence=tuple(lines))
 
     def _stale(self, dial: PortProbe) -> Finding | None:
-        """The finding for an address that the node had before it was restarted."""
+        """Report an address that the node had before it was restarted."""
         if not dial.among_servers:
             return None
         node = responding_servers(self.evidence.views).get(dial.node)
@@ -326,7 +326,7 @@ class _Connections:
         return Finding(dial.node, "stale-address", words, setting=ANNOUNCE_IP, evidence=(str(dial),), needs=(need,))
 
     def _moved(self, dial: PortProbe) -> Finding | None:
-        """The finding for an external server that answers at another address than the one that other nodes know."""
+        """Report an external server that responds at a different address from the one its peers know."""
         where = self.evidence.nodes.get(dial.node)
         if self.evidence.cluster or where is None or dial.node not in self.ids or _ip(dial.address.host) is None:
             return None
@@ -338,7 +338,7 @@ class _Connections:
             if name != dial.node
         ]
         reached = any(peer and peer.address.host == known and peer.connected and not peer.faults for peer in others)
-        # At a loopback address, a server only answers programs on its own machine.
+        # A loopback address is reachable only from the server's own machine.
         local = where.meet.loopback and not all(each.meet.loopback for each in self.evidence.nodes.values())
         now = where.bus if dial.port == "bus" else where.meet
         if reached or local or now == dial.address:
@@ -358,7 +358,7 @@ def _port_text(dial: PortProbe) -> str:
 
 
 def _of_container(evidence: Evidence, dial: PortProbe, server: Server, own_port: _OwnPort) -> Finding | None:
-    """The finding for a container's port that is not published, or is published as another port."""
+    """Report a container port that is not published, or is published under a different number."""
     host, port = dial.address.host, dial.address.port
     everything = [place for places in server.published.values() for place in places]
     if host in server.addresses or any(place.port == port for place in everything):
@@ -371,7 +371,7 @@ def _of_container(evidence: Evidence, dial: PortProbe, server: Server, own_port:
         change = evidence.change(f"CONFIG SET {setting} {published[0].port}", nodes=[dial.node])
         repair = f"announce the published port: {change}"
         return Finding(dial.node, "announced-port-differs", words, repair, setting, seen_as)
-    # Ports are published when a container is created. A new one would lose data that is in no volume.
+    # Ports can be published only when a container is created. Recreating it would lose any data outside volumes.
     repair = f"publish {port} when you create the container"
     if server.addresses:
         own = evidence.change(f"CONFIG SET cluster-announce-ip {server.addresses[0]}", nodes=[dial.node])
@@ -389,7 +389,7 @@ def _published(published: Mapping[int, tuple[Address, ...]]) -> str:
 
 
 def _ip(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
-    """Parse an IP address. None if the host is a name."""
+    """Parse an IP address. Return None for a hostname."""
     try:
         return ipaddress.ip_address(host)
     except ValueError:

@@ -1,4 +1,4 @@
-"""Finds shapes that work now, but that a single failure can break."""
+"""Finds topologies that work now but may not survive a single failure."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def topology(evidence: Evidence, agreement: HealthReport) -> Iterator[Finding]:
     if layout is None:
         return
     serving = [shard for shard in layout.shards if shard.slots]
-    # Primaries that do not answer, or that have lost their slots, are missing here, but they still count.
+    # Primaries that are unresponsive or have lost their slots are missing from `serving`, but still count.
     if 0 < len(serving) < FAILOVER_PRIMARIES and not agreement.of("silent", "mode", "coverage"):
         yield _few_primaries(evidence, serving)
     hosts = hosts_of(evidence)
@@ -51,12 +51,12 @@ def _few_primaries(evidence: Evidence, serving: Sequence[Shard]) -> Finding:
 def redundancy(evidence: Evidence, agreement: HealthReport, stuck: Collection[str]) -> Iterator[Finding]:
     """Find primaries that have lost their replicas, and nodes that could replace the lost replicas.
 
-    Other findings say why the copies of the `stuck` replicas do not end.
+    The `stuck` replicas are skipped: other findings explain why their full sync does not finish.
     """
     for gap in lost_redundancy(evidence.views, agreement):
         if gap.node in evidence.refused_replicas or gap.node in stuck:
             continue
-        # A primary without slots may get those that have no owner.
+        # A primary without slots may still be assigned the unowned ones.
         if gap.primary and agreement.of("coverage"):
             continue
         yield Finding(gap.node, "redundancy", gap.text, level="warning", needs=(_restoring(evidence, gap),))
@@ -75,7 +75,7 @@ def _restoring(evidence: Evidence, gap: RedundancyGap) -> RepairAction:
 
 
 def hosts_of(evidence: Evidence) -> Mapping[str, str]:
-    """Node name -> its machine: the declared one, or for external servers the host of its address."""
+    """Map each node to its machine: the declared one, or for an external server the host of its address."""
     if evidence.places:
         return {name: place.host for name, place in evidence.places.items()}
     return {name: where.meet.host for name, where in evidence.nodes.items()}

@@ -1,4 +1,4 @@
-"""Finds replicas that have no link to their primary, or other keys than it has."""
+"""Finds replicas that are disconnected from their primary or have diverged from it."""
 
 from __future__ import annotations
 
@@ -25,23 +25,24 @@ from valkey_bootstrap.reconcile.rules.convergence import HealthReport
 from valkey_bootstrap.reconcile.rules.views import NodeView, Views, responding_servers
 
 _LEAST_BYTES_FOR_A_KEY = 7
-"""The fewest bytes that a replica gets for a key that is added or deleted: one argument of `DEL`."""
+"""The fewest bytes of replication stream that can add or delete a key: one argument of `DEL`."""
 
 _OWN_WRITES = {"replica-read-only": "no", "replica-ignore-maxmemory": "no"}
-"""The values with which a replica changes its keys by itself. Both settings have the default ``yes``."""
+"""The values that let a replica modify its own keys. Both settings default to ``yes``."""
 
 
 class Difference(NamedTuple):
-    """By how many keys a replica differs from its primary, beyond what the writes that are on their way explain."""
+    """The number of keys by which a replica differs from its primary, beyond what in-flight writes explain."""
 
     primary: str
     keys: int
 
 
 def differences(views: Views) -> dict[str, Difference]:
-    """Return the replicas that are in sync, and have other numbers of keys than their primaries.
+    """Return the replicas that are in sync but whose key count differs from their primary's.
 
-    One poll proves nothing: a `FLUSHALL` may be on its way, and a node reports its offset and its keys in two replies.
+    One poll is not conclusive: a `FLUSHALL` may be in flight, and a node reports its offset and its key count in
+    separate replies.
     """
     nodes = responding_servers(views)
     names = {view.id: name for name, view in nodes.items()}
@@ -63,7 +64,7 @@ def _unexplained_keys(replica: NodeView, primary: NodeView) -> int:
 
 
 def differing_copies(evidence: Evidence) -> Iterator[Finding]:
-    """Find the replicas that differ in all polls, and do not catch up."""
+    """Find replicas whose key count differs in every poll and that are not catching up."""
     nodes = responding_servers(evidence.views)
     earlier = differences(evidence.before)
     for name, now in differences(evidence.views).items():
@@ -82,7 +83,7 @@ def differing_copies(evidence: Evidence) -> Iterator[Finding]:
 
 
 def _catches_up(before: Difference, now: Difference) -> bool:
-    """Return whether the difference has halved since the earlier poll, as while both delete a moved slot."""
+    """Return whether the difference has halved since the previous poll, as when both are deleting a migrated slot."""
     return 2 * now.keys <= before.keys
 
 
@@ -93,7 +94,7 @@ def _read_only(evidence: Evidence, replica: str) -> Iterator[RepairAction]:
 
 
 def _refill(nodes: Mapping[str, NodeView], replica: str, primary: str) -> ForceFullSync:
-    """Clients see the keys of the primary, so these count, unless there are none."""
+    """Return the action that resyncs the pair. The primary's keys win, as clients see them, unless it has none."""
     if not nodes[primary].keys:
         return ForceFullSync(f"let {primary} copy the keys", primary, successor=replica)
     words = "empty it for a full copy"
@@ -105,7 +106,7 @@ def _refill(nodes: Mapping[str, NodeView], replica: str, primary: str) -> ForceF
 
 
 def last_copies(evidence: Evidence, agreement: HealthReport) -> Iterator[Finding]:
-    """Apply `last_copy` to each shard."""
+    """Apply `check_last_copy` to each shard."""
 
     def take_over(words: str, name: str) -> RepairAction:
         return ManualAction(f"{words}: {evidence.call('CLUSTER FAILOVER TAKEOVER', nodes=[name])}", Turn.RESCUE)
@@ -119,15 +120,15 @@ def last_copies(evidence: Evidence, agreement: HealthReport) -> Iterator[Finding
 
 
 def _without_link(evidence: Evidence, agreement: HealthReport) -> list[str]:
-    """Return the replicas that are not in sync, and not on their way there."""
+    """Return the replicas that are neither in sync nor syncing."""
     reported = [doubt.node for doubt in agreement.of("replication")]
     return list(dict.fromkeys([*reported, *evidence.refused_replicas]))
 
 
 def unlinked_replicas(evidence: Evidence, agreement: HealthReport, stuck: Collection[str]) -> Iterator[Finding]:
-    """Find replicas whose replication link is down. If they cannot reach their primary, `connections` reports it.
+    """Find replicas whose replication link is down. `check_connectivity` reports those that cannot reach the primary.
 
-    Other findings say why the copies of the `stuck` replicas do not end.
+    The `stuck` replicas are skipped: other findings explain why their full sync does not finish.
     """
     nodes = responding_servers(evidence.views)
     names = {view.id: name for name, view in nodes.items()}
@@ -153,7 +154,7 @@ def _link_down(evidence: Evidence, replica: str, primary: str) -> Finding:
 
 
 def _explained_elsewhere(evidence: Evidence, replica: str, primary: str) -> bool:
-    """Return whether the primary does not answer, or cannot be reached from its replica. Other rules report both."""
+    """Return whether the primary is unresponsive or unreachable from its replica. Other rules report both."""
     nodes = responding_servers(evidence.views)
     if not primary:
         gone = nodes[replica].peers.get(nodes[replica].myself.primary or "")

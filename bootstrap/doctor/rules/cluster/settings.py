@@ -16,7 +16,7 @@ from valkey_bootstrap.reconcile.rules.views import nameless, responding_servers
 
 
 def host_names(evidence: Evidence) -> Iterator[Finding]:
-    """Find nodes whose clients are sent to a host name that is not known."""
+    """Find nodes whose hostname is unknown although clients are redirected by hostname."""
     nodes = responding_servers(evidence.views)
     for name in nameless(nodes):
         if nodes[name].myself.hostname:
@@ -33,7 +33,7 @@ def host_names(evidence: Evidence) -> Iterator[Finding]:
 
 
 def settings(evidence: Evidence) -> Iterator[Finding]:
-    """Find settings that an interrupted formation left, or that differ between nodes."""
+    """Find settings that were left behind by an interrupted formation, or that differ between nodes."""
     timeouts: dict[str, str] = {}
     for name, details in evidence.details.items():
         left = left_by_command(details.settings, evidence.expected.get(name, {}))
@@ -54,9 +54,10 @@ def settings(evidence: Evidence) -> Iterator[Finding]:
 
 
 def encryption(evidence: Evidence) -> Iterator[Finding]:
-    """Find nodes that do not encrypt their connections to other nodes, although most nodes do, or the other way round.
+    """Find nodes whose use of TLS for node-to-node connections differs from the majority's.
 
-    A bus port accepts only one of the two. A replica may still reach its primary, if that one has both data ports.
+    A bus port accepts either TLS or plaintext, never both. A replica may still reach a primary that listens on both
+    data ports.
     """
     levels: dict[str, Level] = {"tls-cluster": "error", "tls-replication": "warning"}
     for setting, level in levels.items():
@@ -70,14 +71,14 @@ def encryption(evidence: Evidence) -> Iterator[Finding]:
 
 
 def _unlike_most(values: Mapping[str, str]) -> tuple[str, list[str]]:
-    """Return the value of a setting that most nodes have, and the names of the nodes that have another one."""
+    """Return the most common value of a setting, and the nodes that have a different one."""
     counts = Counter(values.values())
     common = max(counts, key=lambda value: counts[value], default="")
     return common, [name for name, value in values.items() if value != common]
 
 
 def no_failover(evidence: Evidence) -> Iterator[Finding]:
-    """Find shards whose replicas may not take over, which is usual during maintenance, and easily forgotten."""
+    """Find shards with failover disabled on all replicas, which is common during maintenance and easily forgotten."""
     setting = "cluster-replica-no-failover"
     barred = {name for name, details in evidence.details.items() if details.settings.get(setting) == "yes"}
     replicas: dict[str, set[str]] = {}

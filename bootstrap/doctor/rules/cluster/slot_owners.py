@@ -1,4 +1,4 @@
-"""Finds slots that have no owner, a dead one or two, and those whose move was interrupted."""
+"""Finds slots with no owner, a dead owner or two owners, and slots whose migration was interrupted."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ from valkey_bootstrap.reconcile.rules.topology import unowned_slots
 from valkey_bootstrap.reconcile.rules.views import NodeView, Peer, responding_servers
 
 _MOST_STRAY_SLOTS = 10
-"""For how many slots of a node one run prints a command each."""
+"""The maximum number of slots per node for which one run prints a repair command."""
 
 
 def slots(evidence: Evidence, agreement: HealthReport, explained: Collection[str]) -> Iterator[Finding]:
-    """Find what is wrong with slots. Other findings say why the `explained` nodes do not answer."""
+    """Check slot ownership. Other findings already cover why the `explained` nodes are unresponsive."""
     nodes = responding_servers(evidence.views)
     owners = [peer for peer in lines_of_silent(nodes) if peer.slots]
-    # Slots of nodes that did not answer this tool. If the other nodes reach the owner, nothing is wrong with its slots.
+    # Slots of nodes that did not respond to this tool. They are fine if the other nodes can reach the owner.
     absent = expand({pair for peer in owners for pair in peer.slots}) & unowned(nodes)
     yield from _slots_down(evidence, owners, absent, explained)
     yield from _uncovered(evidence, absent)
@@ -35,7 +35,7 @@ def slots(evidence: Evidence, agreement: HealthReport, explained: Collection[str
 
 
 def lines_of_silent(nodes: Mapping[str, NodeView]) -> list[Peer]:
-    """Return what these nodes report about all others."""
+    """Return these nodes' CLUSTER NODES entries for all nodes that are not among them."""
     ids = {view.id for view in nodes.values()}
     return [peer for view in nodes.values() for peer in view.peers.values() if peer.id not in ids]
 
@@ -55,8 +55,8 @@ def _claimed_twice(evidence: Evidence) -> Iterator[Finding]:
     nodes = responding_servers(evidence.views)
     for (one, other), both in claimed_twice(nodes, responding_servers(evidence.before)).items():
         if nodes[one].id in nodes[other].peers or nodes[other].id in nodes[one].peers:
-            # They are one server, or one is a copy, or they belong to one cluster and are not connected. When they are,
-            # the one that was replaced gives the slots up: it has the lower config epoch.
+            # They are the same server, or one is a clone, or they are disconnected members of one cluster. Once they
+            # reconnect, the replaced one releases the slots, because it has the lower config epoch.
             continue
         if {one, other} & former_ids(nodes).keys():
             continue
@@ -69,10 +69,10 @@ def _claimed_twice(evidence: Evidence) -> Iterator[Finding]:
 
 
 def former_ids(nodes: Mapping[str, NodeView]) -> dict[str, Peer]:
-    """Return the servers that have started with their keys but without their `nodes.conf`, each with its old line.
+    """Map each server that started with its keys but without its `nodes.conf` to its old CLUSTER NODES entry.
 
     Such a server has a new id, knows no other node, and claims the slots of its keys. The other nodes have noticed that
-    another id answers at the address of the old one.
+    a different id responds at the old id's address.
     """
     displaced = {peer.id: peer for peer in lines_of_silent(nodes) if "noaddr" in peer.flags}
     found = {}
@@ -86,7 +86,7 @@ def former_ids(nodes: Mapping[str, NodeView]) -> dict[str, Peer]:
 
 
 def _slots_of_shard(old: Peer, nodes: Mapping[str, NodeView]) -> Sequence[SlotRange]:
-    """Return the slots of which a dead node may have had keys. One that was replaced has no slots and no primary."""
+    """Return the slots in which a dead node may have had keys. A replaced node has no slots and no primary."""
     if old.slots:
         return old.slots
     owners = [view.myself for view in nodes.values() if not view.alone and old.primary in (None, view.id)]
@@ -94,7 +94,7 @@ def _slots_of_shard(old: Peer, nodes: Mapping[str, NodeView]) -> Sequence[SlotRa
 
 
 def without_identity(evidence: Evidence) -> Iterator[Finding]:
-    """Find the servers of `former_ids`."""
+    """Report the servers that `find_former_ids` returns."""
     nodes = responding_servers(evidence.views)
     for name, old in former_ids(nodes).items():
         words = f"has lost its nodes.conf: it has its keys, but the other nodes know it as {short_id(old.id)}"
@@ -103,9 +103,9 @@ def without_identity(evidence: Evidence) -> Iterator[Finding]:
 
 
 def _may_return(evidence: Evidence) -> bool:
-    """Return whether a node that does not answer may own slots that no other node has, and come back with their keys.
+    """Return whether an unresponsive node may own the uncovered slots and come back with their keys.
 
-    This is so even if all other nodes have forgotten it. Only a node that they show as a replica owns none.
+    That is possible even if all other nodes have forgotten it. Only a node that they list as a replica is ruled out.
     """
     nodes = responding_servers(evidence.views)
     if len(nodes) == len(evidence.views):
@@ -118,10 +118,10 @@ def _may_return(evidence: Evidence) -> bool:
 def _slots_down(
     evidence: Evidence, silent: Collection[Peer], absent: frozenset[int], explained: Collection[str]
 ) -> Iterator[Finding]:
-    """Find slots of nodes that do not answer this tool, and that other nodes report as failing."""
+    """Find slots whose owner does not respond to this tool and is reported as failing by other nodes."""
     # A node that some nodes still reach is not down.
     alive = {peer.id for peer in silent if not peer.faults}
-    # A node that does not know the address of another one shows it without a host.
+    # An entry has no host if the reporting node does not know the peer's address.
     lines = sorted(silent, key=lambda peer: bool(peer.address.host))
     down = {peer.id: peer for peer in lines if peer.id not in alive}
     renamed = {old.id for old in former_ids(responding_servers(evidence.views)).values()}
@@ -143,13 +143,13 @@ def _address_or_id(peer: Peer) -> str:
 
 
 def _half_moved(evidence: Evidence, holders: Collection[str]) -> Iterator[Finding]:
-    """Find slots whose move was interrupted.
+    """Find slots whose migration was interrupted.
 
-    Both primaries may report the same slot as open. The finding is then for the one that gives the slot away.
+    If both primaries report the same slot as open, the finding is for the source of the migration.
     """
     nodes = responding_servers(evidence.views)
     names = {view.id: name for name, view in nodes.items()}
-    # A replica repeats the open slots of its primary.
+    # A replica mirrors the open slots of its primary.
     sources = [name for name in holders if names.get(nodes[name].myself.primary or "") not in holders]
     found = [read_opening(name, text) for name in sources for text in nodes[name].myself.open_slots]
     leaving = {(each.slot, each.node) for each in found if each.direction == "migrating"}
@@ -166,14 +166,14 @@ def _half_moved(evidence: Evidence, holders: Collection[str]) -> Iterator[Findin
 
 
 def _describe_opening(opening: OpenSlot, names: Mapping[str, str]) -> str:
-    """Return text such as ``migrating slot 7 to valkey1``. `names` has the name of each node id."""
+    """Return a description such as ``migrating slot 7 to valkey1``. `names` maps node ids to names."""
     other = names.get(opening.other, short_id(opening.other))
     preposition = "to" if opening.direction == "migrating" else "from"
     return f"{opening.direction} slot {opening.slot} {preposition} {other}"
 
 
 def _stray_keys(evidence: Evidence, name: str) -> Finding:
-    """The finding for keys in slots of other primaries, as after `CLUSTER SETSLOT STABLE` in the middle of a move."""
+    """Report keys in slots owned by other primaries, as left by `CLUSTER SETSLOT STABLE` during a migration."""
     counts = evidence.stray_keys[name]
     owners = {
         slot: view.id for view in responding_servers(evidence.views).values() for slot in expand(view.myself.slots)

@@ -1,4 +1,4 @@
-"""Repeats the faults that nodes report and no rule explains, so that an unhealthy cluster is never called healthy."""
+"""Reports the health issues that no rule explains, so that an unhealthy cluster is never called healthy."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from valkey_bootstrap.reconcile.rules.views import PollFailure, responding_serve
 
 
 class _Wording(NamedTuple):
-    """How a doubt is reported if no rule explains it."""
+    """How to report a health issue that no rule explains."""
 
     cause: str
-    text: str  # if another node reports it
+    text: str  # used if another node reports the issue
     need: RepairAction
 
 
-# Rules explain the other kinds of doubts.
+# Rules explain all other kinds of issues.
 _UNEXPLAINED: Mapping[HealthIssueKind, _Wording] = {
     "belief": _Wording(
         cause="views-differ",
@@ -46,7 +46,7 @@ _SLOT_CAUSES = ("slots-uncovered", "slots-twice", "slots-down", "open-slots", "i
 
 
 def unexplained(evidence: Evidence, agreement: HealthReport, found: Collection[Finding]) -> list[Finding]:
-    """Make findings of silent nodes, missing links and other doubts that no finding explains."""
+    """Report unresponsive nodes, missing links and other health issues that no finding explains."""
     nodes = responding_servers(evidence.views)
     errors = [finding for finding in found if finding.level == "error"]
     # A node that does not know a primary cannot show the roles of its replicas correctly.
@@ -55,7 +55,7 @@ def unexplained(evidence: Evidence, agreement: HealthReport, found: Collection[F
     blamed_addresses = {where.meet for name, where in evidence.nodes.items() if name in blamed}
     down = {name: view for name, view in evidence.views.items() if isinstance(view, PollFailure)}
     apart = list(_disconnected(evidence, agreement, blamed, "link" if down else "flag"))
-    # `processes.silence` explains every refused login.
+    # `processes.check_unresponsive_nodes` explains every authentication failure.
     silent = [name for name, view in down.items() if name not in blamed and view.code != "login"]
     blamed |= {finding.node for finding in apart}
     wrong_slots = any(finding.cause in _SLOT_CAUSES for finding in errors)
@@ -66,7 +66,7 @@ def unexplained(evidence: Evidence, agreement: HealthReport, found: Collection[F
         if doubt.kind == "state":
             return bool(errors or apart)
         if doubt.kind == "belief":
-            # It may be about a slot that went to a node that does not answer, or about one that is reported.
+            # The issue may concern a slot that moved to an unresponsive node, or one that already has a finding.
             return bool(down or (wrong_slots and nodes[doubt.about].myself.slots))
         return doubt.peer is not None and doubt.peer.handshake and doubt.peer.address in blamed_addresses
 
@@ -91,9 +91,9 @@ def _repeat_doubt(evidence: Evidence, doubt: HealthIssue) -> Finding:
 def _disconnected(
     evidence: Evidence, agreement: HealthReport, blamed: set[str], *kinds: HealthIssueKind
 ) -> Iterator[Finding]:
-    """Find nodes that are not connected to others, for which no other finding names a cause.
+    """Find disconnected nodes for which no other finding gives a cause.
 
-    Of two nodes that do not reach each other, the one that lacks more connections is reported.
+    If two nodes cannot reach each other, the one that is missing more connections is reported.
     """
     doubts = [doubt for doubt in agreement.of("link", *kinds) if not {doubt.node, doubt.about} & blamed]
     wording = _UNEXPLAINED["link"]

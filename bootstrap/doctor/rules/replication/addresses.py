@@ -1,4 +1,4 @@
-"""Finds addresses that Sentinels hand out, and that do not lead clients on this machine to the right node."""
+"""Finds addresses advertised by Sentinels at which clients on this machine do not reach the right node."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ _ONE_HOST = (
 )
 
 _UNRESOLVED = "Failed to resolve hostname"
-"""What a Sentinel logs for a name without an address. It does nothing else while it waits for the name server."""
+"""Logged by a Sentinel when a hostname does not resolve. The Sentinel blocks while it waits for DNS."""
 
 _CLOCK_SECONDS = 2
-"""By how much the age of a Sentinel's report and the uptime of a server may be off."""
+"""The tolerance when comparing the age of a Sentinel's report with a server's uptime."""
 
 
 def unusable_addresses(evidence: ReplicationEvidence) -> Iterator[Finding]:
-    """Find nodes that work, but not at the address that clients on this machine get."""
+    """Find working nodes that clients on this machine cannot reach at the advertised address."""
     failed = {dial.node: dial for dial in evidence.dials if dial.outcome != "open"}
     for name, view in evidence.views.items():
         is_unconnected = isinstance(view, PollFailure) and view.code in ("unreachable", "no-connection")
@@ -56,7 +56,11 @@ def _unreachable(evidence: ReplicationEvidence, name: str, dial: PortProbe | Non
 
 
 def _level(evidence: ReplicationEvidence, name: str) -> Level:
-    """Most clients only ask the Sentinels that they were given. A deployment may be made for containers only."""
+    """Return the severity of an unreachable address.
+
+    Most clients query only the Sentinels that they are configured with, and a deployment may be meant for containers
+    only. Both cases are warnings.
+    """
     if name in evidence.sentinels or (evidence.cluster and not evidence.nodes[name].routed):
         return "warning"
     return "error"
@@ -69,7 +73,7 @@ def _repair(evidence: ReplicationEvidence) -> str:
 
 
 def _is_another_server(evidence: ReplicationEvidence, name: str) -> bool:
-    """Return whether all Sentinels have heard from another process at this address, since this one has started."""
+    """Return whether all Sentinels have seen a different run id at this address since this server started."""
     server = evidence.answering_servers.get(name)
     reports = [each for each in evidence.reports_on(name).values() if each.run and not each.faults]
     if server is None or not reports:
@@ -79,7 +83,7 @@ def _is_another_server(evidence: ReplicationEvidence, name: str) -> bool:
 
 
 def vanished_names(evidence: ReplicationEvidence) -> Iterator[Finding]:
-    """Find external nodes whose host names have gone with their containers, so that Sentinels stall."""
+    """Find external nodes whose hostnames disappeared with their containers, which stalls the Sentinels."""
     if evidence.cluster:
         return
     silent = [name for name, view in evidence.views.items() if isinstance(view, PollFailure)]
@@ -90,7 +94,7 @@ def vanished_names(evidence: ReplicationEvidence) -> Iterator[Finding]:
     stalled = [name for name, view in evidence.answering_sentinels.items() if view.tilt]
     if not (logged or stalled):
         return
-    # Replicas stall, too, while they look for their primary. Then they only seem to be gone.
+    # Replicas also stall while resolving their primary's name, so they may only appear to be down.
     named = {view.named for view in evidence.answering_sentinels.values()}
     for name in logged or [each for each in down if each in named] or down:
         words = f"its name {hosts[name]} has gone with it: Sentinels stall while they look for it, and do not fail over"
@@ -106,7 +110,7 @@ def _is_name(host: str) -> bool:
 
 
 def other_announcements(evidence: ReplicationEvidence) -> Iterator[Finding]:
-    """Find servers of this tool that would make Sentinels hand out another address than the planned one."""
+    """Find managed servers that would make Sentinels advertise an address other than the planned one."""
     if not (evidence.cluster and evidence.sentinels):
         return
     for name in evidence.answering_servers:
@@ -122,7 +126,7 @@ def other_announcements(evidence: ReplicationEvidence) -> Iterator[Finding]:
 
 
 def unreachable_announcements(evidence: ReplicationEvidence) -> Iterator[Finding]:
-    """Find external replicas that work, and that Sentinels look for in vain at the address that they announce."""
+    """Find working external replicas that Sentinels cannot reach at their announced address."""
     if evidence.cluster:
         return
     listed = [each for view in evidence.answering_sentinels.values() for each in view.replicas.values()]

@@ -1,4 +1,4 @@
-"""Finds wrong passwords: the doctor's own, that of one node, and those with which Sentinels log in."""
+"""Finds wrong passwords: the doctor's own, a single node's, and those that Sentinels authenticate with."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure
 
 
 def refused_logins(evidence: ReplicationEvidence) -> Iterator[Finding]:
-    """Explain the nodes that refuse the doctor's login. Servers and Sentinels may have different passwords."""
+    """Explain why nodes reject the doctor's credentials. Servers and Sentinels may have different passwords."""
     servers = [name for name in evidence.views if name not in evidence.sentinels]
     yield from _refused_by(evidence, servers, "servers")
     yield from _refused_by(evidence, evidence.sentinels, "Sentinels")
@@ -26,7 +26,7 @@ def _refused_by(evidence: ReplicationEvidence, names: Sequence[str], kind: str) 
     refusing = {name: view.reason for name, view in silent.items() if view.code == "login"}
     answering = [name for name, view in views.items() if isinstance(view, NodeView)]
 
-    # Case 1: the login is right, since this tool has stored it or other nodes of this kind accept it.
+    # Case 1: the credentials are correct, because this tool stored them or other nodes of this kind accept them.
     if answering or (evidence.cluster and not _all_refuse(evidence)):
         for name, reason in refusing.items():
             yield _differs(evidence, name, f"refuses the login of the other {kind}", reason)
@@ -35,7 +35,7 @@ def _refused_by(evidence: ReplicationEvidence, names: Sequence[str], kind: str) 
     if not refusing:
         return
 
-    # Case 2: the Sentinels accept the password, and work with servers that have another one.
+    # Case 2: the Sentinels accept the password, and can reach the servers, which have a different one.
     seen = tuple(f"{name} {reason}" for name, reason in refusing.items())
     has_password = evidence.credentials.password is not None
     if has_password and evidence.need_password(sentinels=True) and all(map(evidence.works_for_sentinels, refusing)):
@@ -50,7 +50,10 @@ def _refused_by(evidence: ReplicationEvidence, names: Sequence[str], kind: str) 
 
 
 def _all_refuse(evidence: ReplicationEvidence) -> bool:
-    """Managed Sentinels with a password have that of the servers. So it is right if one of them accepts it."""
+    """Return whether the password is wrong for the whole managed deployment.
+
+    Managed Sentinels that require a password share the servers', so it is correct if any of them accepts it.
+    """
     if any(evidence.locked.get(name) for name in evidence.answering_sentinels):
         return False
     return all_refuse({name: view for name, view in evidence.views.items() if name not in evidence.sentinels})
@@ -68,7 +71,7 @@ def _differs(evidence: ReplicationEvidence, name: str, words: str, reason: str) 
 
 
 def _without_password(evidence: ReplicationEvidence, answering: Sequence[str], kind: str) -> Iterator[Finding]:
-    """Find external nodes that differ from most others in whether they need a password. Clients use one login."""
+    """Find external nodes that differ from the majority in requiring a password. Clients use the same one for all."""
     locked = [name for name in answering if evidence.logins[name].password is not None]
     unlocked = [name for name in answering if name not in locked]
     if evidence.cluster or not (locked and unlocked):
@@ -82,7 +85,7 @@ def _without_password(evidence: ReplicationEvidence, answering: Sequence[str], k
 
 
 def refused_sentinels(evidence: ReplicationEvidence) -> Iterator[Finding]:
-    """Find Sentinels that cannot log in. They take these nodes for dead, although `SENTINEL CKQUORUM` may pass."""
+    """Find Sentinels that fail to authenticate to nodes, and so see them as down. `SENTINEL CKQUORUM` may pass."""
     for name, sentinel in evidence.answering_sentinels.items():
         refusing = [each for each, watched in watched_by(sentinel).items() if watched.refused]
         refusing = [each for each in evidence.nodes if each in refusing and _asks_for_login(evidence, each)]
@@ -98,7 +101,7 @@ def refused_sentinels(evidence: ReplicationEvidence) -> Iterator[Finding]:
 
 
 def _asks_for_login(evidence: ReplicationEvidence, name: str) -> bool:
-    """Return whether a login is what a node's error reply to PING is about, and the node itself is not at fault."""
+    """Return whether a node's error reply to PING is about authentication, and the node itself is not at fault."""
     view = evidence.views.get(name)
     if not evidence.locked.get(name) or evidence.refusals.get(name, "").startswith("MISCONF"):
         return False
@@ -109,7 +112,10 @@ def _asks_for_login(evidence: ReplicationEvidence, name: str) -> bool:
 
 
 def _cannot_log_in(evidence: ReplicationEvidence, name: str, words: str, other: str, command: Sequence[str]) -> Finding:
-    """`command` sets the password of the Sentinel `name` for the `other` node. Its last word is the setting."""
+    """Report that the Sentinel `name` cannot authenticate to the node `target`.
+
+    `command` sets the Sentinel's password for that node. Its last argument is the name of the setting.
+    """
     *beginning, setting = command
     if evidence.cluster:
         return Finding(name, "sentinel-login", words, setting=setting, needs=(evidence.rewrite_or(name, ""),))

@@ -19,13 +19,13 @@ from valkey_bootstrap.reconcile.rules.views import PollFailure
 
 
 def last_copies(evidence: ReplicationEvidence) -> Iterator[Finding]:
-    """The first case that applies decides."""
+    """Report a server that holds the last copy of the keys. The first matching case wins."""
     servers = evidence.answering_servers
     if not any(view.keys for view in servers.values()):
         return
     primary = future_primary(evidence)
 
-    # Case 1: the primary answers, so its keys can be counted.
+    # Case 1: the primary responds, so its keys can be counted.
     if primary in servers:
         unlinked = [name for name in servers if name != primary and not _follows_by_itself(evidence, name, primary)]
         yield from last_copy(evidence, primary, unlinked, partial(Promote, former=primary))
@@ -45,7 +45,7 @@ def last_copies(evidence: ReplicationEvidence) -> Iterator[Finding]:
 
 
 def _follows_by_itself(evidence: ReplicationEvidence, name: str, primary: str) -> bool:
-    """Return whether a server has the keys of the primary, or gets them before a user could act."""
+    """Return whether a server is in sync with the primary, or will be before a user could intervene."""
     view = evidence.answering_servers[name]
     if view.follows != primary:
         return False

@@ -1,4 +1,4 @@
-"""Writes the commands that make external Sentinels watch another primary."""
+"""Builds the commands that make external Sentinels monitor a different primary."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from valkey_bootstrap.planning.spec import DEFAULT_USER
 
 
 def remove_commands(evidence: ReplicationEvidence, sentinels: Sequence[str]) -> str:
-    """Return the commands with which Sentinels forget their primary, "" if they watch none."""
+    """Return the commands that make Sentinels forget their primary, or "" if they monitor none."""
     watching = [name for name in sentinels if evidence.answering_sentinels[name].leader]
     return evidence.call("SENTINEL REMOVE", evidence.primary_name, nodes=watching) if watching else ""
 
 
 def monitor_commands(evidence: ReplicationEvidence, sentinels: Sequence[str], primary: str) -> str:
-    """Return the commands with which Sentinels watch a primary. They restore what `SENTINEL REMOVE` has deleted."""
+    """Return the commands that make Sentinels monitor a primary, restoring the options `SENTINEL REMOVE` deleted."""
     model = max(evidence.answering_sentinels.values(), key=lambda view: view.quorum)
     where = evidence.handed_out(primary)
     arguments = (evidence.primary_name, where.host, str(where.port), str(model.quorum))

@@ -13,7 +13,7 @@ from valkey_bootstrap.doctor.rules.users import keeping_users
 
 
 def forbidden_sentinels(evidence: ReplicationEvidence) -> Iterator[Finding]:
-    """Find servers on which a user of the Sentinels lacks permissions."""
+    """Find servers on which a Sentinel user lacks permissions."""
     by_server = evidence.sentinel_access
     for name, access in by_server.items():
         for user, rules in access.lacking.items():
@@ -32,7 +32,7 @@ def _level(evidence: ReplicationEvidence, lacking: Collection[str]) -> Level:
     """Return ``warning`` if a replica is promoted even without these ACL rules."""
     needed = set(lacking)
     if "+multi" in needed:
-        # The server runs the commands singly then, so a refused one aborts no other.
+        # Without MULTI, the commands run individually, so a denied one does not abort the others.
         needed -= {"+multi", "+config|rewrite", "+client|kill", "+exec"}
     if len(evidence.sentinels) == 1 and all(view.quorum == 1 for view in evidence.answering_sentinels.values()):
         needed.discard("+publish")
@@ -40,7 +40,7 @@ def _level(evidence: ReplicationEvidence, lacking: Collection[str]) -> Level:
 
 
 def renamed_commands(evidence: ReplicationEvidence) -> Iterator[Finding]:
-    """Find commands of Sentinels that servers do not know. A Sentinel does not tell which new names it has."""
+    """Find renamed or disabled commands that Sentinels need. A Sentinel does not expose which new names it knows."""
     finding = partial(Finding, cause="command-renamed", setting="rename-command")
     for name, access in evidence.sentinel_access.items():
         for command in access.disabled:

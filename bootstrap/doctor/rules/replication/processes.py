@@ -1,4 +1,4 @@
-"""Finds servers and Sentinels that do not answer or have lost their files, and says how they come back."""
+"""Finds servers and Sentinels that are unresponsive or have lost their files, and suggests how to recover them."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from valkey_bootstrap.reconcile.rules.views import PollFailure
 
 
 def silence(evidence: ReplicationEvidence, explained: Collection[str]) -> Iterator[Finding]:
-    """Explain each node that does not answer, apart from the `explained` ones and those that refuse the credentials."""
+    """Explain each unresponsive node, except the `explained` ones and those that reject the credentials."""
     for name, view in evidence.views.items():
         if isinstance(view, PollFailure) and view.code != "login" and name not in {*explained, *evidence.not_running}:
             yield _silent(evidence, name, view)
@@ -37,7 +37,10 @@ def _servers_with_keys(evidence: ReplicationEvidence) -> list[str]:
 
 
 def _without_damaged_primary(evidence: ReplicationEvidence, name: str) -> tuple[RepairAction, ...]:
-    """`start` never replaces the files of a primary, since they may have writes that no replica has got."""
+    """Return the actions that recover a primary with corrupt files.
+
+    `start` never replaces a primary's files, because they may hold writes that no replica has received.
+    """
     running = list(evidence.answering_servers)
     stopped = [each for each in _servers_with_keys(evidence) if each not in running]
     fix = evidence.file_repairs.get(name)
@@ -66,7 +69,7 @@ def _silent(evidence: ReplicationEvidence, name: str, view: PollFailure) -> Find
     )
     repair = "check its address, or start it again"
     if name not in evidence.sentinels and evidence.primary is not None:
-        # An old primary would take writes for some seconds, and lose them.
+        # Without this, an old primary would accept writes for a few seconds and then lose them.
         where = evidence.handed_out(evidence.primary)
         repair += f", with `replicaof {where.host} {where.port}`"
     if not evidence.cluster and _may_be_forgotten(evidence, name):
@@ -76,7 +79,10 @@ def _silent(evidence: ReplicationEvidence, name: str, view: PollFailure) -> Find
 
 
 def _may_be_forgotten(evidence: ReplicationEvidence, name: str) -> bool:
-    """A Sentinel that is reset while the primary is down finds no replica again, and so prevents the failover."""
+    """Return whether `SENTINEL RESET` is a safe way to forget this node.
+
+    A Sentinel that is reset while the primary is down cannot rediscover the replicas, which prevents the failover.
+    """
     named = {view.named for view in evidence.answering_sentinels.values()}
     return bool(evidence.reports_on(name)) and named == {evidence.primary}
 
@@ -87,7 +93,7 @@ def forget_advice(evidence: ReplicationEvidence) -> str:
 
 
 def deleted_files(evidence: ReplicationEvidence) -> Iterator[Finding]:
-    """Find nodes that run, although their folder or their data files were deleted."""
+    """Find running nodes whose directory or data files were deleted."""
     folderless = evidence.without_directory
     for name in folderless:
         words = "runs, but its folder was deleted: it can save nothing"
@@ -101,7 +107,10 @@ def deleted_files(evidence: ReplicationEvidence) -> Iterator[Finding]:
 
 
 def _new_folder(evidence: ReplicationEvidence, name: str, folderless: Collection[str]) -> tuple[RepairAction, ...]:
-    """Return how a node gets a folder again without a loss of keys. `stop` and `start` refuse while it runs."""
+    """Return the actions that recreate a node's directory without data loss.
+
+    `stop` and `start` refuse to run while the node is still up.
+    """
     servers = evidence.answering_servers
     primary = evidence.primary
     copies = [each for each, view in servers.items() if each == primary or view.link == "up"]
@@ -110,7 +119,7 @@ def _new_folder(evidence: ReplicationEvidence, name: str, folderless: Collection
     if primary is None and not has_other_copy:
         # Without a primary, the keys cannot be saved first. So the servers have to keep running.
         ending = [each for each in folderless if each in evidence.sentinels]
-    # A primary waits until its replicas have all writes before it ends.
+    # Before a primary exits, it waits for its replicas to catch up.
     end = ManualAction(f"end it: {evidence.call('SHUTDOWN NOSAVE', nodes=ending)}", Turn.STOP)
     again = CompleteFormation("start it again")
     if name in evidence.sentinels or has_other_copy:
@@ -120,7 +129,7 @@ def _new_folder(evidence: ReplicationEvidence, name: str, folderless: Collection
         promote = evidence.call("REPLICAOF NO ONE", nodes=[best])
         return (ManualAction(f"promote {best}, since only the keys of a primary can be saved: {promote}", Turn.RESCUE),)
     rescued = f"{evidence.cluster}-rescued"
-    # Otherwise it would write the snapshot into its folder first.
+    # Otherwise the primary would first write the snapshot to its directory.
     without_file = evidence.call("CONFIG SET repl-diskless-sync yes", nodes=[primary])
     save = f"stop your writers, and save the keys: {without_file}, then {evidence.for_cluster('save', rescued)}"
     load = f"load the keys again: {evidence.for_cluster('load', rescued)}"

@@ -1,4 +1,4 @@
-"""Finds what is wrong with the servers that answer: their roles, their links, and the writes that they refuse."""
+"""Checks the responding servers for wrong roles, broken replication links and refused writes."""
 
 from __future__ import annotations
 
@@ -18,15 +18,16 @@ from valkey_bootstrap.reconcile.rules.views import PollFailure
 
 
 def unready_level(evidence: ReplicationEvidence) -> Level:
-    """Return the level of a finding that only spoils a failover.
+    """Return the level of a finding that affects only failover.
 
-    `status` calls a deployment of this tool healthy then. For external Sentinels, the doctor is the only check.
+    `status` still reports a managed deployment as healthy in that case. For external Sentinels, the doctor is the only
+    check.
     """
     return "warning" if evidence.cluster else "error"
 
 
 def wrong_roles(evidence: ReplicationEvidence) -> Iterator[Finding]:
-    """Find a missing primary, a second one, and replicas that follow another server."""
+    """Find a missing primary, a second primary, and replicas of the wrong server."""
     servers = evidence.answering_servers
     primary = evidence.primary
     if primary is None:
@@ -53,7 +54,7 @@ def wrong_roles(evidence: ReplicationEvidence) -> Iterator[Finding]:
 
 
 def _is_failing_over(evidence: ReplicationEvidence) -> bool:
-    """Return whether a Sentinel has promoted a replica, and is giving the other servers their roles."""
+    """Return whether a Sentinel has promoted a replica and is reconfiguring the other servers."""
     primaries = [name for name, view in evidence.answering_servers.items() if view.follows is None]
     return any("promoted" in report.faults for name in primaries for report in evidence.reports_on(name).values())
 
@@ -65,14 +66,14 @@ def _named_by(evidence: ReplicationEvidence, primary: str) -> Iterator[str]:
 
 
 def lost_primary(evidence: ReplicationEvidence) -> str:
-    """Return the server that does not answer, and that Sentinels or replicas take for the primary. "" for none."""
+    """Return the unresponsive server that Sentinels or replicas consider the primary, or "" if there is none."""
     awaited = [view.named for view in evidence.answering_sentinels.values()]
     awaited += [view.follows for view in evidence.answering_servers.values()]
     return next((name for name in awaited if name and isinstance(evidence.views.get(name), PollFailure)), "")
 
 
 def future_primary(evidence: ReplicationEvidence) -> str:
-    """Return the server that is the primary after the usual repairs. At least one server has to answer."""
+    """Return the server that will be the primary after the usual repairs. At least one server must respond."""
     servers = evidence.answering_servers
     known = evidence.primary or evidence.chosen or lost_primary(evidence)
     named = [view.named for view in evidence.answering_sentinels.values() if view.named in servers]
@@ -80,7 +81,7 @@ def future_primary(evidence: ReplicationEvidence) -> str:
 
 
 def _no_primary(evidence: ReplicationEvidence) -> Iterator[Finding]:
-    """If the nodes wait for a server that does not answer, the finding about that one explains it."""
+    """Report that all servers are replicas, unless they wait for an unresponsive one, which has its own finding."""
     servers = evidence.answering_servers
     if not servers or lost_primary(evidence):
         return
@@ -92,7 +93,7 @@ def _no_primary(evidence: ReplicationEvidence) -> Iterator[Finding]:
 
 
 def unlinked_replicas(evidence: ReplicationEvidence, blamed: Collection[str]) -> Iterator[Finding]:
-    """Find replicas without a link to a primary that works."""
+    """Find replicas that are disconnected from a working primary."""
     primary = evidence.primary
     if primary is None or primary in blamed:
         return
@@ -113,7 +114,7 @@ def unlinked_replicas(evidence: ReplicationEvidence, blamed: Collection[str]) ->
 
 
 def is_syncing(evidence: ReplicationEvidence, name: str) -> bool:
-    """Return whether waiting helps a replica without a link. A refused one may also report a full sync."""
+    """Return whether a disconnected replica only needs more time. A rejected replica may also report a full sync."""
     if name in evidence.refused_replicas:
         return False
     watch = evidence.copies.get(name)
@@ -130,7 +131,7 @@ def _still_copying(evidence: ReplicationEvidence, name: str, primary: str) -> Fi
 
 
 def later_logins(evidence: ReplicationEvidence, blamed: Collection[str]) -> Iterator[Finding]:
-    """Find servers whose `masterauth` is wrong, and not in use: the primary's, and that of a replica with a link."""
+    """Find a wrong `masterauth` that has no effect yet: on the primary, or on a replica that is still connected."""
     primary = evidence.primary
     if primary is None or primary in blamed:
         return

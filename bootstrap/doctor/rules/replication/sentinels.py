@@ -1,4 +1,4 @@
-"""Finds what keeps Sentinels that answer from a failover."""
+"""Finds problems that prevent responding Sentinels from performing a failover."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from valkey_bootstrap.reconcile.rules.replication_health import agree_replicated
 from valkey_bootstrap.reconcile.rules.replication_views import SentinelView
 
 UNINFORMED = ("sentinel-login", "sentinel-no-link", "sentinel-not-ready", "sentinel-forbidden", "same-node-id")
-"""The causes with which a Sentinel may not know all nodes."""
+"""The causes that can prevent a Sentinel from discovering all nodes."""
 
 _USUAL_PRIORITY = "100"
 
@@ -27,9 +27,9 @@ _FAILOVER_SECONDS = 10
 
 
 def faulty_sentinels(evidence: ReplicationEvidence, blamed: Collection[str]) -> Iterator[Finding]:
-    """Find the first fault of each Sentinel. What it reports about the `blamed` nodes does not count."""
+    """Find the first fault of each Sentinel, ignoring its reports about the `faulty` nodes."""
     doubts = agree_replicated(evidence.views).of("sentinel")
-    # Peers list one of two Sentinels with the same id, and switch between them.
+    # If two Sentinels share an id, their peers list only one of them at a time and flip between the two.
     counts = Counter(evidence.sentinel_ids.values())
     blamed = {*blamed, *(name for name, own_id in evidence.sentinel_ids.items() if counts[own_id] > 1)}
     for name, sentinel in evidence.answering_sentinels.items():
@@ -47,26 +47,26 @@ def _first_fault(
     cut_off = [doubt.about for doubt in doubts if doubt.about in watched and watched[doubt.about].faults]
     cut_off = [each for each in cut_off if {"s_down", "disconnected"}.intersection(watched[each].faults)]
 
-    # Case 1: it watches no server, or the wrong one.
+    # Case 1: it monitors no server, or the wrong one.
     if sentinel.leader is None:
         yield _watches_other(evidence, sentinel, f"does not watch {evidence.primary_name}")
     elif primary is not None and sentinel.named != primary:
         yield _watches_other(evidence, sentinel, f"sends clients to {sentinel.named}, but {primary} is the primary")
 
-    # Case 2: it distrusts its clock.
+    # Case 2: it is in TILT mode, and does not trust its clock.
     elif sentinel.tilt:
         words = "is in TILT mode after a stall, and takes no part in failovers"
         need = evidence.rewrite_or(name, Wait("wait until it has run for 30 s without a stall"))
         yield Finding(name, "sentinel-tilt", words, needs=(need,))
 
-    # Case 3: it does not reach nodes that the doctor reaches.
+    # Case 3: it cannot reach nodes that the doctor can.
     elif cut_off:
         seen = tuple(f"it reports {watched[each].address} as {','.join(watched[each].faults)}" for each in cut_off)
         by_hand = "check the firewall and the TLS settings; in a container, 127.0.0.1 leads to no other node"
         words = f"does not reach {listing(cut_off, 3)}"
         yield Finding(name, "sentinel-no-link", words, evidence=seen, needs=(evidence.rewrite_or(name, by_hand),))
 
-    # Case 4: its picture of the nodes is old. It learns of them from the primary.
+    # Case 4: its view of the nodes is stale. It discovers them through the primary.
     elif doubts and primary not in blamed:
         yield _not_ready(evidence, sentinel, doubts)
 
@@ -91,7 +91,7 @@ def _watches_other(evidence: ReplicationEvidence, sentinel: SentinelView, words:
     primary = evidence.primary
     by_hand = "write a line `sentinel monitor` for the primary in its configuration file, and restart it"
     if primary is not None and not evidence.cluster:
-        # All of them forget the wrong server first. Otherwise they would learn it from each other again.
+        # All of them must forget the wrong server first, or they would relearn it from each other.
         misled = [each for each, view in evidence.answering_sentinels.items() if view.named != primary]
         commands = (remove_commands(evidence, misled), monitor_commands(evidence, misled, primary))
         by_hand = f"let {listing(misled, 3)} watch {primary}: {', then '.join(filter(None, commands))}"
@@ -100,7 +100,7 @@ def _watches_other(evidence: ReplicationEvidence, sentinel: SentinelView, words:
 
 
 def same_ids(evidence: ReplicationEvidence) -> Iterator[Finding]:
-    """Find Sentinels with one `myid`. Each takes the hello messages of the other for its own, and peers see one."""
+    """Find Sentinels that share a `myid`. Each takes the other's hello messages for its own, and peers see only one."""
     finding = partial(Finding, cause="same-node-id", setting="myid")
     repair = "delete the line `sentinel myid` from its configuration file, and start it again"
     first: dict[str, str] = {}
@@ -109,7 +109,7 @@ def same_ids(evidence: ReplicationEvidence) -> Iterator[Finding]:
         if other != name:
             words = f"has the same id as {other}: the configuration file of one of them is a copy"
             yield finding(name, text=words, needs=(evidence.rewrite_or(name, f"stop it, {repair}"),))
-    # The doctor finds such a Sentinel only if it is given its address. But the servers have a connection from each.
+    # The doctor sees such a Sentinel only if the user passes its address, but each one connects to the servers.
     server = evidence.primary or min(evidence.sentinel_access, default="")
     connections = evidence.sentinel_access.get(server, SentinelAccess()).connections
     for own_id, name in first.items():
@@ -123,12 +123,12 @@ def same_ids(evidence: ReplicationEvidence) -> Iterator[Finding]:
 
 
 def _connections_expected(sentinel: SentinelView, server: str) -> int:
-    """A Sentinel connects once for each name of a server, and once more for each further address of it."""
+    """Count a Sentinel's expected connections to a server: one per monitored name, plus one per extra address."""
     return sentinel.monitored + max(0, sentinel.listed_servers.count(server) - 1)
 
 
 def has_unknown_sentinels(evidence: ReplicationEvidence) -> bool:
-    """Return whether a server has connections from more Sentinels than answer the doctor."""
+    """Return whether a server has connections from more Sentinels than respond to the doctor."""
     sentinels = evidence.answering_sentinels.values()
     return any(
         len(access.connections) > sum(_connections_expected(view, server) for view in sentinels)
@@ -137,7 +137,7 @@ def has_unknown_sentinels(evidence: ReplicationEvidence) -> bool:
 
 
 def pending_failover(evidence: ReplicationEvidence, lost: str) -> str:
-    """Return how the Sentinels get to replace a lost primary, as advice. "" if they cannot, or should have by now."""
+    """Advise how to have the Sentinels replace a lost primary. Return "" if they cannot, or should have by now."""
     promotable = {name for name, view in evidence.answering_servers.items() if view.priority and view.keys}
     absent = [name for name in evidence.sentinels if name not in evidence.answering_sentinels]
     for name, sentinel in evidence.answering_sentinels.items():
@@ -153,14 +153,14 @@ def pending_failover(evidence: ReplicationEvidence, lost: str) -> str:
         is_electing = "failover_in_progress" in leader.faults
         has_empty = any(not view.keys for view in evidence.answering_servers.values())
         if absent and not (has_votes or is_electing or has_empty):
-            # It needs no votes, and raises the epoch. So the other Sentinels follow it when they return.
+            # A forced failover needs no votes and raises the epoch, so the other Sentinels accept it on their return.
             force = evidence.call("SENTINEL FAILOVER", evidence.primary_name, nodes=[name])
             return f"force a failover: {force}; then start {listing(absent, 3)} again"
     return ""
 
 
 def too_few(evidence: ReplicationEvidence) -> Iterator[Finding]:
-    """Find out whether any Sentinel could get the votes for a failover: its quorum, and a majority of all it knows."""
+    """Check that some Sentinel can get the votes for a failover: its quorum, and a majority of those it knows."""
     watching = [view for view in evidence.answering_sentinels.values() if view.leader is not None]
     if not watching or any(_voters(evidence, view) >= _votes_needed(view) for view in watching):
         return
@@ -169,7 +169,7 @@ def too_few(evidence: ReplicationEvidence) -> Iterator[Finding]:
     words = f"a failover needs {plural(_votes_needed(best), 'Sentinel')}"
     total = max(known, len(evidence.sentinels))
     if _votes_needed(best) <= total:
-        # Other findings say why, and how these Sentinels come back.
+        # Other findings give the cause, and explain how to recover these Sentinels.
         words += f", but only {_voters(evidence, best)} of {total} can vote"
         back = (CompleteFormation("bring the other Sentinels back"),) if evidence.cluster else ()
         yield Finding("", "too-few-sentinels", words, level=unready_level(evidence), needs=back)
@@ -190,13 +190,13 @@ def _votes_needed(sentinel: SentinelView) -> int:
 
 
 def _voters(evidence: ReplicationEvidence, sentinel: SentinelView) -> int:
-    """Return how many Sentinels, itself included, could vote for this one. A peer may have ended a moment ago."""
+    """Return how many Sentinels, itself included, could vote for this one. A peer may have just exited."""
     peers = [name for name, peer in sentinel.others.items() if not (peer.faults or peer.refused)]
     return 1 + sum(name in evidence.answering_sentinels or evidence.works_for_sentinels(name) for name in peers)
 
 
 def without_successor(evidence: ReplicationEvidence) -> Iterator[Finding]:
-    """Find a primary from which the Sentinels would let no replica take over."""
+    """Find a primary that has no replica that the Sentinels would promote."""
     primary = evidence.primary
     if primary is None or not evidence.answering_sentinels:
         return
@@ -206,7 +206,7 @@ def without_successor(evidence: ReplicationEvidence) -> Iterator[Finding]:
         need = Configure("let them be promoted", key, _USUAL_PRIORITY, tuple(replicas))
         words = "has no replica that Sentinels may promote"
         yield Finding(primary, "no-successor", words, setting=key, level=unready_level(evidence), needs=(need,))
-    # For a deployment of this tool, that was asked for.
+    # If a managed deployment has no replicas, the user requested that.
     if not evidence.cluster and len(evidence.nodes) - len(evidence.sentinels) == 1:
         where = evidence.handed_out(primary)
         repair = (
@@ -217,7 +217,7 @@ def without_successor(evidence: ReplicationEvidence) -> Iterator[Finding]:
 
 
 def strangers(evidence: ReplicationEvidence) -> Iterator[Finding]:
-    """Find dead nodes that the Sentinels of this tool remember. Dead Sentinels count for the majority."""
+    """Find dead nodes that managed Sentinels still remember. Dead Sentinels count towards the majority."""
     for name, sentinel in evidence.answering_sentinels.items():
         listed = {**sentinel.replicas, **sentinel.others}
         gone = [each for each, watched in listed.items() if each not in evidence.nodes and watched.faults]
