@@ -1,4 +1,4 @@
-"""Start Valkey clusters that are proven ready, without valkey-cli.
+"""Start Valkey clusters and verify that they are ready, without valkey-cli.
 
     import anyio, valkey_bootstrap
 
@@ -10,8 +10,8 @@
 
     anyio.run(main)
 
-The functions need asyncio (anyio's asyncio backend), as redis-py's asynchronous client does. They never print, exit,
-install signal handlers or configure logging. They report their progress as events to an observer.
+Like redis-py's asynchronous client, the functions require asyncio (anyio's asyncio backend). They never print, exit,
+install signal handlers or configure logging. They report progress by sending events to an observer.
 """
 
 from __future__ import annotations
@@ -96,7 +96,7 @@ _NAMES = {
 }
 _MODULE_OF = {name: module for module, names in _NAMES.items() for name in names.split()}
 
-__all__ = [  # noqa: RUF022 - in the order of a first reading
+__all__ = [  # noqa: RUF022 - in reading order
     "cluster", "create", "attach", "delete", "clusters", "form", "plan", "snippet",
     "Cluster", "ClusterSpec", "SpecFields", "Login", "Certificates", "Credentials",
     "Site", "Plan", "PlannedNode", "Node", "Address", "Record", "ClientAccess",
@@ -108,7 +108,7 @@ __all__ = [  # noqa: RUF022 - in the order of a first reading
 
 
 def __getattr__(name: str) -> object:
-    # Each name is loaded when it is first used, so that importing the package costs nearly nothing.
+    # Names are loaded lazily to keep importing the package fast.
     import importlib
 
     if name == "__version__":
@@ -135,4 +135,4 @@ if __name__ == "bootstrap":
     from valkey_bootstrap._compat import OLD_NAMES, share_modules
 
     share_modules()
-    __all__ += OLD_NAMES  # noqa: PLE0605 - only for programs that import the old package
+    __all__ += OLD_NAMES  # noqa: PLE0605 - only for code that imports the legacy package

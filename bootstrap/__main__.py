@@ -1,4 +1,4 @@
-"""``python -m valkey_bootstrap``, for which ``python -m bootstrap`` is short."""
+"""Entry point for ``python -m valkey_bootstrap`` and its short form, ``python -m bootstrap``."""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
-"""Keeps the modules, names, arguments and flags of earlier versions working. New programs need none of them.
+"""Keeps the modules, names, arguments and flags of earlier versions working. New code needs none of them.
 
-Each form is named after the last release that had it. Old fields of values and records stand beside the new ones.
+Each section is labelled with the last release that had the legacy form. Legacy fields of values and records are defined
+next to their replacements.
 """
 
 from __future__ import annotations
@@ -18,13 +19,13 @@ if TYPE_CHECKING:
     from importlib.machinery import ModuleSpec
     from types import ModuleType
 
-# 6cdf782: the package was called `bootstrap`. That name still leads to the same modules.
+# 6cdf782: the package was called `bootstrap`. That name still resolves to the same modules.
 
 _MOVED = {
     "bootstrap.operations.create": "valkey_bootstrap.operations.lifecycle.create",
     "bootstrap.operations.deployment": "valkey_bootstrap.reconcile.deployment",
 }
-"""Modules that the docs named -> where their contents are now."""
+"""Legacy module paths that were documented -> their current paths."""
 
 
 class _Alias:
@@ -47,7 +48,7 @@ class _Alias:
         return module
 
     def exec_module(self, module: ModuleType) -> None:
-        # The import system has just replaced the module's own specification.
+        # The import system has just overwritten the module's `__spec__`; restore the original.
         own = module.__spec__
         module.__spec__ = own.loader_state if own is not None else None
 
@@ -57,7 +58,7 @@ def _new_module(old: str) -> str:
 
 
 def share_modules() -> None:
-    """Make ``import bootstrap.errors`` lead to ``valkey_bootstrap.errors``."""
+    """Make ``import bootstrap.errors`` resolve to ``valkey_bootstrap.errors``."""
     sys.meta_path.insert(0, _Alias())
 
 
@@ -72,14 +73,14 @@ OLD_NAMES = tuple(_NAMES)
 
 
 def old_name(name: str) -> object:
-    """Return what a public name of an earlier version stands for now. Raises `AttributeError` for other names."""
+    """Return the object that a legacy public name refers to. Raises `AttributeError` for any other name."""
     if name not in _NAMES:
         raise AttributeError(f"module 'valkey_bootstrap' has no attribute {name!r}")
     module, _, new = _NAMES[name].rpartition(".")
     return getattr(importlib.import_module(module), new)
 
 
-# 6cdf782: arguments of the API.
+# 6cdf782: API arguments.
 
 
 def _as_login(old: Arguments, _others: Arguments) -> Arguments:
@@ -96,19 +97,19 @@ takes_old_login = takes_old("password", "username", "ca", convert=_as_login)
 takes_of = takes_old("of", convert=lambda old, _others: {"sources": old["of"]})
 
 
-# 6cdf782: flags of the command line.
+# 6cdf782: command-line flags.
 
 OLD_FLAGS = {"--address": "--cluster", "--publish": "--expose"}
 
 
 def old_flags(argv: Sequence[str]) -> list[str]:
-    """Replace flags that have another name now."""
+    """Replace legacy flags with their current names."""
     pairs = (word.partition("=") for word in _with_all_addresses(argv))
     return [f"{OLD_FLAGS.get(flag, flag)}{equals}{value}" for flag, equals, value in pairs]
 
 
 def _with_all_addresses(argv: Sequence[str]) -> Iterator[str]:
-    """Let the last ``--address`` name the earlier ones, too. It was repeatable, and ``--cluster`` takes a list."""
+    """Merge all ``--address`` values into the last one. That flag was repeatable; ``--cluster`` takes a list."""
     addresses = []
     for before, word in pairwise(["", *argv]):
         if before == "--address":
@@ -121,20 +122,20 @@ def _with_all_addresses(argv: Sequence[str]) -> Iterator[str]:
             yield word
 
 
-# f1dcc97: `serve` took any name for its cluster, except the commands of that version.
+# f1dcc97: `serve` accepted any cluster name except the subcommands of that version.
 
 NO_NAMES = frozenset({
     "add-node", "announce", "call", "create", "delete", "doctor", "export", "failover", "form", "list", "logs", "ls",
     "rebalance", "remove-node", "reshard", "restart", "rm", "run", "scale", "serve", "start", "status", "stop", "wait",
 })  # fmt: skip
-"""The commands that `serve` refuses as its plain word. A new command is never added."""
+"""The subcommands that `serve` rejects as its positional argument. Never add new subcommands here."""
 
 
-# e9f1d8c: `call` sent all words after its command to the servers, except its own long flags of that version, and -c.
+# e9f1d8c: `call` forwarded all arguments after the command, except -c and its own long flags of that version.
 
 REFUSED_AFTER_COMMAND = frozenset({
     "-c", "--cluster", "--color", "--name", "--node", "--output", "--password-file", "--primaries", "--progress",
     "--quiet", "--replicas", "--runtime", "--state-root", "--timeout", "--tls", "--tls-ca", "--tls-cert", "--tls-key",
     "--tls-key-password-file", "--user", "--verbose",
 })  # fmt: skip
-"""The words that `call` takes for a misplaced flag. A new flag is never added."""
+"""The arguments that `call` treats as misplaced flags. Never add new flags here."""

@@ -13,9 +13,9 @@ Arguments = Mapping[str, Any]
 
 
 def takes_old(*names: str, convert: Callable[[Arguments, Arguments], Arguments]) -> Callable[[T], T]:
-    """Accept old keyword arguments of a function or a class, which then has their names in `_old_arguments`.
+    """Make a function or class accept legacy keyword arguments, and record their names in its `_old_arguments`.
 
-    `convert` gets the old arguments and the other ones, and returns those that replace the old ones.
+    `convert` receives the legacy arguments and the remaining ones, and returns replacements for the legacy ones.
     """
 
     def accept(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -28,7 +28,7 @@ def takes_old(*names: str, convert: Callable[[Arguments, Arguments], Arguments])
         async def call_and_await(*args: Any, **kwargs: Any) -> Any:
             return await call(*args, **kwargs)
 
-        # A coroutine function has to stay one: `unittest.mock` decides by this whether its replacement can be awaited.
+        # A coroutine function must remain one: `unittest.mock` checks this to decide whether its mock is awaitable.
         if inspect.iscoroutinefunction(function):
             return functools.wraps(function)(call_and_await)
         return functools.wraps(function)(call)
@@ -38,7 +38,7 @@ def takes_old(*names: str, convert: Callable[[Arguments, Arguments], Arguments])
             target.__init__ = accept(target.__init__)  # type: ignore[misc]
         else:
             target = accept(target)
-        target._old_arguments = names  # noqa: SLF001 - read by the comparison with released versions
+        target._old_arguments = names  # noqa: SLF001 - read by the compatibility tests
         return target
 
     return decorate

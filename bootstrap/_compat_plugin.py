@@ -1,4 +1,4 @@
-"""Becomes the module ``pytest_valkey_bootstrap``: the name of the pytest plugin in 6cdf782."""
+"""Provides the module ``pytest_valkey_bootstrap``, which was the name of the pytest plugin in 6cdf782."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""The asynchronous API: functions that create and find clusters, and `Cluster`, the handle of an existing one.
+"""The asynchronous API: functions that create and find clusters, and `Cluster`, a handle to an existing one.
 
-This module only converts arguments. `operations` does the work. Each function imports its own operation, so that a
+This module only converts arguments; `operations` does the work. Each function imports its operation lazily, so a
 command loads only what it runs.
 
 A managed cluster is one that this tool created. External servers are servers that this tool did not start.
@@ -56,23 +56,25 @@ if TYPE_CHECKING:
 P = ParamSpec("P")
 
 Source: TypeAlias = str | os.PathLike[str]
-"""The path of a folder or a file with data, or ``host:port`` of a running server."""
+"""A data source: the path of a directory or file, or the ``host:port`` of a running server."""
 
 
 class Handle:
-    """Holds what the asynchronous and the blocking `Cluster` have in common: name, nodes, addresses and login."""
+    """Base class of the asynchronous and the blocking `Cluster`: name, nodes, addresses and credentials."""
 
     def __init__(self, deployment: Deployment, created: CreateResult | None = None) -> None:
         self._deployment = deployment
         self._first = created
         self._sources = created.sources if created else None
         self.created: CreateResult | None = created
-        """What this process did to make the cluster ready. None after `attach`, and between a change of the
-        cluster's shape and the next reset."""
+        """The result of creating or forming the cluster in this process.
+
+        None after `attach`, and from a topology change until the next reset.
+        """
 
     @property
     def plan(self) -> Plan | None:
-        """The plan that the cluster was created or formed by. None where `created` is None."""
+        """The plan used to create or form the cluster. None whenever `created` is None."""
         return self.created.plan if self.created else None
 
     @property
@@ -82,17 +84,17 @@ class Handle:
 
     @property
     def mode(self) -> Mode:
-        """The mode of the servers: ``cluster``, ``standalone`` or ``sentinel``."""
+        """The deployment mode: ``cluster``, ``standalone`` or ``sentinel``."""
         return self._deployment.discovery.mode
 
     @property
     def primary_name(self) -> str | None:
-        """The name by which clients ask the Sentinels for the primary. None in the other modes."""
+        """The service name that clients pass to the Sentinels to discover the primary. None in other modes."""
         return self._deployment.discovery.primary_name or None
 
     @property
     def nodes(self) -> tuple[Node, ...]:
-        """The cluster's nodes in the order of their indexes, each with its name, host, zone and addresses."""
+        """The cluster's nodes, ordered by index, each with its name, host, zone and addresses."""
         return self._deployment.nodes
 
     def node(self, ref: str | int) -> Node:
@@ -106,10 +108,10 @@ class Handle:
     def endpoints(self, audience: Audience = "host") -> tuple[Address, ...]:
         """Return the addresses of all nodes, for clients on this machine (``host``) or on the servers' network.
 
-        With Sentinels, these are only their addresses, since clients begin there.
+        In ``sentinel`` mode, only the Sentinels' addresses are returned, since clients connect to them first.
 
         Raises:
-            UsageError: clients of this audience cannot reach the nodes.
+            UsageError: the nodes are not reachable for this audience.
         """
         found = [node.addresses.of(audience) for node in contacts_of(self.nodes)]
         if None in found:
@@ -119,11 +121,11 @@ class Handle:
     def connection_kwargs(self, audience: Audience = "host") -> dict[str, Any]:
         """Return the keyword arguments for the cluster clients of redis-py and valkey-py.
 
-        They are the address of the first node and, where the cluster has them, the login and the TLS settings. If this
-        machine cannot reach the addresses that the nodes announce, `address_remap` is one of them, too.
+        They contain the address of the first node, and the cluster's credentials and TLS settings, if any. They also
+        include `address_remap` if this machine cannot reach the addresses that the nodes announce.
 
-        In the mode ``standalone`` they are for `redis.Redis`, and lead to the first server, even after a failover.
-        In the mode ``sentinel`` they are for `redis.Sentinel`.
+        In ``standalone`` mode they are for `redis.Redis`, and point to the first server, even after a failover. In
+        ``sentinel`` mode they are for `redis.Sentinel`.
         """
         from valkey_bootstrap.exports.client_access import address_map, login_arguments
 
@@ -147,7 +149,7 @@ class Handle:
         return found
 
     def snippet(self, client: Client, audience: Audience = "host") -> str:
-        """Return an example program that uses this cluster through a client library; see `valkey_bootstrap.snippet`."""
+        """Return example code that connects to this cluster with a client library; see `valkey_bootstrap.snippet`."""
         from valkey_bootstrap.exports.client_access import make_client_access
         from valkey_bootstrap.exports.clients import snippet
 
@@ -158,16 +160,16 @@ class Handle:
 
 
 class Changing(TypedDict, total=False):
-    """Options of the methods that change the shape of a running cluster. Each of them may be left out.
+    """Optional keyword arguments of the methods that change the topology of a running cluster.
 
     Args:
-        dry_run: only return what would change. False by default.
-        timeout: seconds without progress after which the change is given up, 60 by default. Every slot that moves is
-            progress, so a change may take longer than this.
-        slots_at_once: the most slots of one primary that move at the same time. By default this depends on the size of
-            the primary's data.
-        allow_eviction: move slots even if their keys will not fit into the memory of their new primary. False by
-            default: then such a change raises `Conflict` before it begins.
+        dry_run: only return what would change. Defaults to False.
+        timeout: abort after this many seconds without progress. Defaults to 60. Every migrated slot counts as progress,
+            so the whole change may take longer.
+        slots_at_once: the maximum number of slots per primary to migrate concurrently. The default depends on the size
+            of the primary's data.
+        allow_eviction: migrate slots even if their keys will not fit in the target primary's memory. By default, such a
+            change raises `Conflict` before it starts.
         observer: called with every event.
     """
 
@@ -179,13 +181,13 @@ class Changing(TypedDict, total=False):
 
 
 class FaultOptions(TypedDict, total=False):
-    """Options of the methods that cause a fault. Each of them may be left out.
+    """Optional keyword arguments of the methods that inject a fault.
 
     Args:
-        key: instead of named nodes, take the primary that has this key.
-        wait: return only when replicas have taken over from lost primaries, and the other nodes serve clients. Where no
-            replica can take over, that raises `Conflict`, and nothing is broken. True by default.
-        timeout: seconds to wait at most, 60 by default.
+        key: target the primary that owns this key, instead of naming nodes.
+        wait: return only once replicas have replaced the failed primaries and the remaining nodes serve clients. If no
+            replica can be promoted, `Conflict` is raised and no fault is injected. Defaults to True.
+        timeout: the maximum number of seconds to wait. Defaults to 60.
         observer: called with every event.
     """
 
@@ -198,17 +200,17 @@ class FaultOptions(TypedDict, total=False):
 def _during(
     cause: Callable[Concatenate[Cluster, P], Awaitable[Fault]],
 ) -> Callable[Concatenate[Cluster, P], AbstractAsyncContextManager[Fault]]:
-    """Return the form for ``async with`` of a method that causes a fault."""
+    """Turn a method that injects a fault into an async context manager that heals the cluster on exit."""
 
     @asynccontextmanager
     async def block(self: Cluster, /, *args: P.args, **kwargs: P.kwargs) -> AsyncIterator[Fault]:
         try:
-            # By name, so that a subclass or a mock can replace the method.
+            # Look the method up by name, so that a subclass or mock can override it.
             fault = await getattr(self, cause.__name__)(*args, **kwargs)
         except (UsageError, Conflict, TypeError):
-            raise  # it was refused, and nothing is broken
+            raise  # the request was rejected, so there is nothing to heal
         except BaseException:
-            await run_shielded(self.heal)  # the fault may be there, without its effect
+            await run_shielded(self.heal)  # the fault may be injected without having taken effect
             raise
         try:
             yield fault
@@ -220,27 +222,27 @@ def _during(
 
 
 class Cluster(Handle):
-    """The handle of a running cluster, with methods that inspect, change, stop and delete it.
+    """A handle to a running cluster, with methods to inspect, change, stop and delete it.
 
-    The handle does not store the nodes' roles, since every failover changes them. `status` asks the nodes for them.
+    The handle does not cache node roles, since every failover changes them. Call `status` to get the current roles.
     """
 
     _shared = False
     _resets_to_record = False
-    """Whether `reset` loads the sources that the record names, as the command does. The pytest plugin sets this."""
+    """Whether `reset` loads the sources listed in the cluster's record, as the CLI does. Set by the pytest plugin."""
 
     _has_taken_ports = False
-    """Whether `attach` found another process at the port of a stopped node."""
+    """Whether `attach` found another process using the port of a stopped node."""
 
     _on_disruption: ClassVar[list[Callable[[Deployment], None]]] = []
-    """Functions that are called before servers are broken, stopped or exchanged. The pytest plugin adds one."""
+    """Callbacks that run before a fault, stop, restart or failover. The pytest plugin registers one."""
 
     def _before_disruption(self) -> None:
         for notify in self._on_disruption:
             notify(self._deployment)
 
     def _refuse_taken_ports(self) -> None:
-        """Raise `PortTaken` while the ports that `attach` found taken still are. Only then does this block."""
+        """Raise `PortTaken` if a port conflict that `attach` detected persists. Blocks only if there was one."""
         if not self._has_taken_ports:
             return
         from valkey_bootstrap.loop_threads import run
@@ -252,13 +254,13 @@ class Cluster(Handle):
         self._has_taken_ports = False
 
     def client(self, audience: Audience = "host", **options: Any) -> RedisCluster:
-        """Return a new `redis.asyncio.RedisCluster`. The caller closes it. `options` go to its constructor.
+        """Return a new `redis.asyncio.RedisCluster`, constructed with `options`. The caller must close it.
 
-        Without cluster mode, it is a `redis.asyncio.Redis`, which finds the present primary whenever it connects.
-        Type checkers still see the class of the default mode, which has the same commands.
+        In ``standalone`` and ``sentinel`` mode, the client is a `redis.asyncio.Redis` that discovers the current
+        primary whenever it connects. Type checkers still see `RedisCluster`, which has the same commands.
 
         Raises:
-            PortTaken: `attach` found another process at the port of a stopped node, and it is still there.
+            PortTaken: `attach` found another process using the port of a stopped node, and the port is still in use.
         """
         self._refuse_taken_ports()
         arguments = self.connection_kwargs(audience) | options
@@ -272,36 +274,36 @@ class Cluster(Handle):
         return cast("RedisCluster", primary_client(self.name, discovery, self.endpoints(audience), arguments))
 
     async def status(self) -> Status:
-        """Ask every node for its state, and return the cluster's status. This changes nothing."""
+        """Query every node and return the cluster's status. This is read-only."""
         from valkey_bootstrap.operations.observe.status import read_status
 
         return await read_status(await self._present())
 
     async def doctor(self, *, quick: bool = False, observer: Observer | None = None) -> Diagnosis:
-        """Find out what is wrong with the cluster, which node causes it, and how to repair it. This changes nothing.
+        """Diagnose the cluster: what is wrong, which node causes it, and how to repair it. This is read-only.
 
         Args:
-            quick: only ask the nodes what they know of each other. Without this, the doctor also tries to connect to
-                every address that nodes and clients use.
+            quick: only query the nodes for their view of each other. By default, the doctor also probes every address
+                that nodes and clients use.
             observer: called with every event.
 
         Raises:
-            RuntimeUnavailable: the runtime of a managed cluster, such as its container engine, cannot be asked.
+            RuntimeUnavailable: the runtime of a managed cluster, such as its container engine, cannot be queried.
         """
         from valkey_bootstrap.operations.advice.doctor import examine
 
         return await examine(await self._present(), Reporter(self.name, observer), quick=quick)
 
     async def wait(self, *, serving: bool = False, timeout: float = 60.0, observer: Observer | None = None) -> Status:
-        """Wait until all nodes agree on one healthy cluster, and return its status.
+        """Wait until all nodes agree that the cluster is healthy, and return its status.
 
         Args:
             serving: only wait until every slot has a primary that accepts writes. Other nodes may be down.
-            timeout: seconds to wait at most.
-            observer: receives every event. A warning names a cause that will not go away by itself.
+            timeout: the maximum number of seconds to wait.
+            observer: called with every event. Problems that will not resolve on their own are reported as warnings.
 
         Raises:
-            NotConverged: the time was not enough.
+            NotConverged: the timeout expired.
         """
         from valkey_bootstrap.operations.observe.wait import wait_healthy
 
@@ -324,8 +326,8 @@ class Cluster(Handle):
         return await read_log(await self._present(), node, tail=tail)
 
     async def _present(self) -> Deployment:
-        """Return the cluster with its present nodes. Another program may have added or removed some."""
-        # If the cluster was deleted, or its runtime cannot be asked, its nodes are those that this handle knows.
+        """Return the deployment with its current nodes, since another process may have added or removed some."""
+        # Fall back to the known nodes if the cluster was deleted or its runtime is unavailable.
         with suppress(NodeFailed, RuntimeUnavailable):
             return await self._deployment.refreshed()
         return self._deployment
@@ -333,16 +335,15 @@ class Cluster(Handle):
     async def call(
         self, *command: str, which: Which | int | Sequence[str | int] = "all", timeout: float = 60.0
     ) -> list[Answer]:
-        """Run a command on all nodes at once, or on some of them, and return the answer of each.
+        """Run a command concurrently on all or some nodes, and return each node's reply.
 
-        A node that refuses the command or does not answer raises no error. Its `Answer` says why there is no reply.
+        No exception is raised if a node rejects the command or does not respond; see `Answer.error` instead.
 
         Args:
-            command: the words of the command, such as ``"GET", "key"``.
-            which: ``all``, ``primaries`` or ``replicas``; ``owner`` for the primary that has the command's key, or all
-                nodes if it has no key; or one or several nodes, each by its name, index, ``host:port`` or the beginning
-                of its node id.
-            timeout: seconds that a node may take to answer.
+            command: the command and its arguments, such as ``"GET", "key"``.
+            which: ``all``, ``primaries`` or ``replicas``; ``owner`` for the primary that owns the command's key (all
+                nodes if there is no key); or one or more nodes, each by name, index, ``host:port`` or node id prefix.
+            timeout: seconds to wait for each node to respond.
 
         Raises:
             UsageError: the command is empty, or there is no such node.
@@ -352,20 +353,20 @@ class Cluster(Handle):
         return await call(self._deployment, command, which, timeout=timeout)
 
     async def failover(self, node: str | int, *, timeout: float = 60.0, observer: Observer | None = None) -> Status:
-        """Promote a replica, wait until every node agrees, and return the cluster's status.
+        """Promote a replica, wait for the cluster to converge, and return its status.
 
-        No write is lost if the primary runs. If it is dead, writes that the replica had not received are lost.
+        No writes are lost if the primary is running. If it is down, writes that the replica had not received are lost.
 
         Args:
             node: the replica to promote. If this is a primary, its most up-to-date replica is promoted.
-            timeout: seconds until every node must agree.
+            timeout: seconds to wait for the cluster to converge.
             observer: called with every event.
 
         Raises:
-            UsageError: there is no such node, or the primary has no replica that could take over.
-            Conflict: the cluster has other problems than this dead primary, or another command is working on it.
-            NodeFailed: a node refused a command.
-            NotConverged: the nodes did not agree in time.
+            UsageError: there is no such node, or the primary has no replica that can be promoted.
+            Conflict: the cluster has problems besides this primary being down, or is locked by another command.
+            NodeFailed: a node rejected a command.
+            NotConverged: the cluster did not converge in time.
         """
         from valkey_bootstrap.operations.reshape.failover import failover
 
@@ -380,25 +381,25 @@ class Cluster(Handle):
         replica_of: str | int | Sequence[str | int] = (),
         **how: Unpack[Changing],
     ) -> ShapeChange:
-        """Add nodes to the cluster, and wait until every node agrees on its new shape.
+        """Add nodes to the cluster, and wait until every node agrees on the new topology.
 
-        By default the new nodes become replicas of the primaries that have the fewest.
+        By default, the new nodes replicate the primaries that have the fewest replicas.
 
         Args:
-            servers: only for a cluster of external servers: the addresses of the servers to add, ``host:port`` or
-                ``host:port@machine/zone``. They must be empty and in cluster mode. For a managed cluster, this method
-                starts new servers itself.
+            servers: the addresses of the servers to add, as ``host:port`` or ``host:port@machine/zone``. They must be
+                empty and in cluster mode. Only for clusters of external servers: for a managed cluster, this method
+                starts the new servers itself.
             number: how many servers to start.
-            primary: make the new nodes primaries, with their share of the slots.
-            replica_of: make the new nodes replicas of these primaries, in turn.
+            primary: make the new nodes primaries, and give them their share of the slots.
+            replica_of: make the new nodes replicas of these primaries, assigned round-robin.
             how: see `Changing`.
 
         Raises:
-            UsageError: there is no such node, or the arguments do not fit each other or this cluster.
-            Conflict: the nodes do not agree on a healthy cluster before the change, a server is not empty, or another
-                change is running or unfinished.
-            NodeFailed: a server died, refused a command or does not answer.
-            NotConverged: nothing has changed for `timeout` seconds.
+            UsageError: there is no such node, or the arguments are incompatible with each other or with this cluster.
+            Conflict: the cluster is not healthy before the change, a server is not empty, or another change is running
+                or unfinished.
+            NodeFailed: a server died, rejected a command or does not respond.
+            NotConverged: there was no progress for `timeout` seconds.
         """
         from valkey_bootstrap.operations.lookup.server_addresses import parse_targets
         from valkey_bootstrap.operations.reshape.requests import AddNodes
@@ -415,19 +416,19 @@ class Cluster(Handle):
     ) -> ShapeChange:
         """Remove nodes from the cluster.
 
-        Primaries first move their slots to the primaries that stay. Their replicas are attached to the primaries that
-        have the fewest. Then the servers of a managed cluster are deleted with their data. External servers are reset
-        and keep running.
+        Primaries first migrate their slots to the remaining primaries. Their replicas are reassigned to the primaries
+        that have the fewest replicas. In a managed cluster, the servers are then deleted along with their data.
+        External servers are reset and keep running.
 
         Args:
-            nodes: the nodes to remove, each by its name, index, ``host:port`` or the beginning of its node id.
-            fewer_replicas: allow that a primary is left with fewer replicas than the cluster was asked to have.
-            lose_data: also remove a node that does not answer and has the only copy of its keys. These keys are lost.
+            nodes: the nodes to remove, each by name, index, ``host:port`` or node id prefix.
+            fewer_replicas: allow leaving a primary with fewer replicas than were requested for the cluster.
+            lose_data: allow removing an unresponsive node that holds the only copy of its keys. Those keys are lost.
             how: see `Changing`.
 
         Raises:
             UsageError, NodeFailed, NotConverged: see `add_node`.
-            Conflict: the removal needs `fewer_replicas` or `lose_data`; for other reasons see `add_node`.
+            Conflict: the removal requires `fewer_replicas` or `lose_data`; for other reasons see `add_node`.
         """
         from valkey_bootstrap.operations.reshape.requests import RemoveNodes
 
@@ -441,12 +442,13 @@ class Cluster(Handle):
         threshold: float = 2.0,
         **how: Unpack[Changing],
     ) -> ShapeChange:
-        """Give every primary its share of the slots, and move as few as possible. Clients can read and write meanwhile.
+        """Balance the slots across the primaries, migrating as few as possible. Clients can keep reading and writing.
 
         Args:
-            weights: primary -> weight. A primary that is not named has weight 1. Weight 0 takes all slots from it.
-            threshold: how many per cent a primary may be above or below its share. If no primary is off by more, no
-                slot moves.
+            weights: maps primaries to weights. Unlisted primaries have weight 1. Weight 0 drains all slots from a
+                primary.
+            threshold: the percentage by which a primary may deviate from its share. If all primaries are within the
+                threshold, no slots are migrated.
             how: see `Changing`.
 
         Raises:
@@ -466,13 +468,13 @@ class Cluster(Handle):
         sources: str | int | Sequence[str | int] = (),
         **how: Unpack[Changing],
     ) -> ShapeChange:
-        """Move slots to other primaries. Clients can read and write meanwhile.
+        """Migrate slots to other primaries. Clients can keep reading and writing.
 
         Args:
-            to: the primaries that get the slots.
-            slots: the slots to move. All of them go to one primary, so `to` must name exactly one.
-            count: how many slots to move, instead of `slots`.
-            sources: the primaries that the slots are taken from; empty for all others.
+            to: the primaries that receive the slots.
+            slots: the slots to migrate. They all go to one primary, so `to` must name exactly one.
+            count: how many slots to migrate, as an alternative to `slots`.
+            sources: the primaries to take the slots from. Defaults to all other primaries.
             how: see `Changing`.
 
         Raises:
@@ -493,12 +495,12 @@ class Cluster(Handle):
         If this call is interrupted, repeat it to finish the change.
 
         Args:
-            nodes: how many nodes the cluster has afterwards. The nodes with the highest indexes are removed first.
-            replicas: how many replicas each primary has afterwards. None keeps the number that was asked for last.
+            nodes: the desired number of nodes. The nodes with the highest indexes are removed first.
+            replicas: the desired number of replicas per primary. Defaults to the most recently requested number.
             how: see `Changing`.
 
         Raises:
-            SpecError: a cluster cannot have these numbers of nodes and replicas.
+            SpecError: this combination of nodes and replicas is invalid.
             UsageError, Conflict, NodeFailed, NotConverged: see `add_node`.
         """
         from valkey_bootstrap.operations.reshape.requests import Scale
@@ -524,7 +526,7 @@ class Cluster(Handle):
         )
         # The nodes may differ even if this call changed nothing: another handle may have added or removed some.
         if not dry_run and (made.changed or made.deployment.nodes != self.nodes):
-            # The old plan does not describe the cluster any more.
+            # The original plan no longer describes the cluster.
             self._deployment = made.deployment
             self.created = None
         return made
@@ -538,30 +540,31 @@ class Cluster(Handle):
         timeout: float = 60.0,
         observer: Observer | None = None,
     ) -> None:
-        """Make a managed cluster what it was when this process created it, for example before the next test.
+        """Reset a managed cluster to the state in which this process created it, for example between tests.
 
-        This deletes all keys, functions and scripts, and loads the data of `from_` again. Added nodes are deleted, and
-        removed ones are created again.
+        This deletes all keys, functions and scripts, and reloads the seed data (`from_`). Added nodes are deleted, and
+        removed nodes are recreated.
 
-        Settings that were changed at run time stay. A cluster from `attach` keeps its recorded nodes, and gets no data
-        unless this call names some.
+        Settings that were changed at run time are kept. A cluster obtained from `attach` keeps its recorded nodes, and
+        is left empty unless you pass `from_`.
 
-        If only data has changed, a reset takes some milliseconds. If slots have moved, the same servers are formed into
-        a new cluster, and get new node ids. If this call is interrupted, repeat it.
+        If only data has changed, a reset takes a few milliseconds. If slots were migrated, the same servers are formed
+        into a new cluster and get new node ids. If this call is interrupted, repeat it.
 
         Args:
-            from_: other data, for this call; ``()`` for none. It is read and checked before a key is deleted.
-            from_login: the password of servers among `from_`, or `Credentials`.
-            allow_eviction: see `load`. A cluster that was created with it does not need it here.
-            timeout: seconds until the cluster must be ready.
+            from_: overrides the seed data for this call; ``()`` loads nothing. The data is read and validated before
+                any key is deleted.
+            from_login: the password or `Credentials` for the servers in `from_`.
+            allow_eviction: see `load`. Not needed if the cluster was created with this option.
+            timeout: seconds to wait for the cluster to become ready.
             observer: called with every event.
 
         Raises:
-            UsageError: a source cannot be used, or the servers are external. This tool never empties them.
+            UsageError: a source is unusable, or the servers are external. This tool never flushes external servers.
             NotConverged: the cluster was not ready in time.
-            NodeFailed: a server does not start, or refuses a command.
-            Conflict: another command works on the cluster until the timeout, an upgrade was interrupted, or another
-                program has taken the port of a removed node.
+            NodeFailed: a server failed to start or rejected a command.
+            Conflict: another command kept the cluster locked until the timeout, an upgrade was interrupted, or another
+                process is using the port of a removed node.
         """
         from valkey_bootstrap.operations.lifecycle.reset import reset
 
@@ -581,20 +584,19 @@ class Cluster(Handle):
         return self._sources
 
     async def stop(self, *nodes: str | int, observer: Observer | None = None) -> tuple[str, ...]:
-        """Stop the servers of a managed cluster. Their data stays, and `start` starts them again.
+        """Stop the servers of a managed cluster. Their data is kept, and `start` brings them back.
 
         Args:
-            nodes: the nodes to stop, each by its name, index, ``host:port`` or the beginning of its node id; none for
-                all.
-            observer: called with every event. A warning says so if the servers are configured to save nothing.
+            nodes: the nodes to stop, each by name, index, ``host:port`` or node id prefix. Defaults to all nodes.
+            observer: called with every event. A warning is emitted if persistence is disabled on the servers.
 
         Returns:
-            The names of the nodes that ran.
+            The names of the nodes that were running.
 
         Raises:
             UsageError: there is no such node, or the servers are external.
-            Conflict: another command is working on the cluster.
-            NodeFailed: some servers did not stop.
+            Conflict: the cluster is locked by another command.
+            NodeFailed: some servers failed to stop.
         """
         from valkey_bootstrap.operations.lifecycle.stop import stop
 
@@ -602,17 +604,17 @@ class Cluster(Handle):
         return await stop(self._deployment, nodes, Reporter(self.name, observer))
 
     async def start(self, *nodes: str | int, timeout: float = 60.0, observer: Observer | None = None) -> Status:
-        """Start the servers of a managed cluster that do not run, and wait until the cluster is ready.
+        """Start the stopped servers of a managed cluster, and wait until the cluster is ready.
 
         Args:
-            nodes: the nodes to start, as for `stop`; none for all. Other nodes may stay stopped.
-            timeout: seconds until the nodes must be ready.
+            nodes: the nodes to start, as for `stop`; other nodes may remain stopped. Defaults to all nodes.
+            timeout: seconds to wait for the nodes to become ready.
             observer: called with every event.
 
         Raises:
             UsageError: there is no such node, or the servers are external.
-            Conflict: another command is working on the cluster, or a change of its nodes was interrupted.
-            NodeFailed: a server did not start.
+            Conflict: the cluster is locked by another command, or a change to its nodes was interrupted.
+            NodeFailed: a server failed to start.
             NotConverged: the nodes were not ready in time.
         """
         from valkey_bootstrap.operations.lifecycle.start import start, start_some
@@ -626,22 +628,21 @@ class Cluster(Handle):
         return made.status
 
     async def restart(self, *nodes: str | int, timeout: float = 60.0, observer: Observer | None = None) -> Status:
-        """Restart the servers of a managed cluster one at a time, so that the cluster stays available.
+        """Perform a rolling restart of a managed cluster, one server at a time, so that it stays available.
 
-        Replicas restart first. Each primary hands over to one of its replicas before it stops. Afterwards it is a
-        replica of the new primary.
+        Replicas restart first. Each primary fails over to one of its replicas before it stops, and rejoins as a replica
+        of the new primary.
 
         Args:
-            nodes: the nodes to restart, as for `stop`; none for all. A node that is named need not answer.
-            timeout: seconds that each server may take until every node agrees again.
+            nodes: the nodes to restart, as for `stop`. Defaults to all nodes. A node named here may be unresponsive.
+            timeout: seconds allowed per server, until the cluster has converged again.
             observer: called with every event.
 
         Raises:
             UsageError: there is no such node, or the servers are external.
-            Conflict: the nodes do not agree beforehand, keys would be lost, or another command is working on the
-                cluster.
-            NodeFailed: a server did not stop or start.
-            NotConverged: a server was not part of the cluster in time.
+            Conflict: the cluster is not healthy beforehand, would lose data, or is locked by another command.
+            NodeFailed: a server failed to stop or start.
+            NotConverged: a server did not rejoin the cluster in time.
         """
         from valkey_bootstrap.operations.maintain.restart import restart
 
@@ -649,13 +650,13 @@ class Cluster(Handle):
         return await restart(self._deployment, nodes, Reporter(self.name, observer), timeout=timeout)
 
     async def settings(self) -> Settings:
-        """Return the server settings of a managed cluster that differ from the defaults, and its users.
+        """Return the non-default server settings and the users of a managed cluster.
 
-        Both include what was changed by hand.
+        Both include changes that were made manually.
 
         Raises:
             UsageError: the servers are external.
-            Conflict: another command is working on the cluster.
+            Conflict: the cluster is locked by another command.
         """
         from valkey_bootstrap.operations.maintain.configure import list_settings
 
@@ -669,19 +670,19 @@ class Cluster(Handle):
         timeout: float = 60.0,
         observer: Observer | None = None,
     ) -> Settings:
-        """Change server settings on all nodes of a managed cluster, and keep them at restarts.
+        """Change server settings on all nodes of a managed cluster, and persist them across restarts.
 
-        One node tries first. If it refuses, nothing is changed. Settings that servers only take when they start are
-        made by restarting one after the other, as `restart` does. If this call is interrupted, repeat it.
+        The settings are tried on one node first; if it rejects them, nothing is changed. Settings that servers only
+        read at startup are applied with a rolling restart; see `restart`. If this call is interrupted, repeat it.
 
         Args:
             settings: names and values, as in the server's configuration file.
-            unset: the settings that get their default again. One server restarts to tell it.
-            timeout: seconds that each restarted server may take until every node agrees again.
+            unset: the settings to reset to their defaults. One server is restarted to determine the default values.
+            timeout: seconds allowed per restarted server, until the cluster has converged again.
             observer: called with every event.
 
         Raises:
-            UsageError: a server refuses a name or a value, this tool decides the setting, or the servers are external.
+            UsageError: a server rejects a name or value, this tool manages the setting, or the servers are external.
             Conflict, NodeFailed, NotConverged: see `restart`.
         """
         from valkey_bootstrap.operations.maintain.configure import configure
@@ -693,18 +694,18 @@ class Cluster(Handle):
     async def set_users(
         self, acl: str, *, user: str | None = None, timeout: float = 60.0, observer: Observer | None = None
     ) -> None:
-        """Replace the users of a managed cluster on all nodes, without a restart, and keep them at restarts.
+        """Replace the ACL users on all nodes of a managed cluster. The change needs no restart, and is persistent.
 
         Args:
-            acl: the text of an ACL file. If it does not name the cluster's own user, that one stays as it is. If it
-                does not name `default` either, that one is switched off.
-            user: the user that this tool and the replicas log in as from now on, with the cluster's password.
-            timeout: seconds that a server may take to start, and replicas to log in again.
+            acl: the contents of an ACL file. If it omits the cluster's own user, that user is left unchanged. If it
+                also omits `default`, the default user is disabled.
+            user: the user that this tool and the replicas authenticate as from now on, with the cluster's password.
+            timeout: seconds to wait for a server to start, and for replicas to reauthenticate.
             observer: called with every event.
 
         Raises:
-            UsageError: a server refuses a line, the file would lock this tool out, or the servers are external.
-            Conflict: a running node does not answer, or another command is working on the cluster.
+            UsageError: a server rejects a line, the file would lock this tool out, or the servers are external.
+            Conflict: a running node does not respond, or the cluster is locked by another command.
         """
         from valkey_bootstrap.operations.maintain.users import set_users
 
@@ -712,45 +713,47 @@ class Cluster(Handle):
         self._deployment = await set_users(self._deployment, acl, user, reporter, timeout=timeout)
 
     async def keep_users(self, *, node: str | int | None = None, observer: Observer | None = None) -> None:
-        """Store the users that all running nodes agree on, so that restarts keep what `ACL SETUSER` has changed.
+        """Persist the users that all running nodes agree on, so that `ACL SETUSER` changes survive restarts.
 
         Args:
-            node: give all nodes the users of this node instead.
-            observer: called with every event. A warning names the users in which nodes differ.
+            node: copy this node's users to all nodes instead.
+            observer: called with every event. A warning lists the users that differ between nodes.
 
         Raises:
             UsageError: these users would lock this tool out, or the servers are external.
-            Conflict: no server runs, a running one does not answer, or another command is working on the cluster.
+            Conflict: no server is running, a running one does not respond, or the cluster is locked by another command.
         """
         from valkey_bootstrap.operations.maintain.users import keep_users
 
         await keep_users(self._deployment, node, Reporter(self.name, observer))
 
     async def change_password(self, password: str | None = None, *, observer: Observer | None = None) -> None:
-        """Give a managed cluster a new password. Nodes also accept the old one, until `retire_old_password`.
+        """Change the password of a managed cluster. The old one remains valid until you call `retire_old_password`.
 
-        This handle, and new clients from it, use the new one. A cluster that had no password asks for it at once.
+        This handle and any new clients it creates use the new password. A cluster that had no password requires
+        authentication immediately.
 
         Args:
-            password: the new password. None generates one.
+            password: the new password. By default, one is generated.
             observer: called with every event.
 
         Raises:
             UsageError: the password is empty, or the servers are external.
-            Conflict: a node does not answer, an older password is not retired yet, or another command is working.
+            Conflict: a node does not respond, a previous password has not been retired yet, or the cluster is locked by
+                another command.
         """
         from valkey_bootstrap.operations.maintain.passwords import change_password
 
         self._deployment = await change_password(self._deployment, password, Reporter(self.name, observer))
 
     async def retire_old_password(self, *, observer: Observer | None = None) -> None:
-        """Refuse the password from before `change_password`. Clients that are logged in stay so."""
+        """Revoke the password that `change_password` replaced. Authenticated connections are not affected."""
         from valkey_bootstrap.operations.maintain.passwords import retire_old_password
 
         self._deployment = await retire_old_password(self._deployment, Reporter(self.name, observer))
 
     async def protect_sentinels(self, *, observer: Observer | None = None) -> None:
-        """Let the Sentinels ask for the servers' password, as `sentinel_auth` does at creation. They restart."""
+        """Make the Sentinels require the servers' password, as `sentinel_auth` does at creation. This restarts them."""
         from valkey_bootstrap.operations.maintain.passwords import protect_sentinels
 
         self._deployment = await protect_sentinels(self._deployment, Reporter(self.name, observer))
@@ -765,20 +768,20 @@ class Cluster(Handle):
         timeout: float = 60.0,
         observer: Observer | None = None,
     ) -> Upgrade:
-        """Move a managed cluster to another server version, one node after the other, as `restart` does.
+        """Upgrade a managed cluster to another server version with a rolling restart; see `restart`.
 
-        If the first node does not come up, it is put back. If this call is interrupted, repeat it.
+        If the first node fails to come up, it is rolled back. If this call is interrupted, repeat it.
 
         Args:
             image: the new image, for a cluster in containers.
-            server: the path of the new server binary, for local processes.
-            pull: when the image is pulled: if it is ``missing``, ``always`` or ``never``.
-            dry_run: only return the order of the nodes.
-            timeout: seconds that each server may take until every node agrees again.
-            observer: called with every event. A warning says what cannot be undone.
+            server: the path of the new server binary, for a cluster of local processes.
+            pull: the image pull policy: ``missing``, ``always`` or ``never``.
+            dry_run: only return the order in which the nodes would be upgraded.
+            timeout: seconds allowed per server, until the cluster has converged again.
+            observer: called with every event. Irreversible changes are reported as warnings.
 
         Raises:
-            UsageError: the new server does not fit the runtime, or the servers are external.
+            UsageError: the new server does not match the cluster's runtime, or the servers are external.
             RuntimeUnavailable: there is no such image or binary.
             Conflict: the new server cannot read the data; for other reasons see `restart`.
             NodeFailed, NotConverged: see `restart`.
@@ -797,19 +800,19 @@ class Cluster(Handle):
         timeout: float = 60.0,
         observer: Observer | None = None,
     ) -> Saved:
-        """Save a snapshot of each primary in a new or empty folder, while clients keep working.
+        """Save an RDB snapshot of each primary to a new or empty directory, while the cluster keeps serving clients.
 
         Args:
-            folder: the folder, which `load` and `from_` take.
-            same_moment: pause writes on all primaries until every snapshot has begun.
-            timeout: seconds that a server may send nothing.
+            folder: the destination directory. Pass it to `load` or as `from_` to restore the data.
+            same_moment: pause writes on all primaries until every snapshot has started.
+            timeout: seconds to wait for more data from a server.
             observer: called with every event.
 
         Raises:
-            UsageError: the folder cannot be written.
-            Conflict: the folder has files, a primary does not answer, or slots move.
-            NodeFailed: a server sends no whole snapshot.
-            NotConverged: the pause ran out before all snapshots had begun.
+            UsageError: the directory is not writable.
+            Conflict: the directory is not empty, a primary does not respond, or slots are being migrated.
+            NodeFailed: a server did not send a complete snapshot.
+            NotConverged: the write pause expired before all snapshots had started.
         """
         from valkey_bootstrap.operations.transfer.save import save
 
@@ -826,24 +829,25 @@ class Cluster(Handle):
         timeout: float = 60.0,
         observer: Observer | None = None,
     ) -> Loaded:
-        """Load data into the cluster, in the order of the sources. All are checked first, and none is changed.
+        """Load data into the cluster from the sources, in order. All sources are validated first; none is modified.
 
-        If this call is interrupted, repeat it. Only commands of text files would run a second time.
+        If this call is interrupted, repeat it. Only the commands in command files would be applied twice.
 
         Args:
-            sources: folders of `save`, snapshots such as ``dump.rdb``, ``host:port`` or URLs of running servers or
-                clusters, or files of commands. Files may be packed with gzip.
-            replace: overwrite keys and function libraries that exist.
-            keep_going: run all commands, also after one has failed. Warnings name those lines; an error follows.
-            allow_eviction: let the servers evict keys if the data exceeds `maxmemory`. Otherwise that is an error.
-            login: the password of the servers among the sources, or `Credentials`.
-            timeout: seconds that a server may take to answer.
+            sources: directories written by `save`, RDB snapshots such as ``dump.rdb``, ``host:port`` or URLs of running
+                servers or clusters, or command files. Files may be gzip-compressed.
+            replace: overwrite existing keys and function libraries.
+            keep_going: continue after a command fails. Failed lines are reported as warnings, and an error is raised at
+                the end.
+            allow_eviction: let the servers evict keys if the data exceeds `maxmemory`, instead of raising an error.
+            login: the password or `Credentials` for the servers in `sources`.
+            timeout: seconds to wait for a server to respond.
             observer: called with every event.
 
         Raises:
-            UsageError: a source is damaged, or does not fit this cluster. Nothing was loaded.
-            Conflict: a primary does not answer, or another command is working on the cluster.
-            NodeFailed: a server refused a key or a command, or keys are missing at the end.
+            UsageError: a source is corrupt or does not fit this cluster. Nothing was loaded.
+            Conflict: a primary does not respond, or the cluster is locked by another command.
+            NodeFailed: a server rejected a key or a command, or keys are missing after the load.
         """
         from valkey_bootstrap.operations.transfer.load import LoadOptions, load
 
@@ -854,27 +858,27 @@ class Cluster(Handle):
         return await load(self._deployment, found, Reporter(self.name, observer), how)
 
     async def kill(self, *nodes: str | int, **how: Unpack[FaultOptions]) -> Fault:
-        """Kill the servers of nodes, as a crash would."""
+        """Kill the nodes' servers to simulate a crash."""
         return await self._cause("kill", nodes, **how)
 
     async def freeze(self, *nodes: str | int, **how: Unpack[FaultOptions]) -> Fault:
-        """Freeze the servers of nodes: they accept connections, and answer nothing."""
+        """Freeze the nodes' servers, so that they accept connections but never respond."""
         return await self._cause("freeze", nodes, **how)
 
     async def cut(self, *nodes: str | int, **how: Unpack[FaultOptions]) -> Fault:
-        """Take the containers of nodes off their network."""
+        """Disconnect the nodes' containers from their network."""
         return await self._cause("cut", nodes, **how)
 
     async def partition(self, *nodes: str | int, **how: Unpack[FaultOptions]) -> Fault:
-        """Keep these containers from all others, while clients reach both groups. This needs root."""
+        """Partition the nodes' containers from the rest, while clients can still reach both sides. Requires root."""
         return await self._cause("partition", nodes, **how)
 
     async def fill_memory(self, *nodes: str | int, **how: Unpack[FaultOptions]) -> Fault:
-        """Let nodes refuse writes for lack of memory. No key is evicted."""
+        """Make the nodes reject writes with out-of-memory errors. No keys are evicted."""
         return await self._cause("fill-memory", nodes, **how)
 
     async def hold_slot(self, *nodes: str | int, **how: Unpack[FaultOptions]) -> Fault:
-        """Leave the slot of `key` in the middle of a move, so that clients get ASK and TRYAGAIN."""
+        """Leave the slot of `key` mid-migration, so that clients get ASK and TRYAGAIN replies."""
         return await self._cause("hold-slot", nodes, **how)
 
     killed, frozen, cut_off = _during(kill), _during(freeze), _during(cut)
@@ -900,7 +904,7 @@ class Cluster(Handle):
         return await cause(self._deployment, request, Reporter(self.name, observer))
 
     async def heal(self, *, timeout: float = 60.0, observer: Observer | None = None) -> Status:
-        """Undo all faults. Return when the cluster is healthy, and the primaries from before lead again.
+        """Undo all injected faults, and wait until the cluster is healthy and its original primaries are restored.
 
         Raises:
             UsageError, Conflict, NodeFailed, NotConverged: see `start`.
@@ -917,14 +921,14 @@ class Cluster(Handle):
 
 
 def plan(spec: ClusterSpec | None = None, /, *, site: Site | None = None, **fields: Unpack[SpecFields]) -> Plan:
-    """Return the plan for a cluster. This function is pure: it creates nothing, and does not look at this machine.
+    """Return the plan for a cluster. This function is pure: it creates nothing and does not inspect this machine.
 
     Args:
-        spec: the requested cluster. `fields` replace single values in it.
-        site: facts about the machine to plan for. None assumes one host, a current server and free ports.
+        spec: the cluster specification. `fields` override its individual values.
+        site: describes the machine to plan for. The default assumes one host, a current server version and free ports.
 
     Raises:
-        SpecError: the specification has problems. The error lists all of them.
+        SpecError: the specification is invalid. The error lists all problems.
     """
     from valkey_bootstrap.planning.build import build_plan
     from valkey_bootstrap.planning.secret_values import SecretValues
@@ -949,22 +953,22 @@ async def cluster(
     from_login: Credentials | str | None = None,
     **fields: Unpack[SpecFields],
 ) -> AsyncIterator[Cluster]:
-    """Create a cluster for an ``async with`` block, prove that it works, and delete it at the end of the block.
+    """Create a cluster for an ``async with`` block, verify that it works, and delete it when the block exits.
 
-    Without `spec` the cluster has 6 nodes, 1 replica for each primary, a random name and free ports. It is also deleted
-    after an exception or a cancellation. If a cluster of this name existed before, the block uses it, and it stays.
+    Without `spec`, the cluster has 6 nodes, 1 replica per primary, a random name and free ports. It is deleted even
+    after an exception or cancellation. If a cluster with this name already exists, it is reused and not deleted.
 
     Args:
-        spec: the requested cluster. `fields` replace single values in it.
-        keep: leave the cluster running at the end.
+        spec: the cluster specification. `fields` override its individual values.
+        keep: leave the cluster running when the block exits.
         observer: called with every event.
-        timeout: seconds until the cluster must be ready.
-        login: a password that protects the cluster, or a `Login`. The specification names the `user` that it is for.
-        certificates: the certificates to use if the specification asks for `tls`. None creates them.
-        compare: the fields in which an existing cluster must be the same. None compares all fields of `spec`, or
-            without `spec` the given `fields`.
-        from_: the data of a new cluster; see `Cluster.load`. `Cluster.reset` restores it.
-        from_login: the password of servers among `from_`, or `Credentials`.
+        timeout: seconds to wait for the cluster to become ready.
+        login: a password or `Login` to protect the cluster with. It applies to the `user` in the specification.
+        certificates: the certificates to use if the specification enables `tls`. By default, they are generated.
+        compare: the fields that an existing cluster must match. Defaults to all fields of `spec`, or to the passed
+            `fields` if there is no `spec`.
+        from_: seed data for a new cluster; see `Cluster.load`. `Cluster.reset` restores it.
+        from_login: the password or `Credentials` for the servers in `from_`.
 
     Raises:
         BootstrapError: see `create`.
@@ -989,7 +993,7 @@ async def cluster(
 
 
 def _compared(spec: ClusterSpec | None, fields: SpecFields, compare: Collection[str] | None) -> frozenset[str] | None:
-    """Return the fields in which an existing cluster must be the same, None for all."""
+    """Return the fields that an existing cluster must match, or None for all fields."""
     if compare is None:
         return frozenset(fields) if spec is None else None
     if set(compare) - SPEC_FLAGS.keys():
@@ -1012,29 +1016,29 @@ async def create(
     from_login: Credentials | str | None = None,
     **fields: Unpack[SpecFields],
 ) -> Cluster:
-    """Create a cluster that keeps running when this process ends, and prove that it works.
+    """Create a cluster that keeps running after this process exits, and verify that it works.
 
-    If a cluster of this name exists already, it is completed, started or verified instead. Without a name, each call
-    creates another cluster, which stays until you delete it.
+    If a cluster with this name already exists, it is completed, started or verified instead. Without a name, each call
+    creates a new cluster, which remains until you delete it.
 
     Args:
-        spec: the requested cluster. `fields` replace single values in it.
+        spec: the cluster specification. `fields` override its individual values.
         observer: called with every event.
-        timeout: seconds until the cluster must be ready.
-        retain: keep the servers of a new cluster if this call fails or is cancelled. By default they are deleted.
-        login: a password that protects the cluster, or a `Login`. The specification names the `user` that it is for.
-        certificates: the certificates to use if the specification asks for `tls`. None creates them.
-        compare: the fields in which an existing cluster must be the same. None compares all fields of `spec`, or
-            without `spec` the given `fields`.
-        from_: the data of a new cluster; see `Cluster.load`. `Cluster.reset` restores it.
-        from_login: the password of servers among `from_`, or `Credentials`.
+        timeout: seconds to wait for the cluster to become ready.
+        retain: keep the servers of a new cluster if this call fails or is cancelled. By default, they are deleted.
+        login: a password or `Login` to protect the cluster with. It applies to the `user` in the specification.
+        certificates: the certificates to use if the specification enables `tls`. By default, they are generated.
+        compare: the fields that an existing cluster must match. Defaults to all fields of `spec`, or to the passed
+            `fields` if there is no `spec`.
+        from_: seed data for a new cluster; see `Cluster.load`. `Cluster.reset` restores it.
+        from_login: the password or `Credentials` for the servers in `from_`.
 
     Raises:
-        SpecError: the specification has problems.
-        RuntimeUnavailable: servers cannot be started here.
-        Conflict: a cluster of this name exists with another specification, another command is working on it, or a port
-            or another resource that the cluster needs is in use.
-        NodeFailed: a server died or refused a command.
+        SpecError: the specification is invalid.
+        RuntimeUnavailable: servers cannot be started in this environment.
+        Conflict: a cluster with this name has a different specification or is locked by another command, or a required
+            port or other resource is in use.
+        NodeFailed: a server died or rejected a command.
         NotConverged: the cluster was not ready in time.
     """
     made = await _create(
@@ -1060,17 +1064,17 @@ async def form(
     observer: Observer | None = None,
     timeout: float = 60.0,
 ) -> Cluster:
-    """Form a cluster of external servers, which run already, and prove that it works.
+    """Form a cluster from external servers that are already running, and verify that it works.
 
     Args:
         servers: ``host:port``, or ``host:port@machine/zone`` to declare a failure domain.
-        replicas: replicas of each primary. None takes 1 from 6 servers on, otherwise 0.
-        shards: instead of `servers` and `replicas`, the servers of each shard, the primary first. If some of them are a
-            cluster already, the empty ones join it. New shards get their slots by `Cluster.rebalance`.
-        wait: wait for servers that do not run yet, or whose names do not resolve yet.
-        login: the servers' password, or `Credentials` with a user or for TLS.
+        replicas: the number of replicas per primary. Defaults to 1 for 6 or more servers, otherwise 0.
+        shards: the servers of each shard, primary first, as an alternative to `servers` and `replicas`. If some of them
+            already form a cluster, the empty ones join it. Call `Cluster.rebalance` to give new shards their slots.
+        wait: wait for servers that are not running yet, or whose names do not resolve yet.
+        login: the servers' password, or `Credentials` to specify a user or TLS settings.
         observer: called with every event.
-        timeout: seconds until the cluster must be ready.
+        timeout: seconds to wait for the cluster to become ready.
 
     Raises:
         BootstrapError: see `operations.lifecycle.form_external.form`.
@@ -1090,21 +1094,21 @@ async def attach(
     runtime: RuntimeKind = "auto",
     state_root: str | None = None,
 ) -> Cluster:
-    """Return the handle of an existing cluster.
+    """Return a handle to an existing cluster.
 
-    A managed cluster needs no `login` on the machine where this user created it.
+    `login` is not needed for a managed cluster that the current user created on this machine.
 
     Args:
-        where: the name of a managed cluster, or addresses (``host:port``) of some nodes of any cluster. It can be left
-            out if there is only one managed cluster.
-        login: the servers' password, or `Credentials` with a user or for TLS.
+        where: the name of a managed cluster, or the addresses (``host:port``) of one or more nodes of any cluster. May
+            be omitted if there is only one managed cluster.
+        login: the servers' password, or `Credentials` to specify a user or TLS settings.
         runtime: where to look for a managed cluster: ``docker``, ``process``, or ``auto`` for both.
-        state_root: the folder where clusters of local processes are kept.
+        state_root: the directory where clusters of local processes are stored.
 
     Raises:
-        UsageError: there is no such cluster, or more than one.
-        NodeFailed: no server answered at the given addresses.
-        RuntimeUnavailable: a runtime that may have the cluster cannot be asked.
+        UsageError: no cluster matches, or more than one does.
+        NodeFailed: no server responded at the given addresses.
+        RuntimeUnavailable: a runtime that may host the cluster cannot be queried.
     """
     from valkey_bootstrap.operations.lookup.cluster_query import ClusterQuery, is_address
     from valkey_bootstrap.operations.lookup.find import find_any, open_found
@@ -1112,34 +1116,34 @@ async def attach(
 
     if len(where) > 1 and not all(map(is_address, where)):
         raise UsageError("give one name, or the addresses of some nodes", code="bad-address")
-    # The handle may be used to delete data.
+    # The handle can delete data, so an address must not match a stopped cluster, which may be the wrong one.
     found = await find_any(ClusterQuery(where), runtime, state_root=state_root, stopped=False)
     deployment = await open_found(found, access_with(login))
     handle = Cluster(deployment)
-    handle._has_taken_ports = bool(await find_taken_host_ports(deployment))  # noqa: SLF001 - part of making it
+    handle._has_taken_ports = bool(await find_taken_host_ports(deployment))  # noqa: SLF001 - initialisation
     return handle
 
 
 async def clusters(*, runtime: RuntimeKind = "auto", state_root: str | None = None) -> Sequence[Record]:
-    """Return the records of all managed clusters, running and stopped, sorted by name. Unreadable ones are left out.
+    """Return the records of all managed clusters, running or stopped, sorted by name. Unreadable ones are skipped.
 
     Args:
-        runtime: where to look: ``docker``, ``process``, or ``auto`` for both. With ``auto``, the clusters of an engine
-            that cannot be asked are missing in the result.
-        state_root: the folder where clusters of local processes are kept.
+        runtime: where to look: ``docker``, ``process``, or ``auto`` for both. ``auto`` omits the clusters of a
+            container engine that cannot be queried.
+        state_root: the directory where clusters of local processes are stored.
     """
     found = (await list_clusters(runtime, state_root=state_root)).found
     return [with_listed_nodes(each.record) for each in found if not each.record.error]
 
 
 async def delete(name: str, *, runtime: RuntimeKind = "auto", state_root: str | None = None) -> bool:
-    """Delete a managed cluster, even if its creation was interrupted, and return whether there was one.
+    """Delete a managed cluster, even if its creation was interrupted, and return whether it existed.
 
     Raises:
-        Conflict: another command is working on the cluster.
-        NodeFailed: a part of the cluster could not be removed.
-        UsageError: both a cluster of containers and one of local processes have this name. `runtime` chooses one.
-        RuntimeUnavailable: an engine that may have the cluster cannot be asked.
+        Conflict: the cluster is locked by another command.
+        NodeFailed: part of the cluster could not be removed.
+        UsageError: a cluster of containers and one of local processes both have this name. Pass `runtime` to choose.
+        RuntimeUnavailable: a container engine that may host the cluster cannot be queried.
     """
     from valkey_bootstrap.operations.lifecycle.delete import delete_named
 
@@ -1147,18 +1151,18 @@ async def delete(name: str, *, runtime: RuntimeKind = "auto", state_root: str | 
 
 
 def embedded_spec(spec: ClusterSpec | None, fields: SpecFields | Mapping[str, Any]) -> ClusterSpec:
-    """Return a specification with `fields` replaced. Without `spec`, it has a random name and free ports.
+    """Return `spec` with `fields` overridden.
 
-    So several programs that each create a cluster can run at the same time.
+    Without `spec`, the result has a random name and free ports, so several processes can create clusters concurrently.
     """
     if spec is None:
-        # The name ends with a letter, since node names get a hyphen after a digit (`node_name`).
+        # End with a letter, because `node_name` inserts a hyphen after a trailing digit.
         spec = ClusterSpec(name=f"vb-{os.urandom(4).hex()}x", base_port="auto")
     return replace(spec, **fields)
 
 
 def access_with(login: Credentials | str | None = None) -> Access:
-    """Return how this process connects to nodes."""
+    """Return the `Access` with which this process connects to nodes."""
     from valkey_bootstrap.reconcile.client import connector
 
     if isinstance(login, Credentials):
@@ -1167,7 +1171,7 @@ def access_with(login: Credentials | str | None = None) -> Access:
 
 
 def sources_of(given: Source | Sequence[Source], login: Credentials | str | None = None) -> Sources | None:
-    """Return one or several sources of data, None for none. Nothing is read yet."""
+    """Wrap one or more data sources without reading them. Return None if there are none."""
     if not given:
         return None
     from valkey_bootstrap.operations.transfer.sources import Sources
@@ -1177,12 +1181,12 @@ def sources_of(given: Source | Sequence[Source], login: Credentials | str | None
 
 
 def _refs(given: str | int | Sequence[str | int]) -> tuple[str | int, ...]:
-    """Return one or several nodes as a tuple. A string is the name of one node, not a sequence of letters."""
+    """Normalise one or more node references to a tuple. A string counts as a single reference."""
     return (given,) if isinstance(given, str | int) else tuple(given)
 
 
 def _exact(number: float, code: str) -> Fraction:
-    """Return the number exactly as it is written: 0.1 gives a tenth, not the nearest binary fraction."""
+    """Convert a number exactly as written: 0.1 becomes 1/10, not the nearest binary fraction."""
     from fractions import Fraction
 
     try:

@@ -1,4 +1,4 @@
-"""The blocking API, for programs without an event loop.
+"""The blocking API, for applications without an event loop.
 
     import valkey_bootstrap
 
@@ -7,12 +7,12 @@
         client.set("key", "value")
         client.close()
 
-Each call runs the asynchronous function of the same name in a thread with an event loop of its own, and waits for it.
-The asynchronous functions have the same arguments, and their docstrings describe them. Observers are called in that
-thread. A KeyboardInterrupt cancels the call, which cleans up before the exception is raised. In a program with an event
-loop, use the asynchronous functions: the blocking ones would block the loop.
+Each call runs the asynchronous function of the same name in a thread with its own event loop, and waits for the result.
+Observers are called in that thread. The arguments are the same; see the asynchronous functions for their documentation.
+A KeyboardInterrupt cancels the call, which cleans up before the exception propagates. Inside an event loop, use the
+asynchronous API instead, since these functions would block the loop.
 
-A block of `cluster` that is never left ends when Python exits.
+A `cluster` context that is never exited is closed when the interpreter exits.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from valkey_bootstrap import api
 from valkey_bootstrap.api import Handle, Source, plan  # noqa: F401 - see below
 from valkey_bootstrap.errors import Conflict, UsageError
 
-# The blocking forms have the annotations of the asynchronous ones, and `typing.get_type_hints` evaluates them here.
+# The wrappers copy the annotations of the asynchronous functions, and `typing.get_type_hints` evaluates them here.
 from valkey_bootstrap.events import Observer  # noqa: F401
 from valkey_bootstrap.loop_threads import ThreadedBlock
 from valkey_bootstrap.loop_threads import run as run  # noqa: PLC0414 - the fixtures call `blocking.run`
@@ -49,17 +49,17 @@ T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])
 
 
-# Each blocking form looks its asynchronous one up at every call, so that a subclass or a mock can replace that.
+# Each wrapper looks up its asynchronous counterpart on every call, so that a subclass or mock can override it.
 
 
 def _like(original: Callable[..., Any]) -> Callable[[F], F]:
-    """Give a function of this module the name, signature and docstring of its asynchronous form."""
+    """Give a wrapper the name, signature and docstring of its asynchronous counterpart."""
 
     def describe(function: F) -> F:
         described: Any = update_wrapper(function, original)
         described.__module__ = __name__  # where `pickle` looks for it
         described.__signature__ = inspect.signature(original)
-        # From Python 3.12 on, `unittest.mock` would follow this to a coroutine function, and make an `AsyncMock`.
+        # On Python 3.12+, `unittest.mock` would follow this to a coroutine function and create an `AsyncMock`.
         del described.__wrapped__
         return function
 
@@ -67,7 +67,7 @@ def _like(original: Callable[..., Any]) -> Callable[[F], F]:
 
 
 def _function(function: Callable[P, Awaitable[T]]) -> Callable[P, T]:
-    """Return the blocking form of a function."""
+    """Return a blocking wrapper for an asynchronous function."""
 
     @_like(function)
     def call(*args: P.args, **kwargs: P.kwargs) -> T:
@@ -78,12 +78,12 @@ def _function(function: Callable[P, Awaitable[T]]) -> Callable[P, T]:
 
 
 def _method(method: Callable[Concatenate[api.Cluster, P], Awaitable[T]]) -> Callable[Concatenate[Cluster, P], T]:
-    """Return the blocking form of a method. It may change the nodes, which the blocking handle then takes over."""
+    """Return a blocking wrapper for a method. It updates the blocking handle, since the method may change the nodes."""
 
     @_like(method)
     def call(self: Cluster, /, *args: P.args, **kwargs: P.kwargs) -> T:
         made: T = run(partial(getattr(self._running, method.__name__), *args, **kwargs))
-        self._deployment = self._running._deployment  # noqa: SLF001 - one handle
+        self._deployment = self._running._deployment  # noqa: SLF001 - the wrapped handle
         self.created = self._running.created
         return made
 
@@ -91,7 +91,7 @@ def _method(method: Callable[Concatenate[api.Cluster, P], Awaitable[T]]) -> Call
 
 
 class FaultBlock(ContextDecorator):
-    """A fault that lasts for a block. After `async with`, the event loop and its clients keep running meanwhile."""
+    """A context manager that injects a fault. Use `async with` to avoid blocking the event loop and its clients."""
 
     def __init__(
         self, cause: Callable[[], Fault], heal: Callable[[], object], on_loop: AbstractAsyncContextManager[Fault]
@@ -104,9 +104,9 @@ class FaultBlock(ContextDecorator):
         try:
             return self._cause()
         except (UsageError, Conflict, TypeError):
-            raise  # it was refused, and nothing is broken
+            raise  # the request was rejected, so there is nothing to heal
         except BaseException:
-            self._heal()  # the fault may be there, without its effect
+            self._heal()  # the fault may be injected without having taken effect
             raise
 
     def __exit__(self, *_: object) -> None:
@@ -124,7 +124,7 @@ class FaultBlock(ContextDecorator):
 def _during(
     cause: Callable[Concatenate[Cluster, P], Fault], name: str
 ) -> Callable[Concatenate[Cluster, P], FaultBlock]:
-    """Return the form for a block of a method that causes a fault. `name` is that of the asynchronous form."""
+    """Turn a method that injects a fault into a context manager. `name` is its counterpart on `api.Cluster`."""
 
     def block(self: Cluster, /, *args: P.args, **kwargs: P.kwargs) -> FaultBlock:
         on_loop = getattr(self._running, name)(*args, **kwargs)
@@ -135,7 +135,7 @@ def _during(
 
 
 def _giving_cluster(function: Callable[P, Awaitable[api.Cluster]]) -> Callable[P, Cluster]:
-    """Return the blocking form of a function that gives a cluster."""
+    """Return a blocking wrapper for a function that returns a cluster."""
     blocking_function = _function(function)
 
     @_like(function)
@@ -148,7 +148,7 @@ def _giving_cluster(function: Callable[P, Awaitable[api.Cluster]]) -> Callable[P
 def _block(
     function: Callable[P, AbstractAsyncContextManager[api.Cluster]],
 ) -> Callable[P, AbstractContextManager[Cluster]]:
-    """Return the form for `with` of a function for `async with`."""
+    """Turn an asynchronous context manager function into a blocking one."""
 
     @_like(function)
     @contextmanager
@@ -161,18 +161,19 @@ def _block(
 
 
 class Cluster(Handle):
-    """The handle of a running cluster; see `valkey_bootstrap.Cluster`."""
+    """A handle to a running cluster; see `valkey_bootstrap.Cluster`."""
 
     def __init__(self, running: api.Cluster) -> None:
-        super().__init__(running._deployment, running.created)  # noqa: SLF001 - the other half of one handle
+        super().__init__(running._deployment, running.created)  # noqa: SLF001 - the wrapped handle
         self._running = running
 
     def client(self, audience: Audience = "host", **options: Any) -> RedisCluster:
-        """Return a new `redis.cluster.RedisCluster`. The caller closes it. `options` go to its constructor.
+        """Return a new `redis.cluster.RedisCluster`, constructed with `options`. The caller must close it.
 
-        Without cluster mode, it is a `redis.Redis`, which finds the present primary whenever it connects.
+        In ``standalone`` and ``sentinel`` mode, the client is a `redis.Redis` that discovers the current primary
+        whenever it connects.
         """
-        self._running._refuse_taken_ports()  # noqa: SLF001 - one handle
+        self._running._refuse_taken_ports()  # noqa: SLF001 - the wrapped handle
         arguments = self.connection_kwargs(audience) | options
         discovery = self._deployment.discovery
         if discovery.has_slots:

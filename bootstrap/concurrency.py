@@ -1,4 +1,4 @@
-"""Runs calls for many nodes at the same time, and blocking functions in threads."""
+"""Runs calls for many nodes concurrently, and blocking functions in threads."""
 
 from __future__ import annotations
 
@@ -25,30 +25,29 @@ _limiter: RunVar[anyio.CapacityLimiter] = RunVar("valkey_bootstrap_threads")
 
 
 async def in_thread(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
-    """Run a blocking function in a thread, and wait for its end even if this task is cancelled.
+    """Run a blocking function in a thread, and wait for it to finish even if this task is cancelled.
 
-    At most `THREADS` threads run at once. They do not count against the limits for the threads of the program that uses
-    this package.
+    At most `MAX_THREADS` threads run concurrently. They do not count against the application's own thread limits.
 
     Raises:
-        UsageError: the program uses another event loop than asyncio's.
+        UsageError: the application is not running an asyncio event loop.
     """
     loop = running_loop()
     async with _own_limiter():
-        # A thread that went on after the cancellation could start or remove servers while the clean-up runs. Its future
-        # is no task, so that `asyncio.run` does not cancel it at its end.
+        # A thread that outlived the cancellation could start or remove servers during cleanup. Use a plain future
+        # rather than a task, so that `asyncio.run` does not cancel it on shutdown.
         work = start_in_thread(partial(copy_context().run, function, *args, **kwargs))
         return await _outlast(asyncio.wrap_future(work, loop=loop))
 
 
 def start_in_thread(call: Callable[[], T]) -> Future[T]:
-    """Start a call in a new thread. An executor refuses new calls as soon as the main thread has ended."""
+    """Start a call in a new thread. An executor would reject new calls once the main thread has exited."""
     done: Future[T] = Future()
 
     def run() -> None:
         try:
             done.set_result(call())
-        except BaseException as error:  # noqa: BLE001 - the caller gets it
+        except BaseException as error:  # noqa: BLE001 - propagated to the caller
             done.set_exception(error)
 
     done.set_running_or_notify_cancel()
@@ -62,7 +61,7 @@ def start_in_thread(call: Callable[[], T]) -> Future[T]:
 
 
 def python_is_exiting() -> bool:
-    """Return whether the main thread has ended. Python 3.12 may then refuse new threads, with a `RuntimeError`."""
+    """Return whether the main thread has exited. Starting a thread may then raise `RuntimeError` on Python 3.12."""
     return not main_thread().is_alive()
 
 
@@ -76,10 +75,10 @@ async def in_cancellable_thread(function: Callable[P, T], /, *args: P.args, **kw
 
 
 async def run_shielded(call: Callable[[], Coroutine[Any, Any, T]]) -> T:
-    """Run a call to its end even if this task is cancelled meanwhile. A cancellation by asyncio is raised afterwards.
+    """Run a call to completion even if this task is cancelled. An asyncio cancellation is re-raised afterwards.
 
-    At its end `asyncio.run` cancels every task, also the one that this function creates for the call. The call is then
-    made again, so it must be possible to repeat it.
+    On shutdown, `asyncio.run` cancels every task, including the one created here. The call is then retried, so it must
+    be idempotent.
     """
     work = asyncio.ensure_future(call())
     try:
@@ -91,9 +90,9 @@ async def run_shielded(call: Callable[[], Coroutine[Any, Any, T]]) -> T:
 
 
 async def _outlast(work: asyncio.Future[T]) -> T:
-    """Wait for the end of some work, however often this task is cancelled, and return the result.
+    """Wait for a future to complete, however often this task is cancelled, and return its result.
 
-    A shield of anyio does not stop `asyncio.Task.cancel`, which `asyncio.timeout` and Ctrl-C under `asyncio.run` use.
+    An anyio shield does not stop `asyncio.Task.cancel`, which `asyncio.timeout` and Ctrl-C under `asyncio.run` use.
     """
     cancelled: asyncio.CancelledError | None = None
     with anyio.CancelScope(shield=True):
@@ -109,7 +108,7 @@ async def _outlast(work: asyncio.Future[T]) -> T:
 
 
 def running_loop() -> asyncio.AbstractEventLoop:
-    """Return the event loop. Raises `UsageError` if it is not one of asyncio."""
+    """Return the running event loop. Raises `UsageError` if it is not an asyncio loop."""
     try:
         return asyncio.get_running_loop()
     except RuntimeError:
@@ -134,10 +133,10 @@ def _own_limiter() -> anyio.CapacityLimiter:
 async def run_per_node(
     names: Iterable[str], call: Callable[[str], Awaitable[T]]
 ) -> tuple[dict[str, T], dict[str, BootstrapError]]:
-    """Make one call for each name, all at the same time, and return the results and the errors, both by name.
+    """Run `call` concurrently for each name, and return the results and the errors, both keyed by name.
 
-    A `BootstrapError` does not stop the other calls, so that the caller learns about all nodes. Any other exception is
-    a bug, and cancels them.
+    A `BootstrapError` does not stop the other calls, so the caller gets an outcome for every node. Any other exception
+    is a bug, and cancels them.
     """
     results: dict[str, T] = {}
     errors: dict[str, BootstrapError] = {}
@@ -154,7 +153,7 @@ async def run_per_node(
 
 
 async def run_concurrently(tasks: Iterable[Callable[[], Coroutine[Any, Any, object]]]) -> None:
-    """Run calls at the same time until all are done. The first exception cancels the others, and is raised."""
+    """Run calls concurrently until all are done. The first exception cancels the others and is re-raised."""
     try:
         async with anyio.create_task_group() as group:
             for task in tasks:
@@ -166,7 +165,7 @@ async def run_concurrently(tasks: Iterable[Callable[[], Coroutine[Any, Any, obje
 
 @asynccontextmanager
 async def background_task(watch: Callable[[], Coroutine[Any, Any, object]]) -> AsyncIterator[None]:
-    """Run a call during the block, which ends as soon as the call raises an exception: that one is raised then."""
+    """Run a call in the background during the block. If it raises, cancel the block and propagate the exception."""
     try:
         async with anyio.create_task_group() as group:
             group.start_soon(watch)
@@ -177,6 +176,6 @@ async def background_task(watch: Callable[[], Coroutine[Any, Any, object]]) -> A
 
 
 def first_of(failed: BaseExceptionGroup) -> BaseException:
-    """Return the first exception of a group. If that is a group itself, return the first one in it."""
+    """Return the first exception of a group, descending into nested groups."""
     first = failed.exceptions[0]
     return first_of(first) if isinstance(first, BaseExceptionGroup) else first

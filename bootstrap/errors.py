@@ -1,20 +1,20 @@
-"""All errors that this package raises on purpose.
+"""The exception hierarchy of this package.
 
 ::
 
-    BootstrapError                exit 1   something this package did not foresee
-    ├── UsageError                     2   the request cannot be carried out as it is worded
-    │   └── SpecError                  2   a ClusterSpec with one or more problems, all listed
-    ├── RuntimeUnavailable             3   no engine, no image, no server binary, no place for state
-    ├── Conflict                       4   something that exists is in the way: a cluster, a port, another command
-    │   └── Taken                      4   another program took a port or a subnet that the plan had chosen
+    BootstrapError                exit 1   an unexpected error
+    ├── UsageError                     2   the request is invalid
+    │   └── SpecError                  2   a ClusterSpec has one or more problems, all listed
+    ├── RuntimeUnavailable             3   no container engine, image, server binary or state directory
+    ├── Conflict                       4   a conflict with an existing cluster, a port in use or another command
+    │   └── Taken                      4   another process took a port or subnet that the plan had chosen
     │       └── PortTaken              4   a port that the cluster needs is in use
-    ├── NodeFailed                     5   a server died, refused a command or could not be reached
-    └── NotConverged (TimeoutError)    6   the deadline passed before every node agreed
+    ├── NodeFailed                     5   a server died, rejected a command or was unreachable
+    └── NotConverged (TimeoutError)    6   the cluster did not converge before the deadline
 
-Each error has a ``message`` for people, a stable ``code`` for programs, a ``hint`` that says what to do next, and
-``nodes``, which maps each node to what was seen there. The command line ends with the exit code of the error. These
-texts have no secrets and no control characters: see `guarded`.
+Each error has a human-readable ``message``, a stable machine-readable ``code``, a ``hint`` that suggests what to do
+next, and ``nodes``, which maps each node to what was observed on it. These strings contain no secrets or control
+characters; see `redact`. The CLI exits with the error's exit code.
 """
 
 from __future__ import annotations
@@ -27,20 +27,20 @@ from valkey_bootstrap.redaction import guarded
 
 
 def see_log(node: str) -> str:
-    """Return the hint to read a node's log. Servers that this tool did not start are named by their addresses."""
+    """Return a hint to read a node's log. External servers are recognised by having an address as their name."""
     if ":" in node:
         return f"see the log of {node}"
     return f"see its log: `valkey-bootstrap logs {node}`"
 
 
 class BootstrapError(Exception):
-    """The base class of all errors. It says what happened, on which nodes, and what to do about it.
+    """The base class of all errors. It describes what happened, on which nodes, and what to do about it.
 
     Args:
-        message: one line, no full stop.
+        message: one line, without a full stop.
         code: a stable identifier in kebab case; each class has a default.
-        hint: what to do next, if possible as a command or a flag.
-        nodes: node name -> what was seen there. This may have several lines, such as the last ones of a log.
+        hint: what to do next, preferably as a command or flag.
+        nodes: node name -> what was observed on it. This may span several lines, such as the tail of a log.
     """
 
     exit_code: ClassVar[int] = 1
@@ -58,18 +58,18 @@ class BootstrapError(Exception):
         return type(self).__new__, (type(self),), {**self.__dict__, "args": self.args}
 
     def as_dict(self) -> dict[str, object]:
-        """The JSON form: ``code, message, hint, exit_code, nodes``."""
+        """Return the JSON representation: ``code, message, hint, exit_code, nodes``."""
         return {
             "code": self.code,
             "message": self.message,
-            "hint": guarded(self.hint),  # it may have been replaced
+            "hint": guarded(self.hint),  # may have been reassigned since `__init__`
             "exit_code": self.exit_code,
             "nodes": self.nodes,
         }
 
 
 class UsageError(BootstrapError):
-    """The request cannot be carried out as it is worded."""
+    """The request is invalid as specified."""
 
     exit_code = 2
     default_code = "usage"
@@ -77,7 +77,7 @@ class UsageError(BootstrapError):
 
 @dataclass(frozen=True, slots=True)
 class Problem:
-    """One thing wrong with a specification: the field, what is wrong with it, and what would work."""
+    """A validation error in a specification: the field, what is wrong with it, and how to fix it."""
 
     field: str
     message: str
@@ -92,7 +92,7 @@ class Problem:
 
 
 class SpecError(UsageError):
-    """The specification has problems. ``problems`` lists all of them, not only the first."""
+    """The specification is invalid. ``problems`` lists every problem, not just the first."""
 
     default_code = "invalid-spec"
 
@@ -103,29 +103,29 @@ class SpecError(UsageError):
 
 
 class RuntimeUnavailable(BootstrapError):
-    """Servers cannot be started here: no engine, no server binary, no place for their state."""
+    """Servers cannot be started in this environment: there is no container engine, server binary or state directory."""
 
     exit_code = 3
     default_code = "runtime-unavailable"
 
 
 class Conflict(BootstrapError):
-    """Something that exists is in the way, such as a cluster of this name, a port in use or another command."""
+    """The request conflicts with existing state, such as a cluster with this name, a port in use or another command."""
 
     exit_code = 4
     default_code = "conflict"
 
 
 class Taken(Conflict):
-    """Another program took a port or a subnet that the plan had chosen. A new plan may choose a free one."""
+    """Another process took a port or subnet that the plan had chosen. A new plan may choose a free one."""
 
     default_code = "taken"
 
 
 class PortTaken(Taken):
-    """A port that the cluster needs is in use. ``ports`` maps each of these ports to what uses it.
+    """A port that the cluster needs is in use. ``ports`` maps each such port to what is using it.
 
-    The default hint is right for a cluster that exists, since it keeps its ports.
+    The default hint is to free the ports, which suits an existing cluster, since its ports are fixed.
     """
 
     default_code = "port-taken"
@@ -138,14 +138,14 @@ class PortTaken(Taken):
 
 
 class NodeFailed(BootstrapError):
-    """A server died, refused a command or could not be reached."""
+    """A server died, rejected a command or was unreachable."""
 
     exit_code = 5
     default_code = "node-failed"
 
 
 class NotConverged(BootstrapError, TimeoutError):
-    """The deadline passed before all nodes agreed on one healthy cluster. ``nodes`` says what was missing on each."""
+    """The cluster did not converge before the deadline. ``nodes`` describes what was still missing on each node."""
 
     exit_code = 6
     default_code = "not-converged"

@@ -1,24 +1,24 @@
 """Events that report the progress of an operation to an observer, and the timeline that collects them.
 
-The names of events are dotted and in the past tense. These are the fields of each event:
+Event names are dotted and in the past tense. The events have these fields:
 
 =====================  ==============================================================================
-``plan.made``          ``nodes primaries replicas runtime server summary exists``: three counts, three texts, and
-                       whether a part of the cluster existed before;
+``plan.made``          ``nodes primaries replicas runtime server summary exists``: three counts, three strings, and
+                       whether part of the cluster already existed;
                        ``warnings``: how many warnings about the plan follow
 ``warning.raised``     ``message``
-``note.made``          ``message``: a choice made for the caller, such as another block of ports;
-                       ``important`` may say that the user has to see it
+``note.made``          ``message``: a choice made on the caller's behalf, such as a different port range;
+                       ``important`` (optional): whether the user must see it
 ``phase.started``      ``phase title total``
-``phase.progressed``   ``phase done total reason``: how many parts are done, and what is still missing
-``phase.finished``     ``phase title seconds``: the title now says what was done
-``node.started``       ``node address role``: the role that the node has in the plan
+``phase.progressed``   ``phase done total reason``: how many items are done, and what is still pending
+``phase.finished``     ``phase title seconds``: the title now describes what was done
+``node.started``       ``node address role``: the node's planned role
 ``node.answered``      ``node address``
 ``steps.ran``          ``steps``: the formation commands of one round, as text
-``settings.restored``  ``nodes``: how many nodes have their configured values again
+``settings.restored``  ``nodes``: how many nodes had their configured values restored
 ``cluster.ready``      ``seconds created``: how long the operation took, and whether it created the cluster
 ``rollback.started``   ``reason``
-``rollback.finished``  ``left logs``: what could not be removed, and where the logs were kept
+``rollback.finished``  ``left logs``: what could not be removed, and where the logs were saved
 =====================  ==============================================================================
 """
 
@@ -36,17 +36,20 @@ from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.redaction import guarded
 
 FLOOR = {"floor": None}
-"""A field of ``cluster.ready`` in 6cdf782: the earliest time at which a cluster could be ready. There is none now."""
+"""A field of ``cluster.ready`` in 6cdf782: the earliest time at which a cluster could be ready. Always None."""
 
 _log = logging.getLogger("valkey_bootstrap")
 
 HEARTBEAT_SECONDS = 5.0
-"""How often a phase reports its progress while nothing changes, so that a log shows what it waits for."""
+"""The interval at which a phase repeats unchanged progress, so that a log shows what it is waiting for."""
 
 
 @dataclass(frozen=True, slots=True)
 class Event:
-    """One event: its name, the cluster, the seconds since the operation began, and the fields listed above."""
+    """A progress event: its name, the cluster, the seconds since the operation started, and its fields.
+
+    `valkey_bootstrap.events` lists all events and their fields.
+    """
 
     name: str
     cluster: str
@@ -59,14 +62,14 @@ Observer = Callable[[Event], object]
 
 @dataclass(frozen=True, slots=True)
 class Phase:
-    """A finished part of an operation.
+    """A completed phase of an operation.
 
     Args:
         name: the identifier of the phase, such as ``meet``.
         title: what was done.
         started: seconds between the start of the operation and the start of this phase.
         seconds: how long the phase took.
-        waited_for: the last thing that the phase waited for, in words; "" if it did not wait.
+        waited_for: a description of what the phase last waited for, or "" if it did not wait.
     """
 
     name: str
@@ -76,7 +79,7 @@ class Phase:
     waited_for: str = ""
 
     def as_dict(self) -> dict[str, Any]:
-        """The JSON form."""
+        """Return the JSON representation."""
         return {
             "phase": self.name,
             "title": self.title,
@@ -88,18 +91,18 @@ class Phase:
 
 @dataclass(slots=True)
 class Timeline:
-    """An observer that keeps the finished phases and the warnings of an operation.
+    """An observer that collects the completed phases and the warnings of an operation.
 
     Args:
-        phases: the finished phases, in order.
-        warnings: the messages of the warnings.
+        phases: the completed phases, in order.
+        warnings: the warning messages.
     """
 
     phases: list[Phase] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
     _reasons: dict[str, str] = field(default_factory=dict)
 
-    # Attributes of 6cdf782.
+    # Kept for compatibility with 6cdf782.
     floor = None
     last_start = None
 
@@ -125,8 +128,8 @@ class Timeline:
 class Reporter:
     """Sends the events of one operation to its timeline, to the observer and to the ``valkey_bootstrap`` logger.
 
-    If the observer raises an exception, the operation ends with this exception. The observer gets no further events, so
-    that it cannot make the clean-up fail as well.
+    If the observer raises an exception, the operation fails with that exception. The observer then receives no further
+    events, so that it cannot break the cleanup as well.
 
     Raises:
         UsageError: the observer is an ``async def`` function. It would never run, since nothing awaits it.
@@ -161,7 +164,7 @@ class Reporter:
             raise
 
     def mention(self, name: str, **fields: Any) -> None:
-        """Report one event of a clean-up. Exceptions of the observer are ignored, so that the clean-up goes on."""
+        """Report an event during cleanup. Exceptions from the observer are ignored, so that the cleanup continues."""
         with suppress(Exception):
             self.emit(name, **fields)
 
@@ -170,12 +173,12 @@ class Reporter:
         self.emit("warning.raised", message=message)
 
     def warn_once(self, message: str) -> None:
-        """Report a warning, unless this reporter has done that before."""
+        """Report a warning, unless this reporter has already reported it."""
         if guarded(message) not in self.timeline.warnings:
             self.warn(message)
 
     def warnings_only(self) -> Reporter:
-        """Return a reporter for an inner step, whose phases are no news. Its new warnings reach this one."""
+        """Return a reporter for a nested step, which forwards only its new warnings to this one."""
 
         def pass_on(event: Event) -> None:
             if event.name == "warning.raised":
@@ -185,9 +188,9 @@ class Reporter:
 
     @contextmanager
     def phase(self, name: str, title: str, done: str, *, total: int = 0) -> Iterator[PhaseReporter]:
-        """Report the start and the end of a phase, which is the block of this context manager.
+        """Report the start and end of a phase that spans the ``with`` block.
 
-        The phase has the title `title` while it runs, and `done` when it is finished. If the block raises an exception,
+        The phase is titled `title` while it runs, and `done` once it has finished. If the block raises an exception,
         the end is not reported.
         """
         self.emit("phase.started", phase=name, title=title, total=total)
@@ -199,7 +202,7 @@ class Reporter:
 
 @dataclass(slots=True)
 class PhaseReporter:
-    """Reports the progress of a running phase. The phase may also change `done_title`, the title for its end."""
+    """Reports the progress of a running phase. Set `done_title` to change the title reported when it finishes."""
 
     reporter: Reporter
     name: str
@@ -209,7 +212,7 @@ class PhaseReporter:
     _last_at: float = 0.0
 
     def progress(self, done: int, reason: str = "") -> None:
-        """Report how many parts are done and what is missing. An unchanged report is repeated every 5 seconds."""
+        """Report how many items are done and what is pending. Unchanged progress is repeated every 5 seconds."""
         if (done, reason) != self._last or time.monotonic() - self._last_at >= HEARTBEAT_SECONDS:
             self._last = (done, reason)
             self.reporter.emit("phase.progressed", phase=self.name, done=done, total=self.total, reason=reason)
@@ -217,7 +220,7 @@ class PhaseReporter:
 
 
 def _log_event(event: Event) -> None:
-    # Imported here, since importing structlog takes about 0.1 s, and most programs never turn this logger on.
+    # Imported lazily: importing structlog takes about 0.1 s, and most applications never enable this logger.
     import structlog
 
     logger = structlog.wrap_logger(

@@ -1,6 +1,6 @@
-"""Runs asynchronous calls and blocks in threads with their own event loops, also while Python exits.
+"""Runs coroutines and async context managers in threads with their own event loops, even during interpreter exit.
 
-The blocking portal of anyio cannot do this. One that is still open at exit, or in a forked child, waits forever.
+anyio's blocking portal cannot do this: a portal that is still open at exit, or in a forked child, hangs forever.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ _open_blocks: set[ThreadedBlock[Any]] = set()
 
 
 class _EventLoop(asyncio.SelectorEventLoop):
-    """Resolves names without the default executor, which refuses new work as soon as the main thread has ended."""
+    """Resolves names without the default executor, which rejects new work once the main thread has exited."""
 
     async def getaddrinfo(self, host: bytes | str | None, port: bytes | str | int | None, **options: int) -> Any:
         return await asyncio.wrap_future(start_in_thread(partial(socket.getaddrinfo, host, port, **options)))
@@ -42,7 +42,7 @@ def _run_loop(call: Callable[[], Awaitable[T]]) -> T:
 
 
 def run(call: Callable[[], Awaitable[T]]) -> T:
-    """Run an asynchronous function in a thread with an event loop of its own, and return its result."""
+    """Run an asynchronous function in a thread with its own event loop, and return its result."""
 
     @asynccontextmanager
     async def calling() -> AsyncIterator[T]:
@@ -56,11 +56,11 @@ def run(call: Callable[[], Awaitable[T]]) -> T:
     except RuntimeError:
         if block.started or not python_is_exiting():
             raise
-    return _run_loop(call)  # Python refused the thread
+    return _run_loop(call)  # the thread could not be started
 
 
 class ThreadedBlock(Generic[T]):
-    """Makes an asynchronous context manager usable in `with`. If its block is never left, it is left at exit."""
+    """Adapts an async context manager for `with`. A context that is still open at interpreter exit is closed then."""
 
     def __init__(self, manager: AbstractAsyncContextManager[T]) -> None:
         self._manager = manager
@@ -90,7 +90,7 @@ class ThreadedBlock(Generic[T]):
     ) -> bool | None:
         if os.getpid() != self._pid or sys.is_finalizing():
             return None  # the thread runs neither in a forked child nor after the exit handlers
-        with suppress(InvalidStateError):  # both the application and the exit handler may leave the block
+        with suppress(InvalidStateError):  # both the application and the exit handler may call this
             self._exit_request.set_result((kind, error, traceback))
         try:
             return self._exited.result() if self.started else None
@@ -103,7 +103,7 @@ class ThreadedBlock(Generic[T]):
         suppressed = None
         try:
             suppressed = _run_loop(self._hold)
-        except BaseException as error:  # noqa: BLE001 - the caller gets it
+        except BaseException as error:  # noqa: BLE001 - propagated to the caller
             if self._entered.done():
                 self._exited.set_exception(error)
                 return
@@ -111,7 +111,7 @@ class ThreadedBlock(Generic[T]):
         self._exited.set_result(suppressed)
 
     async def _hold(self) -> bool | None:
-        """Enter the block, and leave it on request. A request that comes while it is being entered cancels that."""
+        """Enter the context, and exit it on request. A request that arrives during entry cancels the entry."""
         _inherit_variables(self._context)
         exit_request = asyncio.wrap_future(self._exit_request)
         with anyio.CancelScope() as scope:
@@ -124,13 +124,14 @@ class ThreadedBlock(Generic[T]):
             exit_request.remove_done_callback(cancel)
             self._entered.set_result(value)
             return await self._manager.__aexit__(*await exit_request)
-        # If the exit handler has cancelled, a daemon thread still waits in `__enter__`. This ends it silently.
+        # If the exit handler cancelled the entry, a daemon thread is still waiting in `__enter__`. Make it exit
+        # quietly.
         self._entered.set_exception(SystemExit())
         return None
 
 
 def _inherit_variables(caller: Context) -> None:
-    """Set the caller's context variables, apart from those that describe this event loop."""
+    """Copy the caller's context variables, except those that belong to this event loop."""
     own = copy_context()
     for variable, value in caller.items():
         if variable not in own:
@@ -139,7 +140,7 @@ def _inherit_variables(caller: Context) -> None:
 
 @atexit.register
 def _leave_open_blocks() -> None:
-    """Leave every open block, even if one fails. By now non-daemon threads have ended, and daemon threads still run."""
+    """Close every open context, even if one fails. Non-daemon threads have exited by now; daemon threads still run."""
     with ExitStack() as stack:
         for block in tuple(_open_blocks):
             stack.callback(block.__exit__, None, None, None)

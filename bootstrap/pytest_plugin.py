@@ -1,7 +1,7 @@
 """A pytest plugin with fixtures that provide real Valkey clusters, such as `valkey_cluster`.
 
-pytest loads the plugin in every run, also of projects without clusters. Therefore it imports the rest of the package
-only when a test uses one of its fixtures.
+pytest loads the plugin on every run, even in projects that use no clusters. The plugin therefore imports the rest of
+the package only when a test uses one of its fixtures.
 """
 
 from __future__ import annotations
@@ -38,13 +38,13 @@ if TYPE_CHECKING:
 Data: TypeAlias = "Source | Sequence[Source]"
 
 PREFIX = "pytest-"
-"""The beginning of the names of all clusters that this plugin creates."""
+"""The name prefix of all clusters that this plugin creates."""
 
 LOG_LINES = 8
-"""How many log lines of each node the report of a failed test shows."""
+"""The number of log lines per node in the report of a failed test."""
 
 MISTAKES = (AttributeError, ImportError, NameError, SyntaxError, TypeError)
-"""Errors that no server causes."""
+"""Errors that indicate a bug in the code rather than a server problem."""
 
 _FIXTURES = {
     "valkey_cluster", "valkey_cluster_factory", "valkey_cluster_client", "valkey_clean_cluster", "valkey_run_cluster",
@@ -66,7 +66,7 @@ class ClusterFactory(Protocol):
         from_: Data = (),
         **fields: Unpack[SpecFields],
     ) -> Cluster:
-        """Return the cluster for this specification. Further calls return the same cluster."""
+        """Return the cluster for this specification. Repeated calls return the same cluster."""
 
 
 # Options.
@@ -96,17 +96,17 @@ def _option(config: pytest.Config, name: str) -> Any:
     return config.getini(f"valkey_{name}") if given is None else given
 
 
-# One run of pytest, with its workers.
+# The pytest run and its workers.
 
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """One run of pytest, as one of its processes knows it: the main process, or a worker of pytest-xdist.
+    """A pytest run, as seen by one of its processes: the main process or a pytest-xdist worker.
 
     Args:
-        id: a random identifier, which all processes of the run share.
-        owner: the process id of the main process. When it has ended, the clusters of the run are orphans.
-        worker: the name of the worker; "" in the main process.
+        id: a random identifier, shared by all processes of the run.
+        owner: the process id of the main process. Once it has exited, the run's clusters are orphans.
+        worker: the name of the worker, or "" in the main process.
     """
 
     id: str
@@ -115,7 +115,7 @@ class Run:
 
     @property
     def folder(self) -> Path:
-        """The folder where workers record the clusters that they create, and where their locks are."""
+        """The directory for the workers' lock files and their records of the clusters they create."""
         return Path(tempfile.gettempdir()) / f"valkey-bootstrap-pytest-{self.id}"
 
     @contextmanager
@@ -139,16 +139,16 @@ def _run_of(config: pytest.Config) -> Run:
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_configure_node(node: Any) -> None:
-    """Tell a new worker of pytest-xdist to which run it belongs."""
+    """Tell a new pytest-xdist worker which run it belongs to."""
     run = _run_of(node.config)
     node.workerinput |= {"valkey_run": run.id, "valkey_owner": run.owner}
 
 
 @pytest.hookimpl(trylast=True)
 def pytest_sessionfinish(session: pytest.Session) -> None:
-    """Delete the clusters that are left: the one that workers shared, and those of workers that crashed.
+    """Delete the remaining clusters: the one that workers shared, and those of crashed workers.
 
-    Plugins that run failed tests again may keep the fixture from deleting the clusters of this process.
+    This process's own clusters may remain too, since plugins that rerun failed tests can prevent the fixture teardown.
     """
     run = _run_of(session.config)
     pool = session.config.stash.get(_pool, None)
@@ -181,14 +181,14 @@ class Pool:
     own: dict[tuple[str, Login], Cluster] = field(default_factory=dict)
     shared: Cluster | None = None
     of_run: Cluster | None = None
-    """The cluster of `valkey-bootstrap run`, once a test has asked for it."""
+    """The cluster created by `valkey-bootstrap run`, once a test has requested it."""
     seen: Mapping[str, object] = field(default_factory=dict)
-    """The values of `valkey_cluster` and of the fixtures that describe it, since that cluster was created."""
+    """The values of `valkey_cluster` and the fixtures that configure it, recorded when that cluster was created."""
     swept: bool = False
 
     @property
     def clusters(self) -> tuple[Cluster, ...]:
-        """All clusters of this process, with those that other processes use, too."""
+        """All clusters that this process uses, including those shared with other processes."""
         return (*self.own.values(), *filter(None, (self.shared, self.of_run)))
 
     def get(self, spec: ClusterSpec, login: Login, data: Data = ()) -> Cluster:
@@ -199,9 +199,9 @@ class Pool:
         return self.own[key]
 
     def get_shared(self, spec: ClusterSpec, login: Login, data: Data = ()) -> Cluster:
-        """Return the cluster that all workers share. The first worker that asks for it creates it.
+        """Return the cluster that all workers share. The first worker to request it creates it.
 
-        The other workers check and repair it, which must not happen during a test that stops or moves nodes.
+        The other workers verify and repair it, which must not happen during a test that stops or moves nodes.
         """
         from valkey_bootstrap import BootstrapError
 
@@ -218,12 +218,12 @@ class Pool:
                 # A worker crashed during a test that changed the nodes.
                 self._reset(spec, suffix, pickle.loads(plan.read_bytes()))  # noqa: S301 - only this user writes there
                 self.shared = self._make(spec, login, data, suffix)
-            self.shared._running._shared = True  # noqa: SLF001 - it refuses faults
+            self.shared._running._shared = True  # noqa: SLF001 - disables fault injection
             plan.write_bytes(pickle.dumps(self.shared.plan))
         return self.shared
 
     def _reset(self, spec: ClusterSpec, suffix: str, plan: Plan) -> None:
-        """Reset a cluster that another worker created by this plan."""
+        """Reset a cluster that another worker created from this plan."""
         from valkey_bootstrap import blocking
         from valkey_bootstrap.events import Reporter
         from valkey_bootstrap.operations.lifecycle.reset import reset
@@ -268,7 +268,7 @@ class Pool:
 
         self.swept = True
         for record in blocking.clusters(state_root=spec.state_root):
-            # Local processes of another machine can only be ended there. It may share this machine's state folder.
+            # Another machine may share this state directory, but its local processes can only be stopped there.
             in_containers = record.runtime == "docker"
             left = record.orphan or (in_containers and outdated(record.owner, record.created_at))
             if record.name.startswith(PREFIX) and left:
@@ -282,7 +282,7 @@ class Pool:
 
     @contextmanager
     def turn(self, cluster: Cluster) -> Iterator[None]:
-        """Let only one worker at a time use a cluster of all workers for the block. Other clusters need no lock."""
+        """Give this worker exclusive use of a shared cluster during the block. Other clusters need no lock."""
         if self.run.worker and cluster in (self.shared, self.of_run):
             with self.run.lock("turn"):
                 yield
@@ -297,9 +297,9 @@ class Pool:
         errors: list[BootstrapError] = []
         for key, cluster in list(self.own.items()):
             try:
-                # This waits for an operation that a failed test left running, which `cluster.delete` does not.
+                # Unlike `cluster.delete`, this waits for an operation that a failed test left running.
                 blocking.run(partial(delete_temporary, cluster._deployment))  # noqa: SLF001
-                # If a test is run again, its fixtures may be set up again, and need a new cluster.
+                # If a test is rerun, its fixtures may be set up again and need a new cluster.
                 del self.own[key]
                 self._record_file(cluster.name).unlink(missing_ok=True)
             except BootstrapError as error:
@@ -313,27 +313,27 @@ class Pool:
 
 @pytest.fixture(scope="session")
 def valkey_cluster_spec() -> ClusterSpec | SpecFields | None:
-    """The specification of `valkey_cluster`: override this with a `ClusterSpec` or a dict of its fields.
+    """The specification of `valkey_cluster`. Override this fixture to return a `ClusterSpec` or a dict of its fields.
 
-    In a dict, ``from_`` names the data with which each test of `valkey_clean_cluster` begins; see `Cluster.load`.
+    In a dict, ``from_`` sets the seed data that `valkey_clean_cluster` restores before each test; see `Cluster.load`.
 
-    All tests share that cluster, so the override belongs in the top ``conftest.py``.
+    All tests share the cluster, so put the override in the top-level ``conftest.py``.
     """
     return None
 
 
 @pytest.fixture(scope="session")
 def valkey_cluster_login() -> Login | str | None:
-    """The login of `valkey_cluster`: override this in the top ``conftest.py`` with a password or a `Login`."""
+    """The credentials of `valkey_cluster`. Override it in the top-level ``conftest.py`` with a password or `Login`."""
     return None
 
 
 @pytest.fixture(scope="session")
 def valkey_cluster_factory(request: pytest.FixtureRequest) -> Iterator[ClusterFactory]:
-    """A function that returns one cluster for each specification, which exists until the end of the session.
+    """A factory that returns one cluster per specification. The clusters live until the end of the session.
 
-    The specification is a `ClusterSpec`, some of its fields, or both. The plugin chooses the cluster's name and free
-    ports. Data of earlier tests stays in a cluster until `cluster.reset()` deletes it.
+    Pass a `ClusterSpec`, some of its fields, or both. The plugin chooses the cluster's name and free ports. Data from
+    earlier tests remains in a cluster until you call `cluster.reset()`.
     """
     pool = _pool_of(request.config)
 
@@ -358,10 +358,10 @@ def valkey_cluster(
     valkey_cluster_spec: ClusterSpec | SpecFields | None,
     valkey_cluster_login: Login | str | None,
 ) -> Cluster:
-    """One cluster for all tests: 6 nodes with 1 replica for each primary, unless `valkey_cluster_spec` is overridden.
+    """A cluster shared by all tests: 6 nodes with 1 replica per primary, unless `valkey_cluster_spec` is overridden.
 
-    Its methods block, so that every kind of test can use them. `async_client` returns a client for tests with an event
-    loop. Data of earlier tests stays in the cluster. Use `valkey_clean_cluster` to start without it.
+    Its methods are blocking, so any kind of test can call them. Asynchronous tests can get a client from
+    `async_client`. Data from earlier tests remains in the cluster; use `valkey_clean_cluster` to start without it.
     """
     spec: ClusterSpec | None = None
     fields: dict[str, Any] = {}
@@ -383,7 +383,7 @@ def valkey_cluster(
 
 @pytest.hookimpl(trylast=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    """Fail a test that describes another `valkey_cluster` than the one that exists, and would get that one."""
+    """Fail a test whose overrides for `valkey_cluster` would be ignored because the cluster already exists."""
     if _pool not in item.config.stash:
         return
     seen = item.config.stash[_pool].seen
@@ -401,9 +401,9 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 @pytest.fixture
 def valkey_clean_cluster(request: pytest.FixtureRequest, valkey_cluster: Cluster) -> Iterator[Cluster]:
-    """`valkey_cluster` after a reset: all servers run, roles are as planned, and it has only the data of `from_`.
+    """`valkey_cluster` after a reset: all servers are running in their planned roles, with only the `from_` data.
 
-    If workers share the cluster, tests with this fixture run one after the other.
+    If workers share the cluster, tests that use this fixture run one at a time.
     """
     pool = _pool_of(request.config)
     timeout = _timeout(request.config)
@@ -411,7 +411,7 @@ def valkey_clean_cluster(request: pytest.FixtureRequest, valkey_cluster: Cluster
         valkey_cluster.reset(timeout=timeout)
         yield valkey_cluster
         if valkey_cluster is pool.shared:
-            # A worker that asks for the cluster for the first time takes its nodes and slots as they are.
+            # A worker that requests the cluster for the first time adopts its current nodes and slots.
             valkey_cluster.reset(timeout=timeout)
 
 
@@ -425,18 +425,18 @@ def valkey_cluster_client(valkey_clean_cluster: Cluster) -> Iterator[RedisCluste
 
 @pytest.fixture
 def valkey_standalone(request: pytest.FixtureRequest, valkey_cluster_factory: ClusterFactory) -> Cluster:
-    """One plain server without keys. Tests share it, and it is reset before each of them.
+    """An empty standalone server. It is shared between tests, and reset before each one.
 
-    For replicas, a password or settings, call `valkey_cluster_factory` with ``mode="standalone"``.
+    For replicas, a password or custom settings, call `valkey_cluster_factory` with ``mode="standalone"``.
     """
     return _after_reset(valkey_cluster_factory(mode="standalone"), request.config)
 
 
 @pytest.fixture
 def valkey_sentinel(request: pytest.FixtureRequest, valkey_cluster_factory: ClusterFactory) -> Cluster:
-    """A primary without keys, with two replicas and three Sentinels. It is reset before each test.
+    """An empty primary with two replicas and three Sentinels. It is reset before each test.
 
-    For other numbers, a password or settings, call `valkey_cluster_factory` with ``mode="sentinel"``.
+    For other node counts, a password or custom settings, call `valkey_cluster_factory` with ``mode="sentinel"``.
     """
     return _after_reset(valkey_cluster_factory(mode="sentinel"), request.config)
 
@@ -451,9 +451,9 @@ def _after_reset(cluster: Cluster, config: pytest.Config) -> Cluster:
 
 @pytest.fixture(scope="session")
 def valkey_run_cluster(request: pytest.FixtureRequest) -> Cluster:
-    """The cluster of ``valkey-bootstrap run -- pytest``, to which VALKEY_URL leads the application.
+    """The cluster created by ``valkey-bootstrap run -- pytest``, which the application reaches through VALKEY_URL.
 
-    Nothing empties it unasked. Its `reset` brings back the data that it was created from.
+    It is never reset automatically. Call its `reset` method to restore the seed data.
     """
     from valkey_bootstrap import UsageError, blocking
     from valkey_bootstrap.operations.lookup.run_cluster import run_cluster
@@ -469,7 +469,7 @@ def valkey_run_cluster(request: pytest.FixtureRequest) -> Cluster:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Under `run`, warn of tests that break another cluster: the application would not notice."""
+    """Under `valkey-bootstrap run`, warn if a test disrupts a different cluster: the application would not notice."""
     if "VALKEY_BOOTSTRAP_RUN" not in os.environ:
         return
     from valkey_bootstrap.api import Cluster
@@ -494,11 +494,11 @@ def pytest_configure(config: pytest.Config) -> None:
     config.add_cleanup(partial(listeners.remove, warn_of_other_cluster))
 
 
-# Helpers of the fixtures.
+# Fixture helpers.
 
 
 def _name(suffix: str) -> str:
-    # The name ends with a letter, since node names get a hyphen after a digit.
+    # End with a letter, because node names get a hyphen after a trailing digit.
     return f"{PREFIX}{suffix}x"
 
 
@@ -532,7 +532,7 @@ def _spec(config: pytest.Config, spec: ClusterSpec | None, fields: Mapping[str, 
 
 
 def _warn(config: pytest.Config, text: str, test: str = "") -> None:
-    """Show a warning in pytest's summary. `warnings.warn` would fail the fixture where warnings are errors."""
+    """Show a warning in pytest's summary. `warnings.warn` would fail the fixture if warnings are treated as errors."""
     warning = warnings.WarningMessage(pytest.PytestWarning(text), pytest.PytestWarning, __file__, 0)
     details = {"warning_message": warning, "when": "runtest", "nodeid": test, "location": None}
     config.hook.pytest_warning_recorded.call_historic(kwargs=details)
@@ -542,7 +542,7 @@ def _warn(config: pytest.Config, text: str, test: str = "") -> None:
 def pytest_runtest_makereport(
     item: pytest.Item, call: pytest.CallInfo[None]
 ) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """Add what the servers logged during a failed test to its report, unless the test itself has a mistake.
+    """Attach the server logs from a failed test to its report, unless it failed with a programming error.
 
     If a fixture failed with a `BootstrapError`, the report shows its message and hint instead of a traceback.
     """
@@ -567,7 +567,7 @@ def pytest_runtest_makereport(
 
 def _error_text(error: BootstrapError) -> str:
     nodes = "".join(f"\n\n{node}:\n{text}" for node, text in error.nodes.items())
-    # Hints name the flags of the command line, but `--timeout` of pytest belongs to pytest-timeout.
+    # Translate the CLI flags in hints to plugin options. In pytest, `--timeout` belongs to pytest-timeout.
     hint = re.sub(r"--(runtime|image|server)\b", r"--valkey-\1", error.hint)
     hint = hint.replace("with --timeout", "with valkey_timeout in the ini file")
     text = f"{error.message} ({error.code}){nodes}"
@@ -582,7 +582,7 @@ def _last_lines(cluster: Cluster, since: float) -> str:
 
     lines = []
     # Containers log in UTC, and local processes in local time.
-    runtime = cluster._deployment.runtime  # noqa: SLF001 - the handle does not tell
+    runtime = cluster._deployment.runtime  # noqa: SLF001 - the handle does not expose it
     zone = UTC if runtime is not None and runtime.kind == "docker" else None
     begin = datetime.fromtimestamp(since, zone).replace(tzinfo=None)
     for node in cluster.nodes:
@@ -595,7 +595,7 @@ def _last_lines(cluster: Cluster, since: float) -> str:
 
 
 def _is_new(line: str, begin: datetime) -> bool:
-    """Return whether a line like ``7:M 01 Jan 2026 12:00:00.000 * text`` is not older. Lines without a time are new."""
+    """Return whether a line like ``7:M 01 Jan 2026 12:00:00.000 * text`` is undated or no older than `start`."""
     try:
         return datetime.strptime(" ".join(line.split()[1:5]), "%d %b %Y %H:%M:%S.%f") >= begin  # noqa: DTZ007
     except ValueError:

@@ -1,8 +1,9 @@
-"""Guards text that leaves this package: it hides secrets, and escapes control characters.
+"""Sanitises text that leaves this package: masks secrets and escapes control characters.
 
-Every error, event and finding passes `guarded`, and every result `guarded_result`. So other modules may quote what
-users and servers have said. Secrets are recognised by their place, such as the login in a URL. Searching for the known
-passwords instead would garble every message of a cluster whose password is its name, and so reveal that password.
+Every error, event and finding passes through `redact`, and every result through `redact_result`, so other modules can
+safely quote user input and server replies. Secrets are recognised by their position, such as the credentials in a URL.
+Searching for the known passwords instead would garble every message about a cluster whose password equals its name, and
+thereby reveal that password.
 """
 
 from __future__ import annotations
@@ -18,39 +19,39 @@ _SURROGATE_OFFSET = 0xDC00
 """``surrogateescape`` decodes a byte that is not UTF-8 as the character with this code plus the byte's value."""
 
 _TELLING_END = r"(?<![a-z])(?:requirepass|masterauth|primaryauth|pass|passwd|password|passphrase|secret|token)"
-"""How the name of a setting or a flag ends if its value is a secret."""
+"""Matches the end of the name of a setting or flag whose value is a secret."""
 _NO_STAND_IN = r"(?!<secret-|\*\*\*|\"\$)"
-"""Leaves out a value that only stands for a secret: see `SecretValues`, `HIDDEN`, and variables of the shell."""
+"""Excludes values that are only placeholders for a secret: see `SecretValues`, `REDACTED`, and shell variables."""
 
 _AFTER_SCHEME = r"(?:(?<=\w://)|(?<=\w:/))"
-"""A URL that was taken for a path has lost a slash."""
+"""Also matches after a single slash, since a URL that was mistaken for a path has lost one."""
 _NO_PORT = r"(?!\d+(?:[/\s`'\",;)]|$))"
 _WITH_PASSWORD = rf"[^\s/@:]*:(?:{_NO_PORT}[^\n@]{{0,200}}|[^\s@]{{0,200}})"
 URL_LOGIN = rf"{_AFTER_SCHEME}(?!<secret-)(?:{_WITH_PASSWORD}|[^\s/@]+)(?:@\S*)?(?=@)"
-"""The login in a URL, up to the last ``@``. People do not escape their passwords."""
+"""Matches the credentials in a URL, up to the last ``@``, since users do not escape their passwords."""
 
 _SECRETS = (
-    # Each pattern has the text before a secret as its group, and ends with the secret.
-    # A login before a host. This is neither HOST:PORT@MACHINE, nor IMAGE:TAG@DIGEST, nor an ACL rule.
+    # Each pattern captures the text before a secret, and ends with the secret.
+    # Credentials before a host, but not HOST:PORT@MACHINE, IMAGE:TAG@DIGEST or an ACL rule.
     r"(\w:)(?!\d+@|/)[^\s:@]{1,200}(?<![-+])(?=@(?!sha256:)\w)",
     r"(\w:)\d+(?=@[\w.-]+:\d{1,5}\b)",
-    # A setting with its value in quotation marks: as a shell, Python or a server's log writes that.
+    # A quoted setting with its value, as written by a shell, Python or a server log.
     rf"('[\w.-]*?{_TELLING_END}[= ]){_NO_STAND_IN}(?:'\"'\"'|\\'|[^'\n])+",
     rf"(\"[\w.-]*?{_TELLING_END}=){_NO_STAND_IN}(?:\\\"|[^\"\n])+",
     rf"({_TELLING_END}=){_NO_STAND_IN}[^\s`]+",
-    # A rule that a server refuses is a password, unless it begins as a permission does.
+    # An ACL rule that a server rejects is treated as a password, unless it starts like a permission.
     r"(ACL SETUSER modifier ')(?![-+~&%(])[^\n]*(?=': )",
 )
 
 
 def guarded(text: str) -> str:
-    """Return a message without secrets, and so that it cannot control a terminal."""
+    """Mask the secrets in a message, and escape its control characters."""
     return guarded_result(without_secrets(text))
 
 
 def guarded_result(text: str) -> str:
-    """Guard a line of a result. It may be code or an ACL rule, in which ``password=`` is followed by no secret."""
-    # A carriage return by itself would let a text overwrite the beginning of its line.
+    """Redact a line of a result, sparing ``password=``: in code or an ACL rule, what follows it is not a secret."""
+    # A bare carriage return would let the text overwrite the start of its line.
     return re.sub(r"\r(?!\n)", r"\\r", harmless(without_logins(text)))
 
 
@@ -73,7 +74,7 @@ def is_secret_name(name: str) -> bool:
 
 
 def shown_command(words: Sequence[str]) -> list[str]:
-    """Return the words of a server command without its passwords."""
+    """Return a server command with its passwords masked."""
     match [word.upper() for word in words[:2]]:
         case ["AUTH", *_]:
             return [words[0], *(HIDDEN for _ in words[1:])]
@@ -96,15 +97,15 @@ def _shown_rule(rule: str) -> str:
 
 
 def _hidden_after(words: Sequence[str], distances: dict[str, int]) -> list[str]:
-    """Hide the password that comes so many words after one of these options."""
+    """Mask the password that follows an option. `offsets` maps each option to the password's relative position."""
     places = {at + distances[word.upper()] for at, word in enumerate(words) if word.upper() in distances}
     return [HIDDEN if at in places else word for at, word in enumerate(words)]
 
 
 def shown_command_line(words: Sequence[str]) -> list[str]:
-    """Return the words of a command line without the passwords of flags, and of a server command at its end."""
+    """Return a command line with the passwords masked, both in flags and in a trailing server command."""
     shown = list(words)
-    # The command may begin at any word. A cluster before it may have the name of a command, such as "sentinel".
+    # The command may start at any argument. A cluster name before it may look like a command, such as "sentinel".
     for at in range(len(words)):
         shown[at:] = shown_command(words[at:])
         if shown != list(words):
@@ -116,7 +117,7 @@ def _shown_setting(word: str) -> str:
     name, equals, _ = word.partition("=")
     if equals and is_secret_name(name):
         return f"{name}={HIDDEN}"
-    # A module is one word with all its arguments. A secret among them may be quoted, so the rest is hidden, too.
+    # A module and its arguments form one string. A secret among them may be quoted, so mask the rest as well.
     return re.sub(rf"(?is)(\s\S*?{_TELLING_END}[=\s]).+", rf"\1{HIDDEN}", without_logins(word))
 
 

@@ -1,1 +1,1 @@
-"""Reads the files that bring data: snapshots that servers wrote, and commands that people typed."""
+"""Reads data files: RDB snapshots and command files."""

@@ -1,4 +1,4 @@
-"""Opens a file of data, and finds out by its content what it is."""
+"""Opens a data file and detects its type from its content."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from valkey_bootstrap.data.snapshot import Snapshot
 from valkey_bootstrap.errors import UsageError
 
 COMMAND_SUFFIXES = (".txt", ".valkey", ".redis")
-"""The files of a directory that are loaded as commands."""
+"""The suffixes of the files in a directory that are loaded as command files."""
 
 _GZIP_MAGIC = b"\x1f\x8b"
 _BEGINNING_BYTES = 1 << 16
@@ -32,7 +32,7 @@ _LARGEST_COPIED_FILE = 4 * PIECE
 
 _UNPACK = "unpack it first, or send it through a pipe to the source `-`; only gzip is unpacked here"
 _OTHER_KINDS = (
-    # How such a file begins, what it is, and the way that works.
+    # (signature, description, hint)
     (re.escape(_GZIP_MAGIC), "packed with gzip twice", "unpack it once"),
     (rb"PK\x03\x04", "a zip archive", _UNPACK),
     (rb"BZh\d1AY&SY", "compressed with bzip2", _UNPACK),
@@ -51,13 +51,13 @@ _OTHER_KINDS = (
 
 
 def open_file(path: Path) -> Snapshot | Script:
-    """Return what a file is. Raises `OSError` if it cannot be read, and `UsageError` if it cannot be loaded."""
+    """Return a reader for a file. Raises `OSError` if it is unreadable, and `UsageError` if it cannot be loaded."""
     with path.open("rb") as file:
         return open_stream(str(path), file)
 
 
 def may_have_commands(source: str) -> bool:
-    """Return whether a source has a file of commands, by a quick look. Servers and unreadable sources have none."""
+    """Check cheaply whether a source contains a command file. Return False for servers and unreadable sources."""
     path = Path(source)
     try:
         if path.is_dir():
@@ -95,7 +95,7 @@ def open_stream(name: str, file: IO[bytes], *, copying: bool = False) -> Snapsho
             file = copy_of(_pieces(file))
         if _beginning(file).startswith(_GZIP_MAGIC):
             file = copy_of(_unpacked(name, file))
-        # PowerShell writes this.
+        # PowerShell writes UTF-16.
         if _beginning(file).startswith((BOM_UTF16_LE, BOM_UTF16_BE)):
             file = copy_of(_from_utf16(name, file))
         return _reader_for(name, _beginning(file))(name, file)
@@ -108,7 +108,7 @@ def _reader_for(name: str, beginning: bytes) -> type[Snapshot | Script]:
     for magic, kind, hint in _OTHER_KINDS:
         if re.match(magic, text, re.DOTALL):
             raise unusable(name, f"cannot be loaded: it is {kind}", hint)
-    # Comments and plain lines may come before the first command of the protocol.
+    # Comments and inline commands may precede the first RESP command.
     return RespScript if re.search(rb"^\*\d+\r?\n\$", text, re.MULTILINE) else Script
 
 
@@ -136,7 +136,7 @@ def _from_utf16(name: str, file: IO[bytes]) -> Iterator[bytes]:
 
 
 def temporary_file(name: str) -> IO[bytes]:
-    """Return a file without a name, for a copy of the named source."""
+    """Return an anonymous temporary file to hold a copy of the source `name`."""
     try:
         return TemporaryFile(buffering=0)
     except OSError as error:
@@ -160,7 +160,7 @@ def write_piece(name: str, copy: IO[bytes], piece: bytes) -> None:
 
 
 def no_room(name: str, error: OSError) -> UsageError:
-    # Without a folder that can be written, `gettempdir` itself has raised the error.
+    # If there is no writable temporary directory, the error came from `gettempdir` itself.
     folder = "a temporary folder" if error.errno == errno.ENOENT else f"`{gettempdir()}`"
     reason = f"cannot be copied to {folder}: {error.strerror}"
     return unusable(name, reason, "free some space there, or name another folder in the variable TMPDIR")

@@ -9,13 +9,13 @@ from typing import IO
 from valkey_bootstrap.errors import UsageError
 
 PIECE = 1 << 22
-"""How many bytes are handled at once."""
+"""The number of bytes processed at a time."""
 
 APPEND_ONLY_ADVICE = "start a server on the append-only files, and load its HOST:PORT"
 
 
 class MappedFile:
-    """The content of a file, which stays readable after the file was closed or deleted. `name` is for messages."""
+    """A memory-mapped file, which stays readable after the file is closed or deleted. `name` is used in messages."""
 
     def __init__(self, name: str, file: IO[bytes]) -> None:
         self.name = name
@@ -26,7 +26,7 @@ class MappedFile:
         self._release_at = PIECE
 
     def passed(self, position: int) -> None:
-        """Note how far the file is read. Its pages count as memory of this process until they are dropped."""
+        """Drop the mapped pages as reading advances to `position`. Until then they count as this process's memory."""
         if not self._release_at - PIECE <= position < self._release_at:
             self.content.madvise(mmap.MADV_DONTNEED)
             self._release_at = position + PIECE

@@ -1,8 +1,8 @@
-"""Describes the records of a snapshot (an RDB file), as far as is needed to find where each one ends.
+"""Describes the records of an RDB file in just enough detail to find where each one ends.
 
-A record begins with one byte: a `ValueType` for a key with its value, or an `Opcode` for anything else. The numbers are
-those of rdb.h, and the shapes those of `rdbSaveObject`. They are plain integers, because the reader compares them for
-every key, and members of an enum are slower to look up.
+A record begins with one byte: a `ValueType` for a key and its value, or an `Opcode` for anything else. The numbers come
+from rdb.h, and the layouts from `rdbSaveObject`. They are plain integers because the reader compares them for every
+key, and enum members are slower to look up.
 """
 
 from __future__ import annotations
@@ -11,24 +11,24 @@ import re
 from typing import NamedTuple, TypeAlias
 
 MAGIC = re.compile(rb"(?:REDIS0|VALKEY)(\d{3})")
-"""The beginning of a snapshot, with the number of its format."""
+"""The signature at the start of an RDB file. The group captures the RDB version."""
 
 HEADER_BYTES = 9
 CHECKSUM_BYTES = 8
 VERSION_BYTES = 2
 FOOTER_BYTES = VERSION_BYTES + CHECKSUM_BYTES
-"""What follows a value in `DUMP` and `RESTORE`: the number of a format, and a checksum."""
+"""The size of the footer of a `DUMP` or `RESTORE` payload: the RDB version and a checksum."""
 
 FIRST_FORMAT_WITH_CHECKSUM = 5
 
 COMPRESSED_MAGIC = b"VCS"
-"""The beginning of a snapshot that is compressed as a whole: `rdbcompression lz4` of Valkey 9.2."""
+"""The signature of an RDB file that is compressed as a whole (`rdbcompression lz4` in Valkey 9.2)."""
 
 _FIRST_COMPRESSED_FORMAT = 81
 
 
 def format_of(beginning: bytes) -> int:
-    """Return the format of the snapshot that begins so, 0 if it is none. A compressed one has at least that format."""
+    """Return the RDB version from a file's first bytes: 0 if it is not an RDB file, a lower bound if compressed."""
     if beginning.startswith(COMPRESSED_MAGIC):
         return _FIRST_COMPRESSED_FORMAT
     magic = MAGIC.match(beginning)
@@ -36,7 +36,7 @@ def format_of(beginning: bytes) -> int:
 
 
 class ValueType:
-    """The ways in which a value is stored: `RDB_TYPE_...`."""
+    """The value encodings: `RDB_TYPE_...`."""
 
     STRING = 0
     LIST = 1
@@ -68,7 +68,7 @@ class ValueType:
 
 
 class Opcode:
-    """The records that are no keys: `RDB_OPCODE_...`."""
+    """The record types other than keys: `RDB_OPCODE_...`."""
 
     SLOT_IMPORT_OR_KEY_METADATA = 243
     SLOT_SIZES = 244
@@ -86,10 +86,10 @@ class Opcode:
 
 
 EXPIRING_FIELDS = frozenset({ValueType.HASH_2, ValueType.HASH_METADATA, ValueType.HASH_LISTPACK_EX})
-"""The kinds of hashes whose fields have expiry times. Such a key is gone with its last field."""
+"""The hash types whose fields have expiry times. Such a key disappears when its last field expires."""
 
 Shape: TypeAlias = "tuple[str | int | Shape, ...]"
-"""The parts of a record: one of the five below, so many bytes, or a shape that is `_repeated`."""
+"""The fields of a record. Each is one of the five constants below, a size in bytes, or a `_repeated` layout."""
 
 TEXT = "text"
 NUMBER = "number"
@@ -97,7 +97,7 @@ SCORE_AS_TEXT = "score"
 MODULE_DATA = "module"
 ARRAY_ELEMENTS = "array"
 
-# The parts that have a fixed number of bytes.
+# The sizes of fixed-length fields, in bytes.
 _FLOAT = 4
 _DOUBLE = 8
 _TIME = 8
@@ -105,14 +105,14 @@ _STREAM_ID = 16
 
 
 def _repeated(*parts: str | int | Shape) -> Shape:
-    """Return the part that consists of a count, and then of these parts so many times."""
+    """Return the layout of a count followed by that many repetitions of `parts`."""
     return parts
 
 
 def _stream(*, numbers: int, group_numbers: int, consumer_times: int, released: bool = False) -> Shape:
-    """Return the shape of a stream. Its versions differ in how many numbers and times they store.
+    """Return the layout of a stream. Stream versions differ in how many numbers and timestamps they store.
 
-    With `released`, each group also lists the entries that `XNACK` has given back.
+    With `released`, each consumer group also lists the entries released by `XNACK`.
     """
     entries = _repeated(TEXT, TEXT)
     pending = _repeated(_STREAM_ID + _TIME, NUMBER)
@@ -124,14 +124,14 @@ def _stream(*, numbers: int, group_numbers: int, consumer_times: int, released: 
 
 
 _PRODUCERS: Shape = (NUMBER, NUMBER, _repeated(TEXT, _repeated(TEXT, NUMBER, NUMBER)), NUMBER, NUMBER)
-"""What a stream remembers for `XADD IDMP`: two limits, the entries of each producer, and two counters."""
+"""The state that a stream stores for `XADD IDMP`: two limits, each producer's entries, and two counters."""
 
 _STREAM_4: Shape = (*_stream(numbers=8, group_numbers=3, consumer_times=2), *_PRODUCERS)
 _STREAM_5: Shape = (*_stream(numbers=8, group_numbers=3, consumer_times=2, released=True), *_PRODUCERS)
 
 
 class ValueFormat(NamedTuple):
-    """What `TYPE` says of a value ("" for one of a module), and how the value is stored."""
+    """A value's type name as reported by `TYPE` ("" for a module value), and its layout."""
 
     type_name: str
     shape: Shape
@@ -167,16 +167,16 @@ VALUE_FORMATS: dict[int, ValueFormat] = {
 }
 
 _FIRST_UNSHARED_TYPE = 22
-"""From this number on, Valkey and Redis count their types separately."""
+"""Starting at this type number, Valkey and Redis assign their numbers independently."""
 
 _TYPES_OF_VALKEY = frozenset({ValueType.HASH_2})
 
 FULLY_KNOWN_FORMATS = frozenset({*range(13), 80})
-"""The formats whose keys all have types that are known here."""
+"""The RDB versions for which this module knows every value type."""
 
 
 def value_formats(*, of_valkey: bool) -> dict[int, ValueFormat]:
-    """Return the types whose layout is known, in a file that begins with ``VALKEY`` or in one with ``REDIS``."""
+    """Return the types with a known layout, for a file with the ``VALKEY`` or the ``REDIS`` signature."""
     return {
         kind: layout
         for kind, layout in VALUE_FORMATS.items()
@@ -202,7 +202,7 @@ _FORMAT_OF_ALL_SERVERS = 9
 
 
 def first_format(kind: int) -> int:
-    """Return the oldest format that has a type. A type has the same bytes in all later formats."""
+    """Return the oldest RDB version that supports a type. Its encoding is the same in all later versions."""
     return _FIRST_FORMATS.get(kind, _FORMAT_OF_ALL_SERVERS)
 
 
@@ -211,11 +211,11 @@ NAMED_RECORDS = {
     Opcode.EARLY_FUNCTION: "a function from a release candidate of Redis 7.0",
     Opcode.SLOT_IMPORT_OR_KEY_METADATA: "metadata of a module for a key",
 }
-"""Records that servers have written, but whose end only these servers can find."""
+"""Descriptions of records whose length only the server that wrote them can determine."""
 
 
 def name_unknown(kind: int, *, of_valkey: bool) -> str:
-    """Return the words for a record whose layout is not known."""
+    """Describe a record whose layout is unknown, for an error message."""
     server = "Valkey" if of_valkey else "Redis"
     return NAMED_RECORDS.get(kind, f"data of {server}'s type {kind}")
 
@@ -229,7 +229,7 @@ _LETTER_BITS = 6
 
 
 def module_type_name(number: int) -> str:
-    """Return the name in the number that a module's value begins with (`moduleTypeNameByID`)."""
+    """Decode the type name from the id at the start of a module value (`moduleTypeNameByID`)."""
     letters = number >> _MODULE_VERSION_BITS
     shifts = reversed(range(0, _MODULE_NAME_LENGTH * _LETTER_BITS, _LETTER_BITS))
     return "".join(_NAME_LETTERS[(letters >> shift) % len(_NAME_LETTERS)] for shift in shifts)
@@ -245,7 +245,7 @@ EMPTY_VALUES: dict[int, tuple[bytes, ...]] = {
     ValueType.LIST_QUICKLIST: (_NO_ITEMS, b"\x01" + _EMPTY_ZIPLIST),
     ValueType.LIST_QUICKLIST_2: (_NO_ITEMS, b"\x01\x02" + _EMPTY_LISTPACK),
 }
-"""Collections without items, which old servers wrote by mistake. A starting server skips them; `RESTORE` refuses."""
+"""Empty collections, which old servers wrote by mistake. Servers skip them at startup, but `RESTORE` rejects them."""
 LONGEST_EMPTY_VALUE = 1 + len(_EMPTY_ZIPLIST)
 
 SKIPPED_RECORDS: dict[int, Shape] = {
@@ -258,14 +258,17 @@ SKIPPED_RECORDS: dict[int, Shape] = {
 """The records that are not loaded."""
 
 ARRAY_VALUES: dict[int, Shape] = {0: (TEXT,), 1: (8,), 2: (_DOUBLE,), 3: (TEXT,)}
-"""`ARRAY_ELEMENTS` are a count, a flag, and with that flag the next index. Each element has its index, one of these
-numbers, and then its value: a long text, an integer, a fraction or a short text."""
+"""The layouts of array values by tag: long string, integer, float and short string.
+
+`ARRAY_ELEMENTS` starts with a count, a flag and, if the flag is set, the next index. Each element consists of its
+index, a tag and its value.
+"""
 
 MODULE_END = 0
 MODULE_PARTS: dict[int, Shape] = {1: (NUMBER,), 2: (NUMBER,), 3: (_FLOAT,), 4: (_DOUBLE,), 5: (TEXT,)}
-"""`MODULE_DATA` is a row of these parts, each after its number (`RDB_MODULE_OPCODE_...`), and then `MODULE_END`."""
+"""`MODULE_DATA` is a sequence of these fields, each prefixed with its `RDB_MODULE_OPCODE_...`, up to `MODULE_END`."""
 
 
 def type_name(kind: int) -> str:
-    """Return what `TYPE` says of a value of this kind, "" for one of a module."""
+    """Return the name that `TYPE` reports for a value type, or "" for a module value."""
     return VALUE_FORMATS[kind].type_name

@@ -1,4 +1,4 @@
-"""Reads from the beginning of a snapshot which moment of its shard's history it shows."""
+"""Reads the header of an RDB file, which locates the snapshot in its shard's replication history."""
 
 from __future__ import annotations
 
@@ -8,17 +8,17 @@ from valkey_bootstrap.data.rdb_format import COMPRESSED_MAGIC, HEADER_BYTES, MAG
 from valkey_bootstrap.data.rdb_reader import RdbReader
 
 HEAD_BYTES = 4096
-"""How much of a snapshot `read_head` needs. Servers write about 200 bytes before the data."""
+"""The number of bytes that `parse_rdb_header` needs. Servers write about 200 bytes before the data."""
 
 
 @dataclass(frozen=True, slots=True)
 class RdbHeader:
-    """What a server has noted in a snapshot before the data.
+    """The metadata that a server writes to an RDB file before the data.
 
     Args:
-        history: the replication id, "" if the server had none. It changes with each start or change of a primary.
-        offset: how many bytes of writes the shard had replicated. The count goes on when the id changes.
-        saved_at: seconds since 1970.
+        repl_id: the replication id, or "" if the server had none. It changes whenever a primary starts or is replaced.
+        offset: the shard's replication offset, in bytes. It keeps counting when the id changes.
+        saved_at: Unix time, in seconds.
         has_data: whether keys or functions follow.
     """
 
@@ -29,7 +29,7 @@ class RdbHeader:
 
 
 UNKNOWN_MOMENT = RdbHeader(repl_id="", offset=0, saved_at=0, has_data=True)
-"""The head of a snapshot that is compressed as a whole."""
+"""The placeholder header for an RDB file that is compressed as a whole."""
 
 
 class _HeaderReader(RdbReader[bytes]):
@@ -51,7 +51,7 @@ class _HeaderReader(RdbReader[bytes]):
 
 
 def read_head(beginning: bytes) -> RdbHeader | None:
-    """Return the head of a snapshot. Return None if the file is missing or damaged: its server reports that."""
+    """Parse the header of an RDB file. Return None if the file is missing or corrupt, which its server will report."""
     if beginning.startswith(COMPRESSED_MAGIC):
         return UNKNOWN_MOMENT
     if not MAGIC.match(beginning):

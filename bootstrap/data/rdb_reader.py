@@ -1,4 +1,4 @@
-"""Reads the numbers and texts of which a snapshot (an RDB file) consists."""
+"""Decodes the numbers and strings that make up an RDB file."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from typing import Generic, TypeVar
 
 Content = TypeVar("Content", bound=mmap.mmap | bytes)
 
-# The first byte of a number or a text says how it is stored (`rdbLoadLen`). Below `FOURTEEN_BITS`, it is the number
-# itself, or the length of the text.
+# The first byte of a number or string determines its encoding (`rdbLoadLen`). A byte below `FOURTEEN_BITS` is the
+# number itself, or the length of the string.
 FOURTEEN_BITS = 0x40
 _32_BITS = 0x80
 _64_BITS = 0x81
@@ -21,7 +21,7 @@ INTEGER_BYTES = {_INTEGER_8: 1, _INTEGER_16: 2, _INTEGER_32: 4}
 
 
 class RdbReader(Generic[Content]):
-    """Reads at positions of `content`. Its methods raise `LookupError` where that is damaged or cut off."""
+    """Decodes values at positions in `content`. Its methods raise `LookupError` on corrupt or truncated data."""
 
     content: Content
 
@@ -37,7 +37,7 @@ class RdbReader(Generic[Content]):
         return int.from_bytes(self.content[at + 1 : end]), end
 
     def _text_bounds(self, at: int) -> tuple[int, int]:
-        """Return where the bytes of a text begin and end. It may be stored as an integer, or compressed."""
+        """Return the start and end of a string's stored bytes, which may be integer-encoded or compressed."""
         first = self.content[at]
         if first in INTEGER_BYTES:
             size = INTEGER_BYTES[first]
@@ -50,7 +50,7 @@ class RdbReader(Generic[Content]):
         return start, start + size
 
     def _read_text(self, at: int) -> tuple[bytes, int]:
-        """Return a text, and the position after it."""
+        """Return a string, and the position after it."""
         first = self.content[at]
         if first < FOURTEEN_BITS:
             end = at + 1 + first
@@ -65,15 +65,15 @@ class RdbReader(Generic[Content]):
 
 
 _LZF_LONG_REFERENCE = 7
-"""The length in a control byte which says that the next byte has to be added to it."""
+"""The length value in a control byte which means that the next byte must be added to it."""
 _LZF_LENGTH_BIAS = 2
 
 
 def _decompress_lzf(stored: bytes) -> bytes:
-    """Return a text that LZF has compressed: runs of plain bytes, and references to earlier ones.
+    """Decompress an LZF string, which consists of literal runs and back-references.
 
-    Each begins with a control byte. Its upper three bits are the length of a reference, or 0 for a run. The lower five
-    are the length of the run, or the upper bits of the reference's distance.
+    Each starts with a control byte. Its upper three bits are the length of a back-reference, or 0 for a literal run.
+    The lower five are the length of the run, or the upper bits of the back-reference's distance.
     """
     text = bytearray()
     at = 0

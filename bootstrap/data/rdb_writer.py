@@ -1,4 +1,4 @@
-"""Builds a snapshot (an RDB file) from what `DUMP` returns, for servers that send no snapshot."""
+"""Builds an RDB file from `DUMP` payloads, for servers that do not send a snapshot."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ from valkey_bootstrap.data.rdb_format import CHECKSUM_BYTES, FOOTER_BYTES, Opcod
 from valkey_bootstrap.planning.server_versions import FIRST_FORMAT_OF_VALKEY
 
 PLAIN_FORMAT = 9
-"""The format of a snapshot without keys."""
+"""The RDB version of a snapshot without keys."""
 
 TRAILER = bytes([Opcode.END]) + bytes(CHECKSUM_BYTES)
-"""The end of a snapshot without a checksum. Servers check each value when they get it."""
+"""The end of an RDB file without a checksum. Servers validate each value when they receive it."""
 
 _64_BITS = b"\x81"
 _LONGEST_SHORT_NUMBER = 63
@@ -34,7 +34,7 @@ def function_record(code: bytes) -> bytes:
 
 
 def key_record(name: bytes, dump: bytes, expiry: int) -> bytes:
-    """Return the record of a key. `expiry` is in milliseconds since 1970, 0 for none."""
+    """Return the record for a key. `expiry` is Unix time in milliseconds, or 0 if the key does not expire."""
     kind = dump[:1]
     record = kind + _text(name) + dump[1:-FOOTER_BYTES]
     if expiry:

@@ -1,4 +1,4 @@
-"""Reads a file of commands in the wire protocol (RESP), as `valkey-cli --pipe` takes it."""
+"""Reads a command file in the wire protocol (RESP), as accepted by `valkey-cli --pipe`."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ _LINE_END = re.compile(rb"\r?\n|\Z")
 
 
 class RespScript(Script):
-    """Each command is the number of its words, and then each word after its length.
+    """A command file in which each command is a RESP array of bulk strings.
 
-    As for a server, plain lines may stand between such commands. Numbers count the lines of the file, so that `tail`
-    can cut it there.
+    Like a server, the reader also accepts inline commands between them. Line numbers refer to physical lines, so that
+    `tail` can cut the file there.
     """
 
     many_at_once = True
@@ -38,7 +38,7 @@ class RespScript(Script):
             number = line.last + 1
 
     def _command_at(self, at: int, word_count: int, number: int) -> tuple[ScriptLine, int]:
-        """Return the command whose first word begins here, and the position after it."""
+        """Return the command whose first argument starts at `pos`, and the position after it."""
         content = self.content
         words = []
         last = number

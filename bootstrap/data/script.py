@@ -14,11 +14,11 @@ from valkey_bootstrap.data.script_errors import doubts_about, misplaced_quote, w
 from valkey_bootstrap.planning.quoting import split_words
 
 ANY_TYPE = b""
-"""The `sure_type` of a command that works on keys of every type."""
+"""The `safe_key_type` of a command that works on keys of any type."""
 
 LINES_AT_ONCE = 2000
 
-# For speed: `in` finds a number in bytes much faster than it finds bytes.
+# For speed: `in` searches bytes much faster for an int than for a bytes object.
 _DOUBLE_QUOTE = ord('"')
 _SINGLE_QUOTE = ord("'")
 _HASH = ord("#")
@@ -32,7 +32,7 @@ _SCORE = re.compile(rb"-?\d{1,18}(\.\d+)?")
 _TYPE_ADDED_TO = {b"LPUSH": b"list", b"RPUSH": b"list", b"SADD": b"set"}
 
 
-# A script has one for each line: a frozen class or a `NamedTuple` takes longer to create.
+# One instance is created per line, and a frozen class or `NamedTuple` is slower to construct.
 @dataclass(slots=True)
 class ScriptLine:
     """A command, with the numbers of its first and its last line in the file."""
@@ -44,12 +44,12 @@ class ScriptLine:
 
 @dataclass(slots=True)
 class ScriptSummary:
-    """What a script holds.
+    """A summary of a script's contents.
 
     Args:
-        total: the number of its commands.
-        examples: the first line with each command and each number of words. Long words are shortened.
-        largest_word: the size of the longest word, which is in `largest_line`.
+        total: the number of commands.
+        examples: the first line for each combination of command and argument count. Long arguments are truncated.
+        largest_arg: the size of the longest argument, which is on line `largest_line`.
         largest_command: the size of the longest command.
     """
 
@@ -65,15 +65,15 @@ class ScriptSummary:
 
 
 class Script(MappedFile):
-    """A file of commands. Empty lines, and those that begin with `#`, are left out."""
+    """A command file. Blank lines and lines starting with `#` are skipped."""
 
     many_at_once = False
-    """Whether the author of such a file expects that commands do not wait for each other's replies."""
+    """Whether files of this type are meant to be pipelined, so that commands do not wait for earlier replies."""
 
     def __init__(self, name: str, file: IO[bytes]) -> None:
         super().__init__(name, file)
         self._start = len(BOM_UTF8) if self.content[: len(BOM_UTF8)] == BOM_UTF8 else 0
-        # Old programs of the Mac end lines so.
+        # Classic Mac applications end lines with a bare CR.
         self._line_end = b"\n" if self.content.find(b"\n") >= 0 else b"\r"
         self._doubtful: dict[str, list[int]] = {}
 
@@ -89,7 +89,7 @@ class Script(MappedFile):
                 yield line
 
     def _text_at(self, at: int) -> tuple[bytes, int]:
-        """Return the line that begins here, and the position after it."""
+        """Return the line that starts at `pos`, and the position after it."""
         end = self.content.find(self._line_end, at)
         if end < 0:
             end = len(self.content)
@@ -117,7 +117,7 @@ class Script(MappedFile):
             raise self.unusable(*misplaced_quote(number, text)) from None
 
     def survey(self) -> ScriptSummary:
-        """Check the form of all lines."""
+        """Check the syntax of all lines, and return a summary."""
         outline = ScriptSummary()
         seen = set()
         for line in self.lines():
@@ -135,7 +135,7 @@ class Script(MappedFile):
         return outline
 
     def warnings(self) -> Iterator[str]:
-        """Say what `survey` has found that is loaded, but probably not as it is meant."""
+        """Yield warnings about input seen by `scan` that will load, but probably not as intended."""
         for doubt, numbers in self._doubtful.items():
             where = ", ".join(map(str, numbers[:_NAMED_LINES]))
             if len(numbers) > _NAMED_LINES:
@@ -154,7 +154,7 @@ def _note_size(outline: ScriptSummary, line: ScriptLine, size: int) -> None:
 
 
 def next_lines(remaining: Iterator[ScriptLine]) -> list[ScriptLine]:
-    """Read `LINES_AT_ONCE` lines, or fewer if they are long."""
+    """Read `BATCH_LINES` lines, or fewer if they are long."""
     lines = []
     size = 0
     for line in islice(remaining, LINES_AT_ONCE):
@@ -166,9 +166,10 @@ def next_lines(remaining: Iterator[ScriptLine]) -> list[ScriptLine]:
 
 
 def sure_type(words: Sequence[bytes]) -> bytes | None:
-    """Return the type of key on which a command cannot fail, nor on a missing key. That may be `ANY_TYPE`.
+    """Return the key type on which a command cannot fail, possibly `ANY_TYPE`. It cannot fail on a missing key either.
 
-    Later commands need not wait for its answer. For all but the usual commands that fill a server, the result is None.
+    Later commands need not wait for its reply. Only the usual commands for populating a server are recognised; for all
+    others the result is None.
     """
     command = words[0].upper()
     values = words[2:]

@@ -1,4 +1,4 @@
-"""Recognises the usual mistakes in a file of commands, and says how to mend them. All functions are pure."""
+"""Detects common mistakes in a command file and suggests fixes. All functions are pure."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _CODE = re.compile(rb"(EVAL(_RO)?|SCRIPT\s+LOAD|FUNCTION\s+LOAD)\s", re.IGNORECA
 _QUOTED = re.compile(rb'"(?:[^"\\]++|\\.)*+"|' + rb"'[^']*+'")
 
 _DOUBTS = {
-    # What a line has outside quotation marks, and why that is probably not meant as data.
+    # A pattern outside quotes -> why it is probably not meant as data.
     rb"(?i)(?<!\sGET)\s#(\s|$)|\s\s#|\s#[a-z]+\s+[a-z]": "`#` and what follows: a comment needs its own line",
     rb";(\s|$)": "a `;`: a command ends with its line, and without one",
     "\\s(\u201c|\u201e|\u2018)".encode(): "typographic quotation marks: only \" and ' hold words together",
@@ -25,20 +25,20 @@ _DOUBTS = {
 
 
 class ScriptProblem(NamedTuple):
-    """Why a file cannot be loaded, in words that follow its name, and what helps."""
+    """Why a file cannot be loaded, phrased to follow the file's name, and how to fix it."""
 
     reason: str
     hint: str
 
 
 def doubts_about(text: bytes) -> list[str]:
-    """Return what a line has as data, but probably not on purpose."""
+    """Return warnings about the parts of a line that are treated as data, probably unintentionally."""
     unquoted = _QUOTED.sub(b"x", text)
     return [doubt for pattern, doubt in _DOUBTS.items() if re.search(pattern, unquoted)]
 
 
 def misplaced_quote(number: int, text: bytes) -> ScriptProblem:
-    """Explain a line that cannot be split into words."""
+    """Explain why a line cannot be split into arguments."""
     unquoted = _QUOTED.sub(b"x", text)
     is_open = b'"' in unquoted or b"'" in unquoted
     if is_open and _CODE.match(text):
@@ -53,7 +53,7 @@ def misplaced_quote(number: int, text: bytes) -> ScriptProblem:
 
 
 def wrong_command(number: int, command: bytes, *, in_protocol: bool) -> ScriptProblem | None:
-    """Explain a first word of a line that no cluster could run. Whether a server knows it is checked later."""
+    """Return a problem if no cluster could run this command. Whether the server knows it is checked later."""
     if _PROMPT.fullmatch(command):
         hint = "keep only the commands: remove that from each line, and remove the replies"
         return ScriptProblem(f"has the prompt `{command.decode()}` in line {number}", hint)

@@ -1,6 +1,7 @@
-"""Reads the most common keys of a snapshot many at once: those with a short name, and a value in one short text.
+"""Reads the most common keys of an RDB file in batches: those whose name and value are each one short string.
 
-A regular expression finds them three times as fast as a loop in Python. It cannot count, so it lists every length.
+A regular expression matches them three times as fast as a Python loop. It cannot interpret a length prefix, so it has
+one alternative per length.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from valkey_bootstrap.data.rdb_format import EMPTY_VALUES, Opcode, ValueType
 from valkey_bootstrap.data.rdb_reader import COMPRESSED, FOURTEEN_BITS, INTEGER_BYTES
 
 WORTH_FROM_BYTES = 1 << 20
-"""A smaller snapshot is read sooner than the expressions are compiled."""
+"""Below this file size, compiling the regular expressions takes longer than reading the snapshot."""
 
 _FEWEST_AT_ONCE = 4
 _MOST_AT_ONCE = 2000
@@ -29,7 +30,7 @@ _IN_ONE_TEXT = (
 )  # fmt: skip
 
 Stored = tuple[bytes, bytes, bytes, bytes]
-"""A key as the file has it: its expiry time or nothing, its type, its name after its length, and its value."""
+"""A key as stored in the file: expiry time (empty if none), type, length-prefixed name and value."""
 
 
 def _byte(*codes: int) -> bytes:
@@ -37,7 +38,7 @@ def _byte(*codes: int) -> bytes:
 
 
 def _sized(sizes: Iterable[int], between: bytes = b"") -> bytes:
-    """Return the pattern for one of these sizes in a byte, with so many bytes after it."""
+    """Return a pattern that matches a length byte from `sizes`, followed by that many bytes."""
     return b"(?:%b)" % b"|".join(rb"\x%02x%b.{%d}" % (size, between, size) for size in sizes)
 
 
@@ -54,7 +55,7 @@ def _text_pattern() -> bytes:
 
 
 def _record_pattern(*captured: str) -> bytes:
-    """Return the pattern for a key, with a group for each of these parts of `Stored`."""
+    """Return the pattern for a key, with a capture group for each `RawKey` field named in `captured`."""
 
     def part(name: str, pattern: bytes) -> bytes:
         return b"(%b)" % pattern if name in captured else b"(?:%b)" % pattern
@@ -64,12 +65,12 @@ def _record_pattern(*captured: str) -> bytes:
     name = _sized(range(FOURTEEN_BITS))
     expiry = b"(?:%b%b|)" % (_byte(Opcode.EXPIRY_MILLISECONDS), part("expiry", b".{8}"))
     usage = b"(?:%b.|%b%b|)" % (_byte(Opcode.USE_FREQUENCY), _byte(Opcode.IDLE_TIME), _NUMBER)
-    # Before its text, a list has the number of its nodes, here one, and the kind of that node. Other keys whose value
-    # begins so are left to the general reader.
+    # A list's string is preceded by its node count, here one, and the node's container type. Other keys whose value
+    # starts with these bytes are left to the general reader.
     node = _byte(1) + _byte(_PACKED_NODE)
     list_kind = _byte(ValueType.LIST_QUICKLIST_2)
     if captured:
-        # `SmallKeys.at` has checked that the types fit their values.
+        # `SmallKeys.match_at` has already checked that the types match their values.
         kind = part("kind", b".")
         return expiry + usage + kind + part("name", name) + part("value", b"(?:%b|)%b" % (node, _text_pattern()))
     return expiry + usage + b"(?:%b%b(?!%b)|%b%b%b)%b" % (_byte(*_IN_ONE_TEXT), name, node, list_kind, name, node, text)
@@ -87,7 +88,7 @@ def _one(*captured: str) -> re.Pattern[bytes]:
 
 @dataclass(slots=True)
 class SmallKeys:
-    """Such keys that follow each other in `content`, from `start` to `end`."""
+    """A run of consecutive small keys in `content`, from `start` to `end`."""
 
     database: int
     content: mmap.mmap
@@ -96,12 +97,12 @@ class SmallKeys:
 
     @classmethod
     def at(cls, content: mmap.mmap, at: int, database: int) -> SmallKeys | None:
-        """Return those that begin at this position, None if too few do."""
+        """Return the run that starts at `pos`, or None if it is too short."""
         found = _many().match(content, at)
         return cls(database, content, at, found.end()) if found else None
 
     def kinds(self) -> bytes:
-        """Return the `ValueType` of each key. This is faster than `stored`."""
+        """Return the `ValueType` of each key. This is faster than `raw_keys`."""
         return b"".join(_one("kind").findall(self.content, self.start, self.end))
 
     def stored(self) -> list[Stored]:
@@ -112,7 +113,7 @@ class SmallKeys:
 
 
 def plain_string(value: bytes) -> bytes:
-    """Return the text of such a value, which must not be `COMPRESSED`."""
+    """Decode the string value of a `RawKey`, which must not be `COMPRESSED`."""
     if value[0] < FOURTEEN_BITS:
         return value[1:]
     if value[0] == FOURTEEN_BITS:

@@ -1,7 +1,8 @@
-"""Finds the keys in a snapshot (an RDB file), without decoding their values.
+"""Finds the keys in an RDB snapshot without decoding their values.
 
-A value has the same bytes in a snapshot and in `RESTORE`. So it is enough to know where it ends: servers check and
-decode it. That needs neither a server to start on the file, nor memory for a second copy of the data.
+A value has the same encoding in an RDB file and in a `RESTORE` payload, so it is enough to know where it ends: the
+server validates and decodes it. This avoids starting a server on the file, and holding a second copy of the data in
+memory.
 """
 
 from __future__ import annotations
@@ -50,7 +51,7 @@ from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.planning.slots import SLOTS, key_slot
 
 _crc64: Callable[..., int] = anycrc.Model("CRC64-REDIS").calc
-"""Returns the checksum of bytes. A second argument is that of the bytes before them."""
+"""Computes the checksum of bytes. The optional second argument is the checksum of the preceding bytes."""
 
 _NO_CHECKSUM = bytes(CHECKSUM_BYTES)
 """What servers write with `rdbchecksum no`."""
@@ -59,32 +60,32 @@ DUMP_OVERHEAD = 1 + FOOTER_BYTES
 """The bytes that `RESTORE` needs around a value: its type before it, and the footer after it."""
 
 _VERSIONS = {kind: first_format(kind).to_bytes(VERSION_BYTES, "little") for kind in VALUE_FORMATS}
-"""With the oldest format that has a type, servers take it also from a snapshot whose own format they lack."""
+"""The oldest RDB version of each type, so that servers also accept values from snapshots in an unsupported version."""
 
 _EXPIRY_FORMS = {Opcode.EXPIRY_MILLISECONDS: (8, 1), Opcode.EXPIRY_SECONDS: (4, 1000)}
-"""How many bytes an expiry time has, and how many milliseconds its unit."""
+"""Opcode -> the size of the expiry time in bytes, and its unit in milliseconds."""
 
 _LONG_RUN_BYTES = 10_000
 _ONE_TEXT = (TEXT,)
 _BASE_FACTS = (b"aof-base", b"aof-preamble")
-"""The facts that are 1 in a snapshot with which append-only files begin."""
+"""The aux fields that are 1 if the snapshot is the base of an AOF."""
 
 _FIRST_SPECIAL_SCORE = 253
-"""From here on, the length of a score stands for NaN or an infinity, and no text follows."""
+"""A score length of this value or more means NaN or an infinity, and no string follows."""
 
 _LONG_AGO = 1
-"""Replaces an expiry time of 0 or less, which `RESTORE` would not take for one in the past."""
+"""Replaces an expiry time of 0 or less, which `RESTORE` would not treat as being in the past."""
 
 
-# A snapshot has one for each key: a frozen class or a `NamedTuple` takes longer to create.
+# One instance is created per key, and a frozen class or `NamedTuple` is slower to construct.
 @dataclass(slots=True)
 class Key:
-    """A key of a snapshot.
+    """A key in a snapshot.
 
     Args:
-        expiry: the time in milliseconds since 1970, 0 if the key does not expire.
+        expiry: Unix time in milliseconds, or 0 if the key does not expire.
         kind: the `ValueType` of its value.
-        start: where the value begins in the file.
+        start: the position of the value in the file.
         end: the position after the value.
     """
 
@@ -97,30 +98,30 @@ class Key:
 
 
 def expiry_of(stored: bytes, unit: int = 1) -> int:
-    """Return an expiry time in milliseconds since 1970. `unit` is that of the stored number."""
+    """Decode an expiry time to Unix time in milliseconds. `unit` is the stored number's unit, in milliseconds."""
     return max(int.from_bytes(stored, "little", signed=True) * unit, _LONG_AGO)
 
 
 def dump_of(kind: int, value: bytes) -> bytes:
-    """Return a value as `RESTORE` takes it."""
+    """Return the `RESTORE` payload for a value."""
     body = b"%c%b%b" % (kind, value, _VERSIONS[kind])
     return body + _crc64(body).to_bytes(CHECKSUM_BYTES, "little")
 
 
 class UnknownData(UsageError):
-    """A snapshot is whole, but has something whose layout is not known here. Its own server can read it."""
+    """A snapshot is intact, but contains data with an unknown layout. The server that wrote it can read it."""
 
 
 class Snapshot(MappedFile, RdbReader[mmap.mmap]):
-    """A snapshot. With `only_database`, it yields only the keys of that database, as keys of database 0.
+    """An RDB snapshot. With `only_database`, it yields only that database's keys, remapped to database 0.
 
-    Once all keys were read, its checksum is right, and these are known:
+    Reading all keys also verifies the checksum and populates the attributes below.
 
     Attributes:
-        functions: the code of its libraries.
-        is_append_only_base: whether a server has written it as the beginning of its append-only files.
-        bytes_behind: how many bytes the file has after the snapshot. Servers ignore them.
-        other_databases: how many keys were left out of each database because of `only_database`.
+        functions: the source code of its function libraries.
+        is_aof_base: whether a server wrote it as the base of an AOF.
+        trailing_bytes: the number of bytes in the file after the snapshot. Servers ignore them.
+        other_databases: the number of keys per database that were skipped because of `only_database`.
     """
 
     def __init__(self, name: str, file: IO[bytes], *, only_database: int | None = None) -> None:
@@ -148,18 +149,18 @@ class Snapshot(MappedFile, RdbReader[mmap.mmap]):
         return UnknownData(f"`{self.name}` {reason}", code="bad-source", hint=hint)
 
     def _damaged(self, at: int) -> UsageError:
-        """Return the error for a file that cannot be read from this position on."""
+        """Return the error for a file that cannot be read beyond `pos`."""
         if self.is_whole():
             return self.unusable(f"is damaged at byte {at}", "copy it again")
         reason = "its checksum is wrong" if self._checksum_bytes else "its end is missing"
         return self.unusable(f"is cut off or damaged: {reason}", "copy it again, after the server has saved")
 
     def is_whole(self) -> bool:
-        """Return whether the file ends as a snapshot does, with the right checksum. This reads no key."""
+        """Return whether the file ends with the EOF opcode and a valid checksum. This does not parse any keys."""
         return self._ends_at(len(self.content) - self._checksum_bytes - 1)
 
     def _ends_at(self, at: int) -> bool:
-        """Return whether this position has the last record, and the right checksum after it."""
+        """Return whether the EOF opcode is at `pos`, followed by a valid checksum."""
         if at == self._checked_end:
             return True
         stored = self.content[at + 1 : at + 1 + self._checksum_bytes]
@@ -177,7 +178,7 @@ class Snapshot(MappedFile, RdbReader[mmap.mmap]):
         return _crc64(after, checksum).to_bytes(CHECKSUM_BYTES, "little")
 
     def dump_in_pieces(self, key: Key) -> Iterator[bytes]:
-        """Yield the bytes of `dump_of`, without having all of them in memory."""
+        """Yield the same bytes as `encode_dump`, without holding them all in memory."""
         kind = bytes([key.kind])
         version = _VERSIONS[key.kind]
         yield kind
@@ -185,12 +186,12 @@ class Snapshot(MappedFile, RdbReader[mmap.mmap]):
         yield version + self._checksum(key.start, key.end, before=kind, after=version)
 
     def module_type(self, key: Key) -> str:
-        """Return the name of the type of a module's value."""
+        """Return the type name of a module value."""
         number, _ = self._read_number(key.start)
         return module_type_name(number)
 
     def read_keys(self) -> Iterator[Key | SmallKeys]:
-        """Yield the keys that are loaded. Raises `UsageError` where the file turns out to be damaged."""
+        """Yield the keys to load. Raises `UsageError` on reaching corrupt data."""
         records = self._read_records()
         return records if self.only_database is None else self._of_one_database(records)
 
@@ -204,7 +205,7 @@ class Snapshot(MappedFile, RdbReader[mmap.mmap]):
                 self.other_databases[key.database] += len(key.kinds()) if isinstance(key, SmallKeys) else 1
 
     def _read_records(self) -> Iterator[Key | SmallKeys]:
-        """Yield all keys. Records before a key give its database and its expiry time."""
+        """Yield all keys. A key's database and expiry time come from the records that precede it."""
         content = self.content
         known_types = self._types
         importing = self._importing
@@ -223,7 +224,7 @@ class Snapshot(MappedFile, RdbReader[mmap.mmap]):
                 if kind in known_types:
                     name, start = self._read_text(at)
                     shape = known_types[kind].shape
-                    # Most values are one short text, for which the general way takes a third of all the time.
+                    # Most values are one short string, for which the general path takes a third of the total time.
                     if shape == _ONE_TEXT and content[start] < FOURTEEN_BITS:
                         at = start + 1 + content[start]
                     else:
@@ -248,7 +249,7 @@ class Snapshot(MappedFile, RdbReader[mmap.mmap]):
         self._check_end(at)
 
     def _small_keys_at(self, at: int, database: int) -> SmallKeys | None:
-        """The ends of long runs are kept, so that the next reading need not search for them again."""
+        """Return the run of small keys at `pos`, if any. The ends of long runs are cached for the next pass."""
         if at in self._long_runs:
             return SmallKeys(database, self.content, at, self._long_runs[at])
         small = SmallKeys.at(self.content, at, database)
@@ -257,7 +258,7 @@ class Snapshot(MappedFile, RdbReader[mmap.mmap]):
         return small
 
     def _read_other_record(self, kind: int, at: int) -> int:
-        """Return the position after a record that is about no key. One with an unknown layout is named, not guessed."""
+        """Return the position after a non-key record. An unknown layout is reported rather than guessed."""
         if kind in SKIPPED_RECORDS:
             return self._skip(at, SKIPPED_RECORDS[kind])
         if kind == Opcode.FUNCTION:
@@ -283,7 +284,7 @@ class Snapshot(MappedFile, RdbReader[mmap.mmap]):
         return at
 
     def _read_import(self, at: int) -> int:
-        """Note the slots that the server was importing. Their old owner has all of their keys, this one only some."""
+        """Record the slots that the server was importing. It has only some of their keys; the old owner has all."""
         _job, at = self._read_text(at)
         ranges, at = self._read_number(at)
         for _ in range(ranges):
@@ -301,7 +302,7 @@ class Snapshot(MappedFile, RdbReader[mmap.mmap]):
             raise self.unusable("is an append-only file: a snapshot with commands behind it", APPEND_ONLY_ADVICE)
 
     def _skip(self, at: int, shape: Shape) -> int:
-        """Return the position after the parts of a shape."""
+        """Skip the fields of a layout, and return the position after them."""
         for part in shape:
             if part == TEXT:
                 _, at = self._text_bounds(at)

@@ -1,4 +1,4 @@
-"""Reads all keys of a snapshot, and says what it holds."""
+"""Reads all keys of a snapshot and summarises its contents."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _NAMED_KEYS = 5
 
 @dataclass(slots=True)
 class KeyNames:
-    """How many keys of some kind there are, and the names of the first ones."""
+    """The number of keys of one type, and the names of the first few."""
 
     count: int = 0
     first: list[bytes] = field(default_factory=list)
@@ -29,14 +29,14 @@ class KeyNames:
 
 @dataclass(slots=True)
 class SnapshotSummary:
-    """What a snapshot holds.
+    """A summary of a snapshot's contents.
 
     Args:
-        keys: how many keys each database has.
-        slots: the slots with keys; see `survey_snapshot`.
-        largest: the size of the largest value, whose key is `largest_name`. `SmallKeys` do not count.
-        kinds: the keys of each `ValueType`, except for strings and the values of modules.
-        module_types: the keys of each type of a module, by its name.
+        keys: the number of keys per database.
+        slots: the slots that have keys; see `scan_snapshot`.
+        largest: the size of the largest value, whose key is `largest_name`. `SmallKeys` are not considered.
+        kinds: the keys per `ValueType`, except strings and module values.
+        module_types: the keys per module type name.
     """
 
     keys: Counter[int] = field(default_factory=Counter)
@@ -48,7 +48,7 @@ class SnapshotSummary:
 
 
 def survey_snapshot(snapshot: Snapshot, *, enough_slots: int = 0) -> SnapshotSummary:
-    """Read all keys. Their slots are only collected until there are `enough_slots`, which saves time."""
+    """Read all keys and return a summary. To save time, stop collecting slots once there are `enough_slots`."""
     contents = SnapshotSummary()
     slots = contents.slots
     # Counting in a `Counter` is slower.
@@ -76,7 +76,7 @@ def survey_snapshot(snapshot: Snapshot, *, enough_slots: int = 0) -> SnapshotSum
 
 
 def _note_kinds(keys: SmallKeys, contents: SnapshotSummary) -> int:
-    """Add the types of some keys, and return their number."""
+    """Add the types of a run of keys to the summary, and return the number of keys."""
     kinds = keys.kinds()
     for kind in set(kinds) - {ValueType.STRING}:
         known = contents.kinds[kind]

@@ -1,28 +1,28 @@
-"""Cluster servers in memory, for tests that start none.
+"""In-memory fakes of cluster servers, for tests that should not start real ones.
 
     servers = FakeServers()
     runtime = FakeRuntime(servers)
-    made = await create(spec, Access(servers.connector), runtime=runtime)
+    result = await create(spec, Access(servers.connector), runtime=runtime)
 
-`FakeServers` answers the commands that this package sends, with the replies and errors of real servers. `FakeRuntime`
-starts and stops them. The contract tests check that both behave like real servers and processes. What takes seconds on
-real servers has happened here when the next command is answered, unless a test holds it back.
+`FakeServers` handles the commands that this package sends, with the same replies and errors as real servers.
+`FakeRuntime` starts and stops them. Contract tests check that both behave like real servers and processes. Anything
+that takes seconds on real servers completes before the next command is handled, unless a test delays it.
 
-Tests change servers and cause faults in these ways:
+Tests can modify servers and inject faults as follows:
 
 ===========================================  ===============================================================
-``servers[name].hangs = True``               it accepts connections and does not answer
-``servers[name].refuse(command, error)``     it answers commands that begin like this with an error
-``servers[name].settings["requirepass"]``    the password that it requires
-``servers[name].functions[name] = code``     a function library on it
-``servers[name].cluster_mode = False``       it is not in cluster mode
-``servers[name].version = (6, 2, 0)``        another version
-``servers.hold_gossip(looks=5)``             no gossip until the servers were asked this often for their state
+``servers[name].hangs = True``               accept connections, but never respond
+``servers[name].refuse(command, error)``     reply with an error to commands with this prefix
+``servers[name].settings["requirepass"]``    require this password
+``servers[name].functions[name] = code``     add a function library
+``servers[name].cluster_mode = False``       disable cluster mode
+``servers[name].version = (6, 2, 0)``        report a different version
+``servers.hold_gossip(looks=5)``             delay gossip for this many ``CLUSTER NODES`` queries
 ``servers.simulation``                       keys (`put`), `set_up`, `set_bus`, `lose`, `fail_over`
-``runtime.taken_ports[6379] = "me"``         another program has this port, in the survey and afterwards
-``runtime.taken_after_survey[6379]``         the same, but only after the survey
-``runtime.deaths[name] = log``               the server logs this text and dies at its start
-``runtime.leftovers.append("a folder")``     what the next removal cannot remove
+``runtime.taken_ports[6379] = "me"``         mark a port as used by another process, during and after `survey`
+``runtime.taken_after_survey[6379]``         the same, but only after `survey`
+``runtime.deaths[name] = log``               make the server log this message and die at startup
+``runtime.leftovers.append("a volume")``     make the next removal leave this behind
 ===========================================  ===============================================================
 """
 

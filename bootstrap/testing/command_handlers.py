@@ -1,4 +1,4 @@
-"""Answers each command for servers in memory, with the replies and errors of real servers."""
+"""Command handlers for the fake servers, with the same replies and errors as real servers."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ FAKE_SERVER = ServerInfo("valkey", (9, 1, 2), "fake-valkey-server")
 
 
 USED_MEMORY = 3_000_000
-"""The bytes that a server uses without keys. Each key takes `_BYTES_PER_KEY`, and its value as many as it is long."""
+"""The memory usage of an empty server, in bytes. Each key adds `_BYTES_PER_KEY` plus the length of its value."""
 
 _STARTUP_MEMORY = 2_200_000
 
@@ -43,7 +43,7 @@ _MAY_DO_EVERYTHING = "on nopass ~* &* +@all"
 _WRITING = ("set", "setrange", "del", "unlink", "flushall", "flushdb")
 
 _FIXED_SETTINGS = {"tcp-backlog": "511"}
-"""Settings that a server only takes when it starts, with their defaults."""
+"""Settings that can only be set at startup, with their defaults."""
 
 
 class Libraries(dict[str, str]):
@@ -55,25 +55,25 @@ class Libraries(dict[str, str]):
 
 @dataclass(slots=True)
 class FakeServer:
-    """A server in memory. Its state in the cluster is in the `Simulation`.
+    """An in-memory server. Its cluster state is held by the `Simulation`.
 
     Args:
-        address: where clients reach it.
+        address: the address that clients connect to.
         flavor, version: the server software that it reports.
-        settings: those of its configuration, and those that CONFIG SET changed. All others have their default.
-        modules: the modules that it has loaded, each as its path and its arguments.
+        settings: the settings from its configuration and from CONFIG SET. All others have their default values.
+        modules: its loaded modules, each as a path followed by arguments.
         functions: its function libraries: name -> source code.
-        users: its users: name -> rules, as ACL LIST writes them. The default user's passwords are `passwords`.
-        paused: whether it is paused, and answers no command.
-        hangs: whether it answers no command for another reason.
-        restarts: how often it was started again.
-        files_deleted: whether its data files were deleted. It writes them again after BGREWRITEAOF.
-        refusals: prefix of a command -> the error, and how often it is still given (None: always).
-        password_digests: the passwords of the default user that an ACL rule has added, beside ``requirepass``.
-        snapshot: the data that it has saved last. Without ``appendonly``, it starts with these.
-        evicted: how many keys it has evicted since its start.
-        calls: how often it has run each command that writes, since its start.
-        acl_file: the content of its ACL file.
+        users: its users: name -> rules, in ACL LIST format. The default user's passwords are in `passwords`.
+        paused: whether it is paused, and therefore unresponsive.
+        hangs: whether it is unresponsive for another reason.
+        restarts: how many times it was restarted.
+        files_deleted: whether its data files were deleted. BGREWRITEAOF recreates them.
+        refusals: command prefix -> the error to reply with, and how many more times to do so (None: always).
+        password_digests: digests of the default user's passwords from ACL rules, in addition to ``requirepass``.
+        snapshot: the data that it last saved. Without ``appendonly``, it restarts with this data.
+        evicted: the number of keys evicted since startup.
+        calls: the number of calls to each write command since startup.
+        acl_file: the contents of its ACL file.
     """
 
     name: str
@@ -91,9 +91,9 @@ class FakeServer:
     files_deleted: bool = False
     refusals: dict[Command, tuple[str, int | None]] = field(default_factory=dict)
     asking: bool = False
-    """The last command was ASKING."""
+    """Whether the last command was ASKING."""
     queue: list[Command] | None = None
-    """The commands since MULTI."""
+    """The commands queued since MULTI."""
     password_digests: set[str] = field(default_factory=set)
     snapshot: dict[str, dict[str, str]] = field(default_factory=dict)
     evicted: int = 0
@@ -102,7 +102,7 @@ class FakeServer:
 
     @property
     def passwords(self) -> set[str]:
-        """The SHA-256 digests of all passwords of the default user. Without any, it needs none."""
+        """The SHA-256 digests of all passwords of the default user. If empty, no password is required."""
         required = self.settings.get("requirepass")
         passwords = set(self.password_digests)
         if required:
@@ -115,7 +115,7 @@ class FakeServer:
         return self.users[user]
 
     def set_user(self, name: str, rules: Sequence[str]) -> None:
-        """Do what ACL SETUSER does."""
+        """Create or modify a user, like ACL SETUSER."""
         before = self.rules_of(name) if name in self.users else NEW_USER
         self.users[name] = with_rules(before, rules)
         if name == "default" and any(rule.startswith(("#", "!", ">", "reset", "nopass")) for rule in rules):
@@ -125,7 +125,7 @@ class FakeServer:
             self.users[name] = with_rules(self.users[name], ["nopass"])
 
     def load_users(self, lines: Iterable[Sequence[str]]) -> None:
-        """Replace the users by those of lines such as ``user NAME RULE...``, as a starting server does."""
+        """Replace all users with those defined by ``user NAME RULE...`` lines, as a server does at startup."""
         self.users = {"default": _MAY_DO_EVERYTHING}
         self.password_digests = set()
         for _, name, *rules in lines:
@@ -137,15 +137,15 @@ class FakeServer:
 
     @property
     def over_memory_limit(self) -> bool:
-        """Whether it exceeds its limit even without keys."""
+        """Whether the server exceeds its memory limit even without keys."""
         return 0 < self.memory_limit < USED_MEMORY
 
     def refuse(self, command: Command, error: str, *, times: int | None = None) -> None:
-        """Answer commands that begin with these words with an error: always, or this many times."""
+        """Reply with `error` to commands that start with `command`: always, or only for the next `times` matches."""
         self.refusals[command] = (error, times)
 
     def refusal(self, command: Command) -> str | None:
-        """Return the error that the test wants as the answer to a command, and count it. None if it wants none."""
+        """Return the error that `refuse` registered for a command, or None. Each match uses up one of its `times`."""
         for prefix, (error, times) in self.refusals.items():
             if command[: len(prefix)] == prefix and times != 0:
                 if times is not None:
@@ -154,7 +154,7 @@ class FakeServer:
         return None
 
     def known_settings(self) -> dict[str, str]:
-        """Every setting that it knows, with its value."""
+        """Return every setting that the server supports, with its current value."""
         return {**_defaults(self.flavor, self.version), **self.settings}
 
 
@@ -172,7 +172,7 @@ def _defaults(flavor: Literal["valkey", "redis"], version: Version) -> Mapping[s
 
 
 def answer(simulation: Simulation, server: FakeServer, command: Command) -> Reply:
-    """Return a server's reply to a command, or raise `Refused` if that is an error."""
+    """Run a command on a server and return the reply. Raises `Refused` for an error reply."""
     word, *args = command
     method_name = "unlink" if word == "DEL" else word.lower()
     method = getattr(_Commands(simulation, server), method_name, None)
@@ -188,7 +188,7 @@ def answer(simulation: Simulation, server: FakeServer, command: Command) -> Repl
 
 
 def _call(method: MethodType, args: Sequence[str], name: str) -> Reply:
-    """Call the method of a command. It takes as many arguments as the command takes words."""
+    """Call a command handler, after checking the argument count against its signature."""
     fewest, most = _arity(method.__func__)
     if not fewest <= len(args) <= most:
         raise Refused(f"wrong number of arguments for '{name}' command")
@@ -197,7 +197,7 @@ def _call(method: MethodType, args: Sequence[str], name: str) -> Reply:
 
 @cache
 def _arity(function: Callable[..., Reply]) -> tuple[int, float]:
-    """The fewest and the most words that a command takes."""
+    """Return the minimum and maximum number of arguments that a command handler accepts."""
     words = list(signature(function).parameters.values())[1:]
     any_number = any(word.kind is word.VAR_POSITIONAL for word in words)
     fewest = sum(word.default is word.empty and word.kind is not word.VAR_POSITIONAL for word in words)
@@ -207,7 +207,7 @@ def _arity(function: Callable[..., Reply]) -> tuple[int, float]:
 
 
 class _Receiver:
-    """The server that a command was sent to."""
+    """Base class of the command handlers, bound to the server that received the command."""
 
     def __init__(self, simulation: Simulation, server: FakeServer) -> None:
         self._simulation = simulation
@@ -226,7 +226,7 @@ class _Receiver:
 
 
 class _Commands(_Receiver):
-    """The commands that a server knows: one method each, whose parameters are the command's words."""
+    """The supported commands: one method each, whose parameters are the command's arguments."""
 
     @property
     def _keys(self) -> Mapping[str, str]:
@@ -247,7 +247,7 @@ class _Commands(_Receiver):
         return "OK"
 
     def _command_info(self, word: str) -> Reply:
-        """Return an entry of COMMAND INFO. The server has to be asked for the keys of each command."""
+        """Return a COMMAND INFO entry. Every command has ``movablekeys``, so clients must query for its keys."""
         name = word.lower()
         if name == "cluster|migrateslots":
             return [word] if moves_ranges(self._server.flavor, self._server.version) else None
@@ -358,7 +358,7 @@ class _Commands(_Receiver):
 
     flushdb = flushall
 
-    # What a server has besides its keys.
+    # Server state other than keys.
 
     def info(self, *sections: str) -> Reply:
         self._evict()
@@ -408,7 +408,7 @@ class _Commands(_Receiver):
         return USED_MEMORY + sum(_BYTES_PER_KEY + len(value) for value in self._keys.values())
 
     def _evict(self) -> None:
-        """With a policy for all keys, a primary deletes keys until it is below its limit."""
+        """Evict keys from a primary with an ``allkeys`` policy until it is within its memory limit."""
         if not self._server.known_settings()["maxmemory-policy"].startswith("allkeys") or self._node.primary:
             return
         while self._keys and 0 < self._server.memory_limit < self._used_memory():
@@ -441,7 +441,7 @@ class _Commands(_Receiver):
         return name
 
     def _dump_of_nothing(self) -> str:
-        """Return the number of the server's format in two bytes, and a checksum that is left open."""
+        """Return an empty payload: the server's RDB version in two bytes, and a zero checksum."""
         written = listed_format(ServerInfo(self._server.flavor, self._server.version, ""))
         return (written.to_bytes(2, "little") + bytes(8)).decode(errors="surrogateescape")
 
@@ -602,7 +602,7 @@ def _module_name(words: Sequence[str]) -> str:
 
 
 def _module_info(server: FakeServer) -> dict[str, object]:
-    """Return INFO's lines about modules that do not allow jobs to move slots, like all of valkey/valkey-bundle."""
+    """Return INFO lines for modules without atomic slot migration support, like all those in valkey/valkey-bundle."""
     return {f"module:name={_module_name(words)},ver=1,api": "1,options=[]" for words in server.modules}
 
 
@@ -661,7 +661,7 @@ def _cluster_info(view: NodeView) -> str:
 
 
 def nodes_file(node: SimulatedNode) -> str:
-    """What a server writes into its `nodes.conf`."""
+    """Return the contents of a server's `nodes.conf`."""
     lines = [_node_line(peer) for peer in (node.myself(), *node.peers.values()) if not peer.handshake]
     return "\n".join([*lines, f"vars currentEpoch {node.epoch} lastVoteEpoch 0", ""])
 

@@ -1,4 +1,4 @@
-"""A runtime whose servers are in memory."""
+"""A runtime for in-memory servers."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ INDEX = append_only_index({})
 
 @dataclass(slots=True)
 class _Log:
-    """A node's log, and the tasks that wait for more of it."""
+    """A node's log, and the tasks waiting for new output."""
 
     text: str = ""
     closed: bool = False
@@ -65,7 +65,7 @@ class _Log:
         self._wake()
 
     def start_of_tail(self, tail: int | None) -> int:
-        """Return where the last `tail` lines begin in the text. None stands for all lines."""
+        """Return the offset at which the last `tail` lines start. None means all lines."""
         if tail is None:
             return 0
         lines = self.text.splitlines(keepends=True)
@@ -84,7 +84,7 @@ class _Log:
 
 @dataclass(slots=True)
 class _Stored:
-    """What the runtime stores about a cluster: its record as text, the log of each node, and its secret files."""
+    """The stored state of a cluster: its serialised record, each node's log, and its secret files."""
 
     record: str
     logs: dict[str, _Log]
@@ -92,9 +92,9 @@ class _Stored:
 
 
 class FakeRuntime:
-    """A `valkey_bootstrap.runtimes.base.Runtime` that starts its servers among `servers`.
+    """A `valkey_bootstrap.runtimes.base.Runtime` that starts in-memory servers in `servers`.
 
-    `hosts` and `seed` are those of the `Site` that its survey returns.
+    `hosts` and `seed` are passed on to the `Site` that `survey` returns.
     """
 
     kind = "fake"
@@ -116,11 +116,11 @@ class FakeRuntime:
         self._programs: dict[str, ServerInfo] = {}
 
     def with_server(self, path: str, *, pull: str = "missing") -> FakeRuntime:
-        """There is only the server of `servers`."""
+        """Return this runtime unchanged: `servers` determines the server version."""
         return self
 
     async def fetch(self, record: Record | None, reporter: Reporter) -> None:
-        """Nothing has to be fetched here."""
+        """Do nothing: fake servers need no download."""
 
     async def survey(self, record: Record | None = None, *, names: Collection[str] = ()) -> Site:
         await anyio.lowlevel.checkpoint()
@@ -220,10 +220,10 @@ class FakeRuntime:
             log.write(f"* {node.name} is ready to accept connections at {where}\n")
 
     async def note_program(self, name: str, node: str) -> None:
-        """A server in memory is noted when it starts."""
+        """Do nothing: `start` already records the version of a fake server."""
 
     async def put(self, name: str, node: str, files: Mapping[str, bytes]) -> None:
-        """Servers in memory only keep their ACL file. A server with new data files has no keys."""
+        """Write files for a node. Only the ACL file is stored; replacing the data files clears the node's keys."""
         await anyio.lowlevel.checkpoint()
         if ACL_FILE in files and node in self.servers.simulation.nodes:
             self.servers[node].acl_file = files[ACL_FILE]
@@ -234,7 +234,7 @@ class FakeRuntime:
             raise NodeFailed(f"{node} is not running", code="not-running")
 
     async def read(self, name: str, node: str, file: str) -> bytes:
-        """The files: `nodes.conf`, the ACL file, the rewritten configuration, and the list of append-only files."""
+        """Return a node's `nodes.conf`, ACL file, rewritten configuration or AOF manifest. Other files are empty."""
         await anyio.lowlevel.checkpoint()
         if name not in self._kept or node not in self.servers.simulation.nodes:
             return b""
@@ -258,7 +258,7 @@ class FakeRuntime:
         self._kept[name].logs.setdefault(node.name, _Log())
 
     async def changed_at(self, name: str, node: str, file: str) -> float:
-        """The files of servers in memory are made up whenever they are read."""
+        """Return the current time, since fake files are generated on every read, or 0 for a missing file."""
         return time.time() if await self.read(name, node, file) else 0.0
 
     async def store_secrets(self, name: str, files: Mapping[str, bytes]) -> None:
@@ -396,7 +396,7 @@ class FakeRuntime:
 
 
 class FakeVantage:
-    """A place from which `FakeServers` are dialled."""
+    """A `ProbeOrigin` that probes the ports of `FakeServers`."""
 
     name = "the fake network"
     node = ""
@@ -417,7 +417,7 @@ class FakeVantage:
 
 
 def _read_config(content: bytes) -> dict[str, str]:
-    """The settings of a configuration file as `render_config` writes it."""
+    """Parse the settings of a configuration file written by `render_config`."""
     pairs = [line.split(" ", 1) for line in content.decode().splitlines() if not line.startswith(("#", "loadmodule "))]
     return {key: value[1:-1].replace('\\"', '"').replace("\\\\", "\\") for key, value in pairs}
 
@@ -427,7 +427,7 @@ def _read_modules(content: bytes) -> list[list[str]]:
 
 
 def _load_users(server: FakeServer, files: Mapping[str, bytes]) -> None:
-    """Give a starting server the users of its ACL file, or of its configuration."""
+    """Load a starting server's users from its ACL file or its configuration."""
     server.acl_file = server.acl_file or files.get(ACL_FILE, b"")
     if "aclfile" in server.settings:
         lines = [line.split() for line in server.acl_file.decode().splitlines() if line]
@@ -437,7 +437,7 @@ def _load_users(server: FakeServer, files: Mapping[str, bytes]) -> None:
 
 
 def _rewritten_config(server: FakeServer) -> bytes:
-    """The settings of a server that differ from its defaults."""
+    """Return a configuration file with the server's non-default settings."""
     defaults = replace(server, settings={}).known_settings()
     differing = [pair for pair in server.settings.items() if pair not in defaults.items()]
     return "".join(f"{shlex.join(pair)}\n" for pair in differing).encode()

@@ -1,4 +1,4 @@
-"""Servers in memory, and the client that reaches them."""
+"""In-memory servers, and a client that connects to them."""
 
 from __future__ import annotations
 
@@ -32,9 +32,9 @@ _UNBLOCKED = "UNBLOCKED force unblock from blocking operation, instance state ch
 
 
 class FakeServers:
-    """Servers in memory, by name. `connect` returns clients for them.
+    """A collection of in-memory servers, indexed by name. `connect` returns clients for them.
 
-    ``journal`` has every command that was sent, with the server's name. ``names`` has the addresses of host names.
+    ``journal`` records every command sent, with the server's name. ``names`` maps host names to IP addresses.
     """
 
     def __init__(self, server: ServerInfo = FAKE_SERVER) -> None:
@@ -54,31 +54,31 @@ class FakeServers:
     def add(
         self, name: str, address: Address, *, bus_port: int = 0, settings: Mapping[str, str] | None = None
     ) -> FakeServer:
-        """Start a blank server."""
+        """Start an empty server."""
         self.simulation.add(name, address, bus_port or address.port + BUS_OFFSET)
         self._servers[name] = FakeServer(name, address, self.server.flavor, self.server.version, dict(settings or {}))
         return self._servers[name]
 
     def remove(self, name: str) -> None:
-        """End a server, and delete its data. If there is no such server, nothing happens."""
+        """Stop a server and delete its data. Do nothing if there is no such server."""
         if self._servers.pop(name, None) is not None:
             self.simulation.remove(name)
 
     def running(self, name: str) -> bool:
-        """Return whether a server runs. A paused server runs, too."""
+        """Return whether a server is running. A paused server counts as running."""
         return name in self._servers and self.simulation.nodes[name].up
 
     def hold_gossip(self, *, looks: int) -> None:
-        """Hold back all gossip until the servers together have said this often what they know of the cluster."""
+        """Delay all gossip until the servers have handled a total of `looks` ``CLUSTER NODES`` queries."""
         self._looks_left = looks
         self.simulation.held = looks > 0
 
     async def connect(self, address: Address) -> NodeClient:
-        """Connect to a server without a login. This is a `valkey_bootstrap.reconcile.nodes.Connect`."""
+        """Connect to a server without credentials. This implements `valkey_bootstrap.reconcile.nodes.Connect`."""
         return FakeClient(self, address, Credentials())
 
     def connector(self, credentials: Credentials) -> Connect:
-        """Return the function that connects to servers with this login."""
+        """Return a function that connects to servers with these credentials."""
 
         async def connect(address: Address) -> NodeClient:
             return FakeClient(self, address, credentials)
@@ -86,7 +86,7 @@ class FakeServers:
         return connect
 
     def listening_at(self, address: Address) -> FakeServer | None:
-        """Return the running server that has an address."""
+        """Return the running server at an address, or None."""
         where = Address(self.names.get(address.host, address.host), address.port)
         return next((each for each in self if each.address == where and self.running(each.name)), None)
 
@@ -121,7 +121,7 @@ class FakeServers:
         return self._execute(server, command)
 
     def waits_for_replicas(self, server: FakeServer, commands: Sequence[Command]) -> bool:
-        """Return whether a server answers only after its replicas have received one of these commands."""
+        """Return whether a server delays its reply until its replicas have received one of these commands."""
         if not holds_setslot(server.flavor, server.version) or not any("SETSLOT" in command for command in commands):
             return False
         node = self.simulation.nodes[server.name]
@@ -153,7 +153,7 @@ class FakeClient(NodeClient):
         return [harmless_reply(reply) for reply in await self.send(*commands)]
 
     async def send(self, *commands: Command) -> Sequence[Reply]:
-        """Return the replies as the server gives them. All commands of this client go through this method."""
+        """Send commands and return the server's replies unmodified. All of this client's commands go through here."""
         await anyio.lowlevel.checkpoint()
         peer = self._servers.listening_at(self.address)
         if peer is not None and peer is not self._peer and self.verify_peer is not None:
@@ -165,18 +165,18 @@ class FakeClient(NodeClient):
         # If the connection was lost before EXEC, the server has dropped the transaction.
         server.queue = None
         waits = self._servers.waits_for_replicas(server, commands)
-        # A server reads all commands of a round trip at once. Gossip arrives before or after them.
+        # A server reads all commands of a pipeline together, so gossip arrives either before or after them.
         with self._servers.simulation.busy():
             if waits and self._servers.simulation.nodes[server.name].primary is not None:
-                # The gossip arrived while the first command waited. The server answers only that one, and then closes
-                # the connection.
+                # Gossip arrived while the first command was blocked. The server replies only to that one, and then
+                # closes the connection.
                 if len(commands) > 1:
                     raise Unreachable(f"{self.address} cannot be reached: connection closed by server")
                 return [ServerError(_UNBLOCKED)]
             return [self._servers.answer(server, command) for command in commands]
 
     def _log_in(self, password: str) -> Reply:
-        """Use a password from now on if the server needs it. One without a password accepts any from a named user."""
+        """Switch to this password if the server requires it. A passwordless server accepts any for a named user."""
         with suppress(Unreachable):
             self._servers.reach(self.address, self._credentials)
             return "OK"
@@ -190,11 +190,11 @@ class FakeClient(NodeClient):
         return [_raw(reply) for reply in await self.send(*texts)]
 
     async def acknowledge(self) -> None:
-        """Here the replicas get writes at once."""
+        """Only ping the server, since fake replicas receive writes immediately."""
         await self.run(("PING",))
 
     async def aclose(self) -> None:
-        """There is no connection to close."""
+        """Do nothing: there is no connection to close."""
 
 
 def _text(word: str | bytes) -> str:

@@ -1,16 +1,16 @@
-"""Simulates the servers of a cluster: their commands, the conditions for these, and gossip.
+"""Simulates the servers of a cluster: their commands, the commands' preconditions, and gossip.
 
-Tests run the steps of `next_steps` on a simulation, from every state that a cluster can be in. `command_handlers.py`
-adds the servers' replies. Nothing here does I/O or is random.
+Tests run the steps from `next_steps` against a simulation, starting from every state that a cluster can be in.
+`command_handlers.py` adds the servers' replies. The simulation is deterministic and does no I/O.
 
-No time passes in a simulation. Gossip, and everything else that takes seconds on real servers, has happened when a
-server is asked again, unless a test holds it back.
+No time passes in a simulation. Gossip, and anything else that takes seconds on real servers, completes before the next
+query, unless a test delays it.
 
-The simulation contains the trap that the plan's epochs avoid ("Config epochs: the trap" in docs/formation.md). A
-peer ignores what a node says about itself with a lower config epoch than the one that the peer has stored
-(`clusterProcessPacket` in cluster_legacy.c). If two nodes with equal epochs meet, one of them raises its own
-(`clusterHandleConfigEpochCollision`). Real servers fall into the trap only if messages arrive in an unlucky order.
-Simulated servers always do, so that rules that depend on luck fail here.
+The simulation reproduces the race that the plan's epochs avoid ("Config epochs: the trap" in docs/formation.md). A peer
+ignores what a node announces about itself if its config epoch is lower than the one the peer has stored
+(`clusterProcessPacket` in cluster_legacy.c). If two nodes with equal epochs meet, one of them bumps its own
+(`clusterHandleConfigEpochCollision`). Real servers hit the race only if messages arrive in an unlucky order. Simulated
+servers always do, so rules that depend on luck fail here.
 """
 
 from __future__ import annotations
@@ -42,21 +42,21 @@ from valkey_bootstrap.reconcile.rules.placeholder_primary import PLACEHOLDER
 from valkey_bootstrap.reconcile.rules.views import NodeView, Peer, PollFailure, View, Views
 
 ROUNDS = 20
-"""How many rounds `settle` runs at most. Formation takes four, for any number of nodes."""
+"""The maximum number of rounds that `settle` runs. Formation takes four, for any number of nodes."""
 
 TAKES_TIME: frozenset[HealthIssueKind] = frozenset({"state", "replication", "hidden"})
-"""Doubts that no step clears. They disappear by themselves after a while."""
+"""Health issues that no step fixes, and that resolve on their own over time."""
 
 ALL_SLOTS = (1 << SLOTS) - 1
 _HIGHEST_PORT = 65535
 _KNOWS_OTHERS = "The user can assign a config epoch only when the node does not know any other node."
 
 WRITTEN = 37
-"""What each command adds to a primary's replication offset: the number of bytes of ``REPLCONF GETACK *``."""
+"""The bytes that each command adds to a primary's replication offset: the size of ``REPLCONF GETACK *``."""
 
 
 class Refused(Exception):
-    """A server refuses a command. ``text`` is its error as clients show it, without ``ERR``."""
+    """A server rejected a command. ``text`` is the error message as clients show it, without ``ERR``."""
 
     def __init__(self, text: str) -> None:
         super().__init__(text)
@@ -70,21 +70,21 @@ class SimulatedNode:
     name: str
     address: Address  # where its peers reach it
     bus_port: int
-    generation: int = 0  # how often it lost its data; its id depends on this number
+    generation: int = 0  # how many times it lost its data; its id depends on this number
     epoch: int = 0
     primary: str | None = None  # the id of the primary that it replicates
     slots: int = 0  # a bit mask
     peers: dict[str, Peer] = field(default_factory=dict)  # by id, including handshakes
     with_offset: set[str] = field(default_factory=set)  # ids of the replicas whose replication offset it knows
     banned: set[str] = field(default_factory=set)  # ids that it was told to forget
-    offset: int = 0  # of replication
+    offset: int = 0  # the replication offset
     data: dict[str, dict[str, str]] = field(default_factory=dict)  # database (``db0``) -> its keys and values
     introduced: bool = False  # whether it learned its own address from a peer
     up: bool = True
     bus: bool = True  # whether its bus port is open
     linked: bool = False  # whether the replication link of a replica is up
-    allows_gaps: bool = False  # whether it says ok while slots have no owner
-    open_slots: dict[int, str] = field(default_factory=dict)  # as CLUSTER NODES writes them
+    allows_gaps: bool = False  # whether it reports state ok while some slots are unassigned
+    open_slots: dict[int, str] = field(default_factory=dict)  # in CLUSTER NODES format
     id: str = ""
     _header: Peer | None = None
 
@@ -93,17 +93,17 @@ class SimulatedNode:
 
     @property
     def claimed_epoch(self) -> int:
-        """The config epoch in its messages. A replica sends that of its primary."""
+        """The config epoch in the node's messages. A replica sends its primary's epoch."""
         primary = self.peers.get(self.primary or "")
         return primary.epoch if primary is not None else self.epoch
 
     @property
     def keys(self) -> dict[str, int]:
-        """Database -> number of keys, empty databases left out."""
+        """Database -> number of keys, omitting empty databases."""
         return {name: len(values) for name, values in self.data.items() if values}
 
     def header(self) -> Peer:
-        """Return what its messages say about itself. Equal headers are one object."""
+        """Return the header with which the node's messages describe it. An unchanged header is the same object."""
         header = Peer(
             id=self.id,
             address=self.address,
@@ -119,7 +119,7 @@ class SimulatedNode:
         return self._header
 
     def myself(self) -> Peer:
-        """Return its own line of CLUSTER NODES. It learns its address from the first peer that it meets."""
+        """Return the node's own CLUSTER NODES entry. It learns its address from the first peer that it meets."""
         header = self.header()
         address = self.address if self.introduced else Address("", self.address.port)
         opened = tuple(text for _, text in sorted(self.open_slots.items()))
@@ -128,7 +128,7 @@ class SimulatedNode:
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """A move of whole ranges from one node id to another. `remaining` yields the bytes to send for each reply."""
+    """An atomic slot migration between two node ids. `remaining` yields the bytes left to send, once per reply."""
 
     source: str
     target: str
@@ -138,9 +138,9 @@ class Job:
 
 
 class Simulation:
-    """Servers that know only those things about each other that gossip has told them.
+    """Simulated servers that learn about each other only through gossip.
 
-    While ``held`` is true there is no gossip: nodes that are told to meet stay in a handshake.
+    While ``held`` is true, gossip is suspended: nodes that are told to meet stay in the handshake state.
     """
 
     def __init__(self, server: ServerInfo | None = None) -> None:
@@ -148,14 +148,14 @@ class Simulation:
         self.nodes: dict[str, SimulatedNode] = {}
         self.held = False
         self.jobs: list[Job] = []
-        """Moves of whole ranges, the newest first."""
+        """The atomic slot migrations, newest first."""
         self._gossip_due = False
         self._busy = False
         self._generations: dict[str, int] = {}
 
     @classmethod
     def of(cls, nodes: Iterable[PlannedNode], server: ServerInfo | None = None, *, created: bool = False) -> Simulation:
-        """Return blank servers at the addresses of these nodes. If `created`, primaries are as `create` starts them."""
+        """Return empty servers at these nodes' addresses. With `created`, primaries start as they do in `create`."""
         simulation = cls(server)
         for node in nodes:
             simulation.add(node.name, node.addresses.meet, node.addresses.bus_port)
@@ -163,7 +163,7 @@ class Simulation:
                 simulation.follow_placeholder(node.name)
         return simulation
 
-    # What users and faults do to servers.
+    # User actions and faults.
 
     def add(self, name: str, address: Address, bus_port: int) -> SimulatedNode:
         assert name not in self.nodes, name
@@ -172,7 +172,7 @@ class Simulation:
         return self.nodes[name]
 
     def follow_placeholder(self, name: str) -> None:
-        """Bring a server into the state after a start with a `first_nodes_file`. It keeps its data."""
+        """Put a server into the state that results from starting with a `first_nodes_file`. It keeps its data."""
         node = self.nodes[name]
         placeholder = Peer(
             PLACEHOLDER, Address("127.0.0.1", 1), 10001, frozenset({"master"}), None, connected=True, epoch=0,
@@ -184,7 +184,7 @@ class Simulation:
         node.epoch = 0
 
     def remove(self, name: str) -> None:
-        """Remove a server with its data. If a server is added under the same name later, it has another id."""
+        """Remove a server and its data. A server added later under the same name gets a different id."""
         del self.nodes[name]
         self._generations[name] = self._generations.get(name, 0) + 1
         self._gossip_due = True
@@ -200,13 +200,13 @@ class Simulation:
         self._gossip_due = True
 
     def lose(self, name: str) -> None:
-        """Delete a server's data. The server is blank afterwards, and has a new id."""
+        """Delete a server's data, leaving it empty and with a new id."""
         old = self.nodes[name]
         self.remove(name)
         self.add(name, old.address, old.bus_port).bus = old.bus
 
     def fail_over(self, name: str) -> None:
-        """Promote a replica, with the highest epoch. If its old primary runs, that one becomes its replica."""
+        """Promote a replica and give it the highest epoch. Its old primary, if running, becomes its replica."""
         self._settle()
         node = self.nodes[name]
         assert node.primary is not None, f"{name} is a primary"
@@ -218,7 +218,7 @@ class Simulation:
         self._gossip_due = True
 
     def give(self, name: str, target: str, slots: Iterable[int]) -> None:
-        """Give slots of a primary and their keys to another primary, as at the end of a migration of either kind.
+        """Transfer slots and their keys to another primary, as at the end of an atomic or key-by-key migration.
 
         The target gets a new epoch. If the source has no slots left, it becomes a replica of the target.
         """
@@ -261,10 +261,10 @@ class Simulation:
         self._gossip_due = True
         return node.data.get("db0", {}).pop(key, None) is not None
 
-    # The servers' own commands.
+    # Server commands.
 
-    def run(self, step: Step) -> None:  # noqa: PLR0912 - one for each command
-        """Run the words of a step. Raises `Refused` where a real server would refuse them."""
+    def run(self, step: Step) -> None:  # noqa: PLR0912 - one branch per command
+        """Run a step's command. Raises `Refused` if a real server would reject it."""
         name = step.node
         match step.command:
             case "CLUSTER", "SET-CONFIG-EPOCH", epoch:
@@ -311,7 +311,7 @@ class Simulation:
         node.epoch = epoch
 
     def add_slots(self, name: str, slots: Sequence[SlotRange]) -> None:
-        """CLUSTER ADDSLOTSRANGE: all of them or none."""
+        """Run CLUSTER ADDSLOTSRANGE, which assigns either all of the slots or none."""
         node = self.running_node(name)
         busy = node.slots | _union(node.peers.values())
         wanted = 0
@@ -330,7 +330,7 @@ class Simulation:
         self._gossip_due = True
 
     def drop_slot(self, name: str, slot: int) -> None:
-        """CLUSTER DELSLOTS: the node forgets who owns the slot."""
+        """Run CLUSTER DELSLOTS, which makes the node forget who owns the slot."""
         node = self.running_node(name)
         mask = 1 << slot
         if not mask & (node.slots | _union(node.peers.values())):
@@ -341,7 +341,7 @@ class Simulation:
             node.peers[peer.id] = replace(peer, slots=_ranges(left))
 
     def meet(self, name: str, address: Address, bus_port: int) -> None:
-        """CLUSTER MEET, which takes only IP addresses. The other node stays in a handshake until gossip reaches it."""
+        """Run CLUSTER MEET, which accepts only IP addresses. The peer stays in handshake until gossip reaches it."""
         node = self.running_node(name)
         try:
             ipaddress.ip_address(address.host)
@@ -357,7 +357,7 @@ class Simulation:
             self._gossip_due = True
 
     def replicate(self, name: str, node_id: str) -> None:
-        """CLUSTER REPLICATE: only by a node without slots and keys, only of a primary that it knows."""
+        """Run CLUSTER REPLICATE. The target must be a known primary, and the node a replica or an empty primary."""
         node = self.running_node(name)
         if node_id == node.id:
             raise Refused("Can't replicate myself")
@@ -372,7 +372,7 @@ class Simulation:
         self._gossip_due = True
 
     def take_over(self, name: str, *, forced: bool = False) -> None:
-        """CLUSTER FAILOVER, with or without FORCE. It is done at once, or never if the primaries have no majority."""
+        """Run CLUSTER FAILOVER [FORCE]. It completes immediately, or never if the primaries have no quorum."""
         node = self.running_node(name)
         if node.primary is None:
             raise Refused("You should send CLUSTER FAILOVER to a replica")
@@ -386,7 +386,7 @@ class Simulation:
         return self.raise_epoch(self.running_node(name))
 
     def raise_epoch(self, node: SimulatedNode) -> bool:
-        """Give a node the highest epoch of all. Return False if it had that already."""
+        """Give a node the highest config epoch. Return False if it already had it."""
         if node.epoch and node.epoch >= max((peer.epoch for peer in node.peers.values()), default=0):
             return False
         node.epoch = self._next_epoch()
@@ -394,7 +394,7 @@ class Simulation:
         return True
 
     def forget(self, name: str, node_id: str) -> None:
-        """CLUSTER FORGET: the id is dropped, and not learned again from others."""
+        """Run CLUSTER FORGET, which drops the id and bans it from being learned again through gossip."""
         node = self.running_node(name)
         if node_id == node.id:
             raise Refused("I tried hard but I can't forget myself...")
@@ -406,7 +406,7 @@ class Simulation:
         node.banned.add(node_id)
 
     def reset(self, name: str) -> None:
-        """CLUSTER RESET HARD: the server is blank and has another id. A replica loses its keys, too."""
+        """Run CLUSTER RESET HARD, which leaves the server empty and with a new id. A replica also loses its keys."""
         node = self.running_node(name)
         if node.primary is None and node.keys:
             raise Refused("CLUSTER RESET can't be called with master nodes containing keys")
@@ -420,7 +420,7 @@ class Simulation:
         self._gossip_due = True
 
     def write(self, name: str) -> None:
-        """A command that is replicated and changes nothing, such as FUNCTION FLUSH where there are none."""
+        """Simulate a replicated command that changes nothing, such as FUNCTION FLUSH without any functions."""
         self.running_node(name).offset += WRITTEN
         self._gossip_due = True
 
@@ -430,7 +430,7 @@ class Simulation:
         return sum(other.linked and other.primary == node.id for other in self.nodes.values())
 
     def wait(self, name: str) -> int:
-        """WAIT for more replicas than there are. It asks those that are linked, and returns their number."""
+        """Run WAIT for more replicas than exist: request an ACK from the connected ones, and return their number."""
         node = self.running_node(name)
         linked = self.linked(name)
         if linked:
@@ -438,7 +438,7 @@ class Simulation:
             self._gossip_due = True
         return linked
 
-    # What the servers say.
+    # Node views.
 
     def views(self) -> Views:
         self._settle()
@@ -466,7 +466,7 @@ class Simulation:
         )
 
     def running_node(self, name: str) -> SimulatedNode:
-        """Return a running server that is to answer a command. All pending gossip has reached it by then."""
+        """Deliver pending gossip, and return the running server that is about to handle a command."""
         self._settle()
         node = self.nodes[name]
         assert node.up, f"{name} is stopped"
@@ -475,12 +475,12 @@ class Simulation:
     # Gossip.
 
     def note_change(self) -> None:
-        """Note that something has changed that gossip must spread."""
+        """Record that there is a change for gossip to propagate."""
         self._gossip_due = True
 
     @contextmanager
     def busy(self) -> Iterator[None]:
-        """Deliver the gossip that is pending, and hold back further gossip for the block."""
+        """Deliver pending gossip, and suspend further gossip during the block."""
         self._settle()
         self._busy = True
         try:
@@ -493,7 +493,7 @@ class Simulation:
             self.gossip()
 
     def gossip(self, only: Collection[str] | None = None) -> None:
-        """Let all servers that can reach each other exchange what they know, or only some of them."""
+        """Exchange gossip between all servers that can reach each other, or just between those in `only`."""
         reachable = [n for n in self.nodes.values() if n.up and n.bus and (only is None or n.name in only)]
         _shake_hands(reachable)
         changed = False
@@ -504,10 +504,10 @@ class Simulation:
                 changed |= _exchange(group)
         self._flag_lost({node.name for node in reachable})
         for node in reachable:
-            # A primary that begins to follow another one closes its slots (`clusterSetMaster`).
+            # A primary that becomes a replica clears its open slots (`clusterSetMaster`).
             if node.primary is not None:
                 node.open_slots.clear()
-        # What replication has changed is told in the next exchange, since heartbeats come after the link.
+        # Replication changes propagate in the next exchange, since heartbeats are sent after the link comes up.
         changed |= self._replicate()
         self._gossip_due = changed or only is not None
 
@@ -525,7 +525,7 @@ class Simulation:
             fault = "fail" if _has_quorum(node, {peer.id for peer in lost}) else "fail?"
             for peer in lost:
                 flags = peer.flags - {"fail", "fail?"} | {fault}
-                # Another server answers at its address, so the address of this one is unknown.
+                # Another server now responds at this peer's address, so the peer's address is unknown.
                 if peer.id not in ids and peer.address in places:
                     flags |= {"noaddr"}
                     peer = replace(peer, address=Address("", 0), bus_port=0)  # noqa: PLW2901 - the same peer
@@ -556,9 +556,9 @@ def play(plan: Plan) -> tuple[Step, ...]:
 
 
 def settle(plan: Plan, simulation: Simulation, *, exact: bool = True) -> tuple[Step, ...]:
-    """Run the loop on simulated servers until they agree on the planned cluster. Return the steps that this took.
+    """Run the loop on simulated servers until they converge on the planned cluster, and return the steps taken.
 
-    With `exact`, the planned shards are required (`conforms`), otherwise the numbers of replicas (`rearranged`).
+    With `exact`, the shards must match the plan; otherwise only the replica counts must.
     """
     played: list[Step] = []
     agreement = HealthReport(None, ())
@@ -577,10 +577,10 @@ def settle(plan: Plan, simulation: Simulation, *, exact: bool = True) -> tuple[S
 
 
 def healthy_views(plan: Plan) -> dict[str, View]:
-    """Return what the servers of a planned cluster say when it is healthy."""
+    """Return the node views of the planned cluster in its healthy state."""
     simulation = Simulation.of(plan.nodes)
     settle(plan, simulation)
-    simulation.views()  # What takes time has happened at the next poll.
+    simulation.views()  # Transient issues have resolved by the next poll.
     return dict(simulation.views())
 
 
@@ -593,7 +593,7 @@ def _formed(agreement: HealthReport, plan: Plan, *, exact: bool) -> bool:
 
 
 def _reaches(node: SimulatedNode, other: SimulatedNode | None) -> bool:
-    """Return whether a running node reaches another one on the cluster bus. None is a server that is gone."""
+    """Return whether a running node can reach another over the cluster bus. None means a removed server."""
     return node.bus and other is not None and other.up and other.bus
 
 
@@ -634,7 +634,7 @@ def _groups(reachable: Sequence[SimulatedNode]) -> Iterator[list[SimulatedNode]]
 
 
 def _settle_epochs(group: Sequence[SimulatedNode]) -> None:
-    """Let no two primaries have the same epoch: the one with the smaller id gets a new epoch, the highest of all."""
+    """Give all primaries distinct epochs. In a collision, the one with the smaller id gets a new, highest epoch."""
     current = max(max(node.epoch, *(peer.epoch for peer in node.peers.values())) for node in group)
     used: set[int] = set()
     for node in sorted(group, key=lambda node: node.id, reverse=True):
@@ -667,9 +667,9 @@ def _settle_slots(group: Sequence[SimulatedNode]) -> None:
 
 
 def _take_over(node: SimulatedNode, peer: Peer, owners: Sequence[SimulatedNode]) -> None:
-    """Tell a node which primaries have the slots of a peer that is gone or demoted.
+    """Update a node's view of which primaries own the slots of a removed or demoted peer.
 
-    A replica of that peer follows the new owner as soon as the peer has no slots left.
+    A replica of that peer switches to the new owner once the peer has no slots left.
     """
     for owner in owners:
         if mask_of(peer.slots) & owner.slots:
@@ -680,9 +680,9 @@ def _take_over(node: SimulatedNode, peer: Peer, owners: Sequence[SimulatedNode])
 
 
 def _exchange(group: Sequence[SimulatedNode]) -> bool:
-    """Let each node tell all others about itself. Return whether any of them learned something new."""
+    """Send each node's header to all others. Return whether any node learned something new."""
     changed = False
-    # Primaries first: a replica sends the epoch that it knows of its primary.
+    # Primaries go first, because a replica sends the last epoch it saw from its primary.
     for sender in sorted(group, key=lambda node: node.primary is not None):
         header = sender.header()
         for node in group:
@@ -703,10 +703,10 @@ def _exchange(group: Sequence[SimulatedNode]) -> bool:
 
 
 def _believe(known: Peer, header: Peer) -> Peer:
-    """Return what a node knows about a peer after a message from it.
+    """Return a node's entry for a peer after receiving a message from it.
 
-    If the message has an older epoch than the stored one, it only shows that the peer is alive and where. This does not
-    hold between two messages of a replica, since no epoch is stored for replicas.
+    A message with an older epoch than the stored one only updates the peer's liveness and address. This does not apply
+    to a peer that was and still is a replica, since no epoch is stored for replicas.
     """
     if header.epoch >= known.epoch or known.role == header.role == "replica":
         return header
@@ -735,7 +735,7 @@ def _link_status(node: SimulatedNode) -> str:
 
 
 def _listed(node: SimulatedNode, myself: Peer) -> Iterator[tuple[str, Address]]:
-    """Return the nodes in its CLUSTER SLOTS: primaries with slots, and their replicas with a known offset."""
+    """Yield the nodes in this node's CLUSTER SLOTS: primaries with slots, and their replicas with a known offset."""
     known: Mapping[str, Peer] = {node.id: myself, **node.peers}
     for peer in known.values():
         has_offset = node.offset if peer is myself else peer.id in node.with_offset
@@ -760,7 +760,7 @@ def _union(peers: Iterable[Peer]) -> int:
 
 @lru_cache(maxsize=65536)
 def slot_of(key: str) -> int:
-    """Return the slot of a key, in which bytes that are not UTF-8 are escaped."""
+    """Return the slot of a key that was decoded with ``surrogateescape``."""
     return key_slot(key.encode(errors="surrogateescape"))
 
 

@@ -1,7 +1,7 @@
-"""The commands that move slots and keys between the servers of a `Simulation`, with the errors of real servers.
+"""The commands that migrate slots and keys between the servers of a `Simulation`, with the errors of real servers.
 
-Whole ranges (``CLUSTER MIGRATESLOTS``) arrive at once. A move key by key (``CLUSTER SETSLOT`` and ``MIGRATE``) can stop
-at any point and leave the slot open, as on a real server.
+An atomic migration (``CLUSTER MIGRATESLOTS``) completes immediately. A key-by-key migration (``CLUSTER SETSLOT`` and
+``MIGRATE``) can stop at any point and leave the slot open, as on a real server.
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ from valkey_bootstrap.testing.simulation import Job, Refused, SimulatedNode, Sim
 
 
 def keys_in_slot(node: SimulatedNode, slot: int) -> list[str]:
-    """Return the keys of a slot that a node has, whether it owns the slot or not."""
+    """Return the keys that a node holds in a slot, whether or not it owns the slot."""
     return [key for key in node.data.get("db0", {}) if slot_of(key) == slot]
 
 
 def set_slot(simulation: Simulation, name: str, slot: int, action: str, node_id: str = "") -> None:
-    """CLUSTER SETSLOT. `node_id` is the other node of the move, or with ``NODE`` the owner."""
+    """Run CLUSTER SETSLOT. `node_id` is the other node in the migration, or the owner for ``NODE``."""
     node = simulation.running_node(name)
     if node.primary is not None:
         raise Refused("Please use SETSLOT only with masters.")
@@ -69,14 +69,14 @@ def _give_slot(simulation: Simulation, node: SimulatedNode, slot: int, owner_id:
         node.slots &= ~mask
     else:
         node.slots |= mask
-        # Only a greater epoch makes the others believe the new owner (`clusterBumpConfigEpochWithoutConsensus`).
+        # Other nodes accept the new owner only if it has a higher epoch (`clusterBumpConfigEpochWithoutConsensus`).
         if node.open_slots.pop(slot, None):
             simulation.raise_epoch(node)
     simulation.note_change()
 
 
 def move_ranges(simulation: Simulation, name: str, slots: Sequence[SlotRange], target_id: str) -> None:
-    """CLUSTER MIGRATESLOTS: the slots and their keys have arrived when this returns."""
+    """Run CLUSTER MIGRATESLOTS. The migration is complete when this returns."""
     node = simulation.running_node(name)
     if node.primary is not None:
         raise Refused("Slot migration can only be used on primary nodes.")
@@ -97,7 +97,7 @@ def move_ranges(simulation: Simulation, name: str, slots: Sequence[SlotRange], t
 
 
 def send_keys(simulation: Simulation, name: str, address: Address, keys: Iterable[str], *, replace: bool) -> bool:
-    """MIGRATE: send those of the keys that the node has to another server. Return whether it had any of them."""
+    """Run MIGRATE for those of `keys` that the node holds. Return whether it held any."""
     node = simulation.running_node(name)
     mine = node.data.get("db0", {})
     going = [key for key in keys if key in mine]

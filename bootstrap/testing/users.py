@@ -1,4 +1,4 @@
-"""The users of a server in memory. Their rules are text, as `ACL LIST` writes it."""
+"""The ACL users of a fake server. A user's rules are a string in `ACL LIST` format."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ NEW_USER = "off resetchannels -@all"
 
 
 def with_rules(listed: str, rules: Iterable[str]) -> str:
-    """Return a user after `ACL SETUSER`. Only ``+@all`` and ``-@all`` replace earlier permissions."""
+    """Return a user's rules after `ACL SETUSER`. Only ``+@all`` and ``-@all`` replace earlier permissions."""
     words = listed.split()
     for rule in rules:
         words = NEW_USER.split() if rule == "reset" else _with_rule(words, rule)
@@ -40,7 +40,7 @@ def _replaces(rule: str, word: str) -> bool:
 
 
 def _place(word: str) -> int:
-    """Servers list the switch, the passwords, the keys, the channels and the commands, in this order."""
+    """Return a rule's position in `ACL LIST` order: on/off, passwords, keys, channels, commands."""
     beginnings = (("on", "off"), ("nopass", "#"), ("~", "%"), ("&", "resetchannels"))
     return next((place for place, marks in enumerate(beginnings) if word.startswith(marks)), len(beginnings))
 
