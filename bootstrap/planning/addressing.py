@@ -1,10 +1,10 @@
-"""Decides at which addresses a node is reached: by clients, by the other nodes, and by this package.
+"""Determines the addresses at which clients, other nodes and this package reach a node.
 
 A node behind address translation has several addresses (the "NAT problem"): one that it announces to clients, one that
-the other nodes connect to, and one that this package connects to. On the loopback interface, one address serves all.
+the other nodes connect to, and one that this package connects to. On the loopback interface, all three are the same.
 
-A container has the same port inside and outside, so its addresses differ in their hosts only. The strategy decides what
-containers announce, and so which clients can follow the redirections of the cluster:
+A container has the same port inside and outside, so its addresses differ only in the host. The strategy determines what
+containers announce, and therefore which clients can follow the cluster's redirections:
 
 ==================  ===========================  ============================  =======================================
 strategy            announced to clients         published ports               clients that can connect
@@ -17,7 +17,7 @@ strategy            announced to clients         published ports               c
 
 The host is this machine. With ``--expose ADDRESS`` the last strategy uses that address instead of 127.0.0.1.
 
-`planning.announce_strategy` chooses the strategy. `reach` returns what one node gets with it.
+`planning.announce_strategy` chooses the strategy, and `apply_strategy` applies it to one node.
 """
 
 from __future__ import annotations
@@ -33,14 +33,14 @@ from valkey_bootstrap.redaction import guarded
 
 LOOPBACK = "127.0.0.1"
 EVERYWHERE = "0.0.0.0"  # noqa: S104 - the container's network, or `--bind`, limits who can connect
-"""Stands for all addresses of a machine or a container."""
+"""The wildcard address: all interfaces of a machine or a container."""
 HOST_GATEWAY = "${host_gateway}"
-"""The symbol in a plan for the address at which containers reach the engine's machine (Docker's ``host-gateway``)."""
+"""The plan symbol for the address at which containers reach the engine host (Docker's ``host-gateway``)."""
 
 Strategy = Literal["fixed-address", "gateway", "host-name", "client-address"]
 
 Audience = Literal["host", "network"]
-"""The clients that connect: programs on this machine, or programs in containers on the servers' own network."""
+"""Where clients run: on this machine, or in containers on the servers' own network."""
 
 _ADDRESS = re.compile(r"(?:\[(?P<six>[0-9A-Fa-f:.%]+)\]|(?P<host>[^\s:\[\]@/,]+)):(?P<port>\d{1,5})")
 
@@ -54,7 +54,7 @@ class Address:
 
     @classmethod
     def parse(cls, text: str) -> Address:
-        """Read ``host:port``. Raises `ValueError` for anything else, and for ports outside 1 to 65535."""
+        """Parse ``host:port``. Raises `ValueError` for any other format, and for ports outside 1 to 65535."""
         match = _ADDRESS.fullmatch(text)
         if match is None or not 1 <= int(match["port"]) <= MAX_PORT:
             raise ValueError(guarded(f"{text!r} is not HOST:PORT"))
@@ -62,7 +62,7 @@ class Address:
 
     @property
     def loopback(self) -> bool:
-        """Whether the host is a loopback address or name, which leads every machine to itself."""
+        """Whether the host is a loopback address or ``localhost``."""
         try:
             return ip_address(self.host).is_loopback
         except ValueError:
@@ -104,12 +104,12 @@ class NodeAddresses:
 
     @property
     def handed_out(self) -> Address:
-        """The address to which a client is sent if it asks a node without cluster mode for this one."""
+        """The address that other nodes advertise to clients for this node, outside cluster mode."""
         return self.announced or self.meet
 
     @property
     def outward(self) -> Address | None:
-        """The address to which a local process sends clients instead of its own. It may not work on this machine."""
+        """The address that a local process announces instead of its own. It may be unreachable from this machine."""
         if self.meet.loopback and self.announced != self.meet:
             return self.announced
         return None
@@ -129,7 +129,7 @@ class NodeAddresses:
 
     @property
     def spellings(self) -> frozenset[str]:
-        """Every ``host:port`` by which users name this node. The loopback address is also called ``localhost``."""
+        """Every ``host:port`` by which users can refer to this node, including ``localhost`` for 127.0.0.1."""
         known = {address for address in (self.host, self.network, self.control) if address is not None}
         local = {Address("localhost", address.port) for address in known if address.host == LOOPBACK}
         return frozenset(map(str, known | local))
@@ -145,7 +145,7 @@ class NodeAddresses:
 
 
 def local_addresses(port: int, announced: Address | None = None) -> NodeAddresses:
-    """Return the addresses of a local process, which sends clients to `announced`, or else to 127.0.0.1."""
+    """Return the addresses of a local process. It redirects clients to `announced`, by default to 127.0.0.1."""
     address = Address(LOOPBACK, port)
     for_clients = announced or address
     return NodeAddresses(
@@ -159,7 +159,7 @@ def local_addresses(port: int, announced: Address | None = None) -> NodeAddresse
 
 
 def external_addresses(address: Address, ip: str, bus_port: int | None = None) -> NodeAddresses:
-    """Return the addresses of an external server: `address` as the user gave it, and for other nodes its `ip`."""
+    """Return the addresses of an external server. `address` is user-supplied; other nodes connect to `ip`."""
     meet = Address(ip, address.port)
     bus_port = bus_port or address.port + BUS_OFFSET
     return NodeAddresses(host=address, network=address, control=address, meet=meet, bus_port=bus_port)
@@ -170,13 +170,13 @@ class Announcement:
     """How the containers of a cluster announce themselves.
 
     Args:
-        why: the reason for the strategy, as text for people.
-        name: the name that is announced instead of an address; ``host-name`` needs one.
-        address: the address that `name` resolves to on this machine, or the address that ``--expose`` gives.
-        gateway: the address of the engine's machine where ports are published for containers, with ``host-name``.
-        inside: the address that `name` leads to in containers, which may be `HOST_GATEWAY`.
-        routed: False for a ``fixed-address`` that this machine cannot reach. Clients on this machine cannot follow
-            redirections then, and this package connects to ports on 127.0.0.1.
+        why: the human-readable reason for the strategy.
+        name: the name that is announced instead of an address; required for ``host-name``.
+        address: the address that `name` resolves to on this machine, or the value of ``--expose``.
+        gateway: with ``host-name``, the engine host's address on which ports are published for containers.
+        inside: the address that `name` resolves to inside containers, which may be `HOST_GATEWAY`.
+        routed: False for a ``fixed-address`` that this machine cannot reach. Clients on this machine then cannot follow
+            redirections, and this package connects to ports on 127.0.0.1.
     """
 
     strategy: Strategy
@@ -189,7 +189,7 @@ class Announcement:
 
     @property
     def mapping(self) -> tuple[tuple[str, str], ...]:
-        """The announced name with the address that containers must map it to (``--add-host``), or nothing."""
+        """The ``--add-host`` entry that containers need for the announced name. Empty if they need none."""
         if self.name in ("", self.inside):  # an address needs no mapping
             return ()
         if self.inside == HOST_GATEWAY:
@@ -199,13 +199,13 @@ class Announcement:
 
 @dataclass(frozen=True, slots=True)
 class Reachability:
-    """The consequences of a strategy for one node.
+    """The result of applying an announce strategy to one node.
 
     Args:
-        settings: the server settings that decide what the node announces.
+        settings: the server settings that control what the node announces.
         published, hosts: as in `plan.Container`.
-        for_clients: the address that is announced to clients, if the other nodes use another one. The settings for it
-            depend on the server; see `configuration.client_settings`.
+        client_address: the address that is announced to clients, if the other nodes use a different one. The settings
+            for it depend on the server; see `configuration.client_settings`.
     """
 
     addresses: NodeAddresses
@@ -216,7 +216,7 @@ class Reachability:
 
 
 def lost_address_hint(address: str) -> str:
-    """Return what to do if a machine got another address, and no longer has the one that a cluster uses."""
+    """Return the hint for a machine that no longer has the IP address that a cluster uses."""
     command = f"sudo ip address add {address}/32 dev lo"
     return f"if the machine had {address} before, and no other one has it now, add it again (on Linux with `{command}`)"
 
@@ -225,7 +225,7 @@ def serves(chosen: Announcement) -> frozenset[str]:
     """Return the audiences that can use a cluster with this announcement: ``host``, ``network`` or both."""
     match chosen.strategy:
         case "client-address" if not chosen.address:
-            # Containers can reach ports at the address that --expose gives, but not those on 127.0.0.1.
+            # Containers can reach ports on the --expose address, but not those on 127.0.0.1.
             return frozenset({"host"})
         case "fixed-address" if not chosen.routed:
             return frozenset({"network"})
@@ -234,7 +234,7 @@ def serves(chosen: Announcement) -> frozenset[str]:
 
 
 def ports_used(chosen: Announcement | None, *, publish: bool) -> PortUse:
-    """Return which ports of this machine a cluster uses. `chosen` is None for local processes."""
+    """Return which host ports a cluster uses. `announcement` is None for local processes."""
     if chosen is None or chosen.strategy in ("gateway", "host-name"):
         return "all"
     if chosen.strategy == "fixed-address" and not publish:
@@ -245,7 +245,7 @@ def ports_used(chosen: Announcement | None, *, publish: bool) -> PortUse:
 def reach(
     chosen: Announcement, node: str, port: int, container: str, gateway: str, *, publish: bool = True, tls: bool = False
 ) -> Reachability:
-    """Return what a strategy means for one node: its addresses, its settings and its published ports.
+    """Return a node's addresses, settings and published ports under an announce strategy.
 
     Containers on the cluster's network can resolve the name `node`, and `container` is its fixed address there. With
     `publish`, data ports are published on 127.0.0.1 even where the strategy does not need it.
@@ -296,7 +296,7 @@ def _reach_by_host_name(chosen: Announcement, port: int, *, tls: bool) -> Reacha
     bus = port + BUS_OFFSET
     named = Address(chosen.name, port)
     control = Address(chosen.address, port)
-    # CLUSTER MEET takes no names, so nodes meet at the address that the name leads to inside containers.
+    # CLUSTER MEET does not accept host names, so use the address that the name resolves to inside containers.
     meet = Address(chosen.inside, port)
     addresses = NodeAddresses(host=named, network=named, control=control, meet=meet, bus_port=bus, announced=named)
     published = tuple(dict.fromkeys((Address(chosen.gateway, port), Address(chosen.gateway, bus), control)))

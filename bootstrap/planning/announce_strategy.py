@@ -26,7 +26,7 @@ _PLACES = {
 
 
 def choose_announcement(spec: ClusterSpec, site: Site) -> Announcement:
-    """Return the strategy that the user asked for, or the one that fits the engine, with the reason."""
+    """Return the requested strategy, or else the one that suits the engine, together with the reason."""
     engine = site.engine
     assert engine is not None, "only containers announce themselves"
     chosen = _choose(spec, site, engine)
@@ -65,13 +65,13 @@ def demand_password(spec: ClusterSpec, network: str) -> None:
 
 
 def _opened_to_others(chosen: Announcement, engine: Engine) -> bool:
-    """Return whether ports are bound to an address that other machines reach."""
+    """Return whether ports are bound to an address that other machines can reach."""
     if not chosen.address or chosen.address.startswith("127.") or engine.place == "dind":
         return False
     if engine.place != "nested":
         return True
-    # This process runs in a container, and the address is one of the machine that runs it. Other machines cannot reach
-    # that address if it is on a network of the engine.
+    # This process runs in a container, and the address belongs to its host. Other machines cannot reach the address if
+    # it is on one of the engine's networks.
     return not any(ip_address(chosen.address) in ip_network(subnet) for subnet in engine.taken_subnets)
 
 
@@ -138,8 +138,8 @@ def _fitting(spec: ClusterSpec, site: Site, engine: Engine) -> Announcement:
         return _named(engine.machine, site, engine, why)
     if spec.audience == "network":
         return Announcement("fixed-address", "chosen with --audience network", routed=False)
-    # The name must lead to 127.0.0.1. An address on the local network would open the ports there, which is only done if
-    # the user asks for it. WSL uses 127.0.1.1, but programs on the Windows side resolve the name to another address.
+    # The name must resolve to 127.0.0.1. A LAN address would expose the ports, which only happens on explicit request.
+    # WSL uses 127.0.1.1, but Windows applications resolve the name to a different address.
     resolved = site.names.get(engine.machine)
     if engine.place == "desktop" and resolved is not None and resolved.address == LOOPBACK:
         return _named(engine.machine, site, engine, why)
@@ -164,7 +164,7 @@ def neighbours_needed(nodes: int) -> int:
 
 
 def _impossible(strategy: Strategy, spec: ClusterSpec, engine: Engine) -> str:
-    """Return why a strategy cannot work with this engine, "" if it can. The text follows the strategy's name."""
+    """Return why a strategy cannot work with this engine, or "". The result is appended to the strategy's name."""
     inside_only = strategy == "fixed-address" and spec.audience == "network" and engine.place in ("desktop", "rootless")
     if strategy == "fixed-address":
         possible = engine.place == "local" or inside_only
@@ -192,10 +192,10 @@ def _named(name: str, site: Site, engine: Engine, why: str) -> Announcement:
             code="announce-host-address",
             hint=f"add `{name} myhost.local` to /etc/hosts, and use --announce-host myhost.local",
         )
-    # `gateway` is the address where ports are published for containers, `inside` the one that containers connect to. On
-    # Linux both are the engine's host-gateway, which is only known once the engine is asked. Docker Desktop forwards
-    # connections to host-gateway to the loopback interface of this machine. For an engine on another machine or in a
-    # container of its own, both are the address that the name resolves to.
+    # `gateway` is the address on which ports are published for containers, `inside` the one that containers connect to.
+    # On Linux both are the engine's host-gateway, which is unknown until the engine is queried. Docker Desktop forwards
+    # host-gateway connections to this machine's loopback interface. For a remote engine or Docker in Docker, both are
+    # the address that the name resolves to.
     if engine.place == "desktop":
         gateway = LOOPBACK
         inside = HOST_GATEWAY
@@ -232,7 +232,7 @@ def _name_hint(name: str, engine: Engine) -> str:
 
 
 def announcement_notes(chosen: Announcement, spec: ClusterSpec, engine: Engine) -> tuple[str, ...]:
-    """Return notes for the plan: from where clients reach the cluster, and who else may reach its ports."""
+    """Return notes for the plan: where clients can reach the cluster from, and who else may reach its ports."""
     reachable = f"reachable {_reachable(chosen, spec)}"
     if chosen.strategy != "fixed-address" or not chosen.routed:
         reachable += f" ({chosen.strategy}: {chosen.why})"
@@ -242,7 +242,7 @@ def announcement_notes(chosen: Announcement, spec: ClusterSpec, engine: Engine) 
 
 
 def _reachable(chosen: Announcement, spec: ClusterSpec) -> str:
-    """Return which clients can use the cluster, as text that follows the word "reachable"."""
+    """Describe which clients can use the cluster, as a phrase to append to "reachable"."""
     match chosen.strategy:
         case "fixed-address":
             network = f"from containers on {network_name(spec.name)}"
@@ -260,9 +260,9 @@ def _reachable(chosen: Announcement, spec: ClusterSpec) -> str:
 
 
 def _open_to_network_segment(chosen: Announcement, spec: ClusterSpec, engine: Engine) -> bool:
-    """Return whether other machines of this network segment may reach published ports, even those on 127.0.0.1.
+    """Return whether other machines on this network segment may reach published ports, even those on 127.0.0.1.
 
-    These machines get there by sending packets for the containers' network to this machine.
+    They can do so by routing packets for the container network through this machine.
     """
     if engine.place not in ("local", "nested") or ports_used(chosen, publish=spec.publish) == "none":
         return False
@@ -270,7 +270,7 @@ def _open_to_network_segment(chosen: Announcement, spec: ClusterSpec, engine: En
 
 
 def announcement_warnings(chosen: Announcement, spec: ClusterSpec, engine: Engine) -> tuple[str, ...]:
-    """Return warnings: more nodes than the kernel can connect, or ports that other machines can reach."""
+    """Return warnings about an overflowing kernel neighbour table, and about ports that other machines can reach."""
     warnings = []
     needed = neighbours_needed(spec.nodes)
     if chosen.strategy in ("fixed-address", "client-address") and 0 < engine.neighbours < needed:

@@ -36,13 +36,13 @@ from valkey_bootstrap.planning.subnets import choose_network
 from valkey_bootstrap.planning.text import plural
 
 _SEARCH_ALL = "--use-coordinator"
-"""The argument with which the module valkey-search searches the keys of all nodes."""
+"""The module argument that makes valkey-search query all nodes."""
 
 
 def build_plan(spec: ClusterSpec, site: Site, *, kept: RetainedChoices | None = None) -> Plan:
-    """Return the plan for a new cluster, or with `kept` for an existing one that is started or changed.
+    """Return the plan for a new cluster or, with `retained`, for an existing one that is being started or changed.
 
-    For an existing cluster, the counts of `spec` must be those of its nodes.
+    For an existing cluster, the counts in `spec` must match its nodes.
     """
     build = _cluster_plan if spec.mode == "cluster" else replicated_plan
     return build(spec, site, kept)
@@ -54,7 +54,7 @@ def _cluster_plan(spec: ClusterSpec, site: Site, kept: RetainedChoices | None) -
         costs = weigh_settings(spec)
         how_to_grow = "use {flags}"
     else:
-        # Only a new cluster needs a block of ports with room for all nodes in a row: an existing one keeps its ports.
+        # Only a new cluster needs a contiguous port block for all nodes: an existing one keeps its ports.
         replace(spec, base_port=None).check()
         costs = ()
         how_to_grow = f"use `valkey-bootstrap scale {spec.name} {{flags}}`"
@@ -89,9 +89,9 @@ def plan_members(
     name: str = "form",
     shard_of: Sequence[int] = (),
 ) -> Plan:
-    """Return the plan for external servers, which run already: nothing is created, and no setting is decided.
+    """Return the plan for external servers that are already running. It has no resources to create and no settings.
 
-    If their versions differ, `server` is the oldest. `shard_of` has the shard of each member, if the user named them.
+    If their versions differ, `server` is the oldest. `shard_of` holds each member's shard, if the user specified them.
     """
     if shard_of:
         replicas = min(map(shard_of.count, set(shard_of))) - 1
@@ -120,7 +120,7 @@ def plan_members(
 
 
 class _Decisions(NamedTuple):
-    """The decisions that all nodes share, with notes and warnings about them."""
+    """The cluster-wide choices, with notes and warnings about them."""
 
     kept: RetainedChoices
     notes: tuple[str, ...] = ()
@@ -128,7 +128,7 @@ class _Decisions(NamedTuple):
 
 
 def _decide(spec: ClusterSpec, site: Site, kept: RetainedChoices | None) -> _Decisions:
-    """Return the decisions that all nodes share. An existing cluster keeps its own."""
+    """Return the cluster-wide choices. An existing cluster retains its earlier ones."""
     if kept is None:
         return _decide_for_new_cluster(spec, site)
     if site.engine is None:
@@ -193,7 +193,7 @@ def _configured(node: PlannedNode, spec: ClusterSpec, site: Site, decided: Retai
 
 
 def _shards(nodes: Sequence[PlannedNode]) -> list[list[FailureDomain]]:
-    """Return the places of each shard's nodes, that of its primary first."""
+    """Return the failure domains of each shard's nodes, the primary's first."""
     shards = {node.name: [FailureDomain(node.host, node.zone)] for node in nodes if node.primary is None}
     for node in nodes:
         if node.primary is not None:
@@ -202,7 +202,7 @@ def _shards(nodes: Sequence[PlannedNode]) -> list[list[FailureDomain]]:
 
 
 def _arithmetic(shards: Sequence[Sequence[FailureDomain]]) -> str:
-    """Return text such as ``5 nodes = 2 primaries + 2 replicas + 1 extra replica``."""
+    """Return a summary such as ``5 nodes = 2 primaries + 2 replicas + 1 extra replica``."""
     nodes = sum(map(len, shards))
     primaries = len(shards)
     even = primaries * (min(map(len, shards)) - 1)
@@ -217,7 +217,7 @@ def _arithmetic(shards: Sequence[Sequence[FailureDomain]]) -> str:
 
 
 def _module_warnings(spec: ClusterSpec, server: ServerInfo) -> tuple[str, ...]:
-    """Return a warning if valkey-search would search only the node that is asked, and not the whole cluster."""
+    """Return a warning if valkey-search would search only the queried node instead of the whole cluster."""
     return tuple(
         f"search commands (FT.*) see only the keys of one node; to search all, add `--module '{path} {_SEARCH_ALL}'`"
         for path, *arguments in server_modules(spec, server)
@@ -228,7 +228,7 @@ def _module_warnings(spec: ClusterSpec, server: ServerInfo) -> tuple[str, ...]:
 def _failover_warning(shards: Sequence[Sequence[FailureDomain]], how_to_grow: str) -> tuple[str, ...]:
     """Return a warning if there are fewer than 3 primaries: if one fails, no majority is left to elect its replica.
 
-    `how_to_grow` says how to get enough nodes, with ``{nodes}`` and ``{flags}`` for what `failover_needs` returns.
+    `scale_hint` is a template for the remedy. ``{nodes}`` and ``{flags}`` are filled in from `failover_requirements`.
     """
     if len(shards) >= FAILOVER_PRIMARIES:
         return ()

@@ -1,4 +1,4 @@
-"""The parts of a plan that are made in the same way in all modes."""
+"""The plan-building steps that all modes share."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from valkey_bootstrap.planning.subnets import Network
 
 
 def place_in_turn(spec: ClusterSpec, site: Site, index: int) -> FailureDomain:
-    """Return the place with this index. Hosts and simulated zones are taken in turn."""
+    """Return the failure domain for a node index. Hosts and simulated zones are assigned round-robin."""
     host = site.hosts[index % len(site.hosts)]
     if spec.zones:
         return FailureDomain(host.name, spec.zones[index % len(spec.zones)])
@@ -58,7 +58,7 @@ def _server_detail(node: PlannedNode) -> str:
 
 
 def weigh_settings(spec: ClusterSpec) -> tuple[str, ...]:
-    """Return the warnings about the settings of a new cluster. Raises `SpecError` if it could never be ready."""
+    """Return warnings about the settings of a new cluster. Raises `SpecError` if it could never become ready."""
     refuse_unwritable(spec.settings)
     costs = costs_of_start(spec, spec.settings)
     problems = [Problem("settings", cost.text, cost.hint(as_flags)) for cost in costs if cost.fatal]
@@ -79,7 +79,7 @@ def setting_warnings(spec: ClusterSpec, site: Site) -> tuple[str, ...]:
 
 
 def demand_password_for_bind(spec: ClusterSpec) -> bool:
-    """Return whether other machines can reach local processes. Raises `UsageError` if they need no password then."""
+    """Return whether other machines can reach local processes. If so, raise `UsageError` as `require_password` does."""
     if spec.bind is None or Address(spec.bind, 1).loopback:
         return False
     demand_password(spec, "all networks" if spec.bind == EVERYWHERE else f"the network of {spec.bind}")
@@ -96,8 +96,8 @@ def process_addresses(node: PlannedNode, spec: ClusterSpec) -> NodeAddresses:
 def reach_container(
     node: PlannedNode, spec: ClusterSpec, site: Site, chosen: Announcement, network: Network
 ) -> Reachability:
-    # A command in a container publishes nothing on 127.0.0.1, where it could not connect. Nodes that it created stay as
-    # they are, even if the cluster is planned again on the machine itself.
+    # When this tool runs in a container, it publishes nothing on 127.0.0.1, where it could not connect. Nodes created
+    # that way stay unchanged, even if the cluster is later planned again on the host.
     local = site.engine is not None and site.engine.place != "nested" and node.addresses.host.loopback
     publish = spec.publish and local
     own = network.address(node.index)

@@ -1,6 +1,6 @@
-"""Builds the plan of a primary with its replicas, and with Sentinels if the mode has them.
+"""Builds the plan for a primary and its replicas, plus Sentinels in ``sentinel`` mode.
 
-The settings of a planned server do not name its primary. That is decided at each start, since failovers change it.
+A planned server's settings do not include its primary. That is determined at each start, since failovers change it.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ from valkey_bootstrap.planning.subnets import choose_network
 from valkey_bootstrap.planning.text import plural
 
 _SHARED_SETTINGS = "tls-"
-"""How the names of those settings of the servers begin that the Sentinels get, too."""
+"""Server settings with this prefix also apply to the Sentinels."""
 
 
 def replicated_plan(spec: ClusterSpec, site: Site, kept: RetainedChoices | None) -> Plan:
@@ -76,7 +76,7 @@ def replicated_plan(spec: ClusterSpec, site: Site, kept: RetainedChoices | None)
 
 @dataclass(slots=True)
 class _Remarks:
-    """What the user is told about the decisions."""
+    """The notes and warnings collected while planning."""
 
     notes: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
@@ -90,7 +90,7 @@ def _refuse_useless_requests(spec: ClusterSpec) -> None:
 
 
 def _decide(spec: ClusterSpec, site: Site, remarks: _Remarks) -> RetainedChoices:
-    """Return the decisions for a new deployment, with its nodes."""
+    """Return the choices for a new deployment, including its nodes."""
     announcement = None
     network = None
     if site.engine is None:
@@ -124,7 +124,7 @@ def _reserving(site: Site, ports: Iterable[int], holder: str) -> Site:
 
 
 def _refuse_unusable_announcement(spec: ClusterSpec, chosen: Announcement) -> None:
-    """Sentinels connect to the addresses that they hand out. In their containers, 127.0.0.1 leads to no server."""
+    """Reject loopback announcements: Sentinels in containers must be able to reach the addresses they advertise."""
     if spec.sentinel_count and serves(chosen) == {"host"}:
         raise UsageError(
             f"Sentinels in containers would hand out addresses that this machine cannot reach: {chosen.why}",
@@ -150,7 +150,7 @@ def _new_sentinels(spec: ClusterSpec, site: Site, first_port: int) -> list[Plann
 
 
 def _members(spec: ClusterSpec, site: Site, kept: RetainedChoices) -> list[PlannedNode]:
-    """Return the recorded nodes. Those whose records were pruned with their containers are planned as they were."""
+    """Return the recorded nodes. Nodes whose records were pruned with their containers are planned as at creation."""
     first_ports = [node.port - (node.index - spec.nodes) for node in kept.nodes if node.sentinel]
     if isinstance(spec.sentinel_port, int):
         first_ports.append(spec.sentinel_port)
@@ -183,7 +183,7 @@ def _configured(node: PlannedNode, spec: ClusterSpec, site: Site, kept: Retained
 
 
 def _server_settings(node: PlannedNode, spec: ClusterSpec, server: ServerInfo) -> dict[str, str]:
-    # A primary names its replicas by these, and Sentinels hand them out.
+    # A primary lists its replicas under these addresses, and Sentinels advertise them to clients.
     announced = node.addresses.handed_out
     settings = {"replica-announce-ip": announced.host, "replica-announce-port": str(announced.port)}
     if node.zone and server.has("availability-zone"):
@@ -192,14 +192,14 @@ def _server_settings(node: PlannedNode, spec: ClusterSpec, server: ServerInfo) -
 
 
 def _sentinel_settings(spec: ClusterSpec) -> dict[str, str]:
-    """Return the settings that a Sentinel takes as a server would. `planning.sentinel_file` has its own ones."""
+    """Return a Sentinel's ordinary server settings. `planning.sentinel_file` handles the Sentinel-specific ones."""
     shared = {key: value for key, value in spec.settings.items() if key.startswith(_SHARED_SETTINGS)}
     own_ones = SETTINGS_OF_THE_PRIMARY | SETTINGS_OF_THE_SENTINEL
     return shared | {key: value for key, value in spec.sentinel_settings.items() if key not in own_ones}
 
 
 def _arithmetic(spec: ClusterSpec) -> str:
-    """Return text such as ``6 nodes = 1 primary + 2 replicas + 3 Sentinels``."""
+    """Return a summary such as ``6 nodes = 1 primary + 2 replicas + 3 Sentinels``."""
     parts = ["1 primary"]
     if spec.replicas_each:
         parts.append(plural(spec.replicas_each, "replica"))

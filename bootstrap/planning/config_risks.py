@@ -1,7 +1,8 @@
-"""Says what a server setting can cost, although servers accept it: keys, the way in, or what is on disk.
+"""Detects settings that servers accept, but that put keys, access or persistence at risk.
 
-`COSTS` has a row for each such setting. `create`, `set` and `serve` all ask it. A value is refused only if it would now
-delete all keys of a server, or lock this tool out. Everything else is the user's choice, and causes a warning.
+`RISK_RULES` has a rule for each such setting, and is used by `create`, `set` and `serve`. A value is rejected only if
+it would immediately delete all keys of a server, or lock this tool out. Anything else is the user's choice, and only
+causes a warning.
 """
 
 from __future__ import annotations
@@ -23,12 +24,12 @@ _SMALLEST_SERVER_BYTES = MEGABYTE
 """No supported server needs less memory than this when it is empty."""
 
 _USUAL_SERVER_BYTES = 3 * MEGABYTE
-"""What Valkey needs when it is empty."""
+"""The memory that an empty Valkey server needs."""
 
 _SMALL_BACKLOG = {"repl-backlog-size": "1mb"}
 
 _OWN_CONNECTIONS = 2
-"""How many connections this tool opens to a node when it proves a cluster."""
+"""How many connections this tool opens to a node during the readiness check."""
 
 _SENTINEL_CONNECTIONS = 2
 """How many connections a Sentinel holds to each server: one for commands, and one for its subscription."""
@@ -46,20 +47,20 @@ _DEFAULTS = {
     "repl-timeout": "60",
     **DEFAULT_SETTINGS,
 }
-"""The values that count for settings that a configuration does not mention, unless they mean "none" or "off"."""
+"""The values assumed for settings that a configuration omits. Defaults that mean "none" or "off" are not listed."""
 
 
 Wording = Callable[[Mapping[str, str]], str]
-"""Returns how the user asks for some values, such as a command line."""
+"""Formats settings the way the user would pass them, for example as a command line."""
 
 
 def as_flags(settings: Mapping[str, str]) -> str:
-    """The `Wording` of `create` and `serve`."""
+    """The `SettingsFormatter` of `create` and `serve`."""
     return " ".join(f"--set {key}={value}" for key, value in settings.items())
 
 
 class RiskKind(Enum):
-    """What a setting can cost."""
+    """What a setting puts at risk."""
 
     KEYS = "keys"
     ACCESS = "the way in"
@@ -68,13 +69,13 @@ class RiskKind(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Risk:
-    """What a value costs.
+    """The risk that a setting's value poses.
 
     Args:
-        text: a sentence that begins with the setting.
-        fatal: whether it would now delete everything, or lock this tool out.
-        meant: the values that the user probably meant.
-        advice: what else helps.
+        message: a sentence that begins with the setting.
+        fatal: whether the value would immediately delete all keys, or lock this tool out.
+        suggested: the values that the user probably intended.
+        advice: any other remedy.
     """
 
     text: str
@@ -83,7 +84,7 @@ class Risk:
     advice: str = ""
 
     def hint(self, wording: Wording) -> str:
-        """Return what helps, "" if nothing is known."""
+        """Return the suggested remedy, "" if there is none."""
         if not self.meant:
             return self.advice
         question = f"did you mean `{wording(self.meant)}`?"
@@ -92,24 +93,24 @@ class Risk:
         return question
 
     def with_advice(self, wording: Wording) -> str:
-        """Return the text of a warning."""
+        """Return the message followed by its hint."""
         return "; ".join(filter(None, (self.text, self.hint(wording))))
 
 
 @dataclass(frozen=True, slots=True)
 class ConfigChange:
-    """One server that is to get some settings.
+    """The settings that a server is about to get, with the context needed to evaluate them.
 
     Args:
-        settings: all settings that it will have, apart from defaults.
-        nodes: the number of nodes of its cluster.
-        replicas: the number of replicas of each primary.
-        node: its name, "" if the case stands for all servers.
-        usage: what it holds now, None if it was not asked.
-        stopped: whether it only gets the settings at a later start.
-        new: whether its cluster is new. Then the user gives up nothing that the cluster had.
+        settings: all settings that the server will have, apart from defaults.
+        nodes: the number of nodes in its cluster.
+        replicas: the number of replicas per primary.
+        node: its name, "" if the change represents all servers.
+        usage: its current resource usage, None if it was not queried.
+        stopped: whether the settings take effect only at a later start.
+        new: whether its cluster is new, in which case the user gives up nothing that the cluster had.
         sentinels: the number of Sentinels that monitor it.
-        selected: the databases that its clients have selected, if it was asked for them.
+        selected: the databases that its clients have selected, if they were queried.
     """
 
     settings: Mapping[str, str]
@@ -125,25 +126,25 @@ class ConfigChange:
 
     @classmethod
     def of(cls, spec: ClusterSpec) -> ConfigChange:
-        """Return the case that stands for all servers of a specification."""
+        """Return the change that represents all servers of a specification."""
         return cls(spec.settings, spec.nodes, spec.replicas_each, mode=spec.mode, sentinels=spec.sentinel_count)
 
     @property
     def databases_setting(self) -> str:
-        """The setting with the number of databases. The server ignores that of the other mode."""
+        """The setting that controls the number of databases in this mode. The server ignores the other one."""
         return "cluster-databases" if self.mode == "cluster" else "databases"
 
     def value(self, name: str) -> str:
-        """Return the plain value of a setting, by its usual name."""
+        """Return the normalized value of a setting, given its canonical name."""
         return as_servers_read({**_DEFAULTS, **self.settings}).get(name, "")
 
     def number(self, name: str) -> int:
-        """Return the value of a setting as a number. Any other text counts as 0: the server refuses it."""
+        """Return a setting as an integer. A non-numeric value counts as 0, since the server rejects it anyway."""
         value = self.value(name)
         return int(value) if value.isdecimal() else 0
 
 
-# Keys.
+# Risks to keys.
 
 
 def _memory_limit(case: ConfigChange) -> Risk | None:
@@ -164,17 +165,17 @@ def _memory_limit(case: ConfigChange) -> Risk | None:
         return Risk(f"{too_small}: it will refuse writes")
     if case.stopped:
         return Risk(f"{too_small}: it will evict keys when it starts")
-    # The command says afterwards how many keys were evicted.
+    # The command reports the number of evicted keys afterwards.
     return None
 
 
 def _no_room_for_keys(case: ConfigChange, limit: int, needed: int) -> Risk:
-    """Return the cost of a limit that even a server without keys exceeds."""
+    """Return the risk of a memory limit that even an empty server exceeds."""
     meant = _meant_for_memory(case, limit, needed)
     usage = case.usage
     if usage is None:
         text = f"maxmemory of {megabytes(limit)} is less than an empty server needs: it can hold no key"
-        # The proof of a new cluster writes a key.
+        # The readiness check of a new cluster writes a key.
         return Risk(text, fatal=case.new, meant=meant)
     too_small = f"maxmemory of {megabytes(limit)} is less than the {megabytes(needed)} that {case.node} needs"
     too_small += " without keys"
@@ -189,12 +190,12 @@ def _no_room_for_keys(case: ConfigChange, limit: int, needed: int) -> Risk:
 
 
 def _meant_for_memory(case: ConfigChange, limit: int, needed: int) -> dict[str, str]:
-    """Return the values that the user probably meant with a limit that leaves no room for keys."""
+    """Return the values that the user probably intended, given a limit that leaves no memory for keys."""
     # Case 1: the unit is missing or too small.
     typed = re.fullmatch(r"(?P<number>\d+)(b|k|kb)?", case.settings.get("maxmemory", "").lower())
     if typed and limit < _SMALLEST_SERVER_BYTES // 2 and int(typed["number"]) * MEGABYTE > needed:
         return {"maxmemory": f"{typed['number']}mb"}
-    # Case 2: the backlog takes the room.
+    # Case 2: the replication backlog uses up the memory.
     if case.usage and limit > case.usage.bytes_without_keys(most_backlog=MEGABYTE):
         return _SMALL_BACKLOG
     used = case.usage.used_bytes if case.usage else needed
@@ -202,7 +203,7 @@ def _meant_for_memory(case: ConfigChange, limit: int, needed: int) -> dict[str, 
 
 
 def _growing_backlog(case: ConfigChange) -> Risk | None:
-    """The backlog for replicas grows with the writes, and counts against the limit."""
+    """Check that `maxmemory` allows for the replication backlog, which grows with writes and counts against it."""
     limit = case.number("maxmemory")
     backlog = case.number("repl-backlog-size")
     needed_now = case.usage.bytes_without_keys(most_backlog=backlog) if case.usage else _SMALLEST_SERVER_BYTES
@@ -213,7 +214,7 @@ def _growing_backlog(case: ConfigChange) -> Risk | None:
 
 
 def evicts(case: ConfigChange) -> bool:
-    """Return whether a server deletes keys when its memory is full."""
+    """Return whether a server evicts keys when its memory is full."""
     return case.number("maxmemory") > 0 and case.value("maxmemory-policy") != "noeviction"
 
 
@@ -242,7 +243,10 @@ def _fewer_databases(case: ConfigChange) -> Risk | None:
 
 
 def _selected_databases(case: ConfigChange) -> Risk | None:
-    """A database can be empty and in use, as that of a queue. Restarted servers would apply its writes to db0."""
+    """Check for clients in databases that would be removed.
+
+    A database can be empty but in use, for example by a queue. Restarted servers would apply its writes to db0.
+    """
     databases = case.number(case.databases_setting)
     beyond = [f"db{number}" for number in sorted(case.selected) if number >= databases]
     if databases == 0 or not beyond:
@@ -260,11 +264,11 @@ def _evicting_replicas(case: ConfigChange) -> Risk | None:
     return None
 
 
-# The way in.
+# Risks to access.
 
 
 def _internal_connections(case: ConfigChange) -> dict[str, int]:
-    """Return the connections of other nodes that count against a primary's `maxclients`, by their kind."""
+    """Return the connections from other nodes that count against a primary's `maxclients`, by kind."""
     if case.mode == "cluster":
         # Each node has two cluster bus links to every other one.
         return {"links": 2 * (case.nodes - 1), "replicas": case.replicas}
@@ -330,7 +334,7 @@ def _small_reply_buffer(case: ConfigChange) -> Risk | None:
             return None
 
 
-# What is on disk.
+# Risks to persistence.
 
 
 def _unsaved_writes(case: ConfigChange) -> Risk | None:
@@ -343,13 +347,13 @@ def _unsaved_writes(case: ConfigChange) -> Risk | None:
     return None
 
 
-# The table.
+# The rule table.
 
 RiskCheck = Callable[[ConfigChange], Risk | None]
 
 
 def _if_word(setting: str, word: str, effect: str) -> RiskCheck:
-    """Return the judge of a setting that costs something if its value has this word."""
+    """Return a check that reports a risk if the setting's value contains `token`."""
 
     def judge(case: ConfigChange) -> Risk | None:
         if word in case.value(setting).split():
@@ -360,7 +364,7 @@ def _if_word(setting: str, word: str, effect: str) -> RiskCheck:
 
 
 def _if_tiny(setting: str, effect: str) -> RiskCheck:
-    """Return the judge of a size at which the unit was probably forgotten."""
+    """Return a check that reports a size so small that its unit was probably forgotten."""
 
     def judge(case: ConfigChange) -> Risk | None:
         size = case.number(setting)
@@ -377,7 +381,7 @@ SENTINEL: tuple[Mode, ...] = ("sentinel",)
 
 
 class RiskRule(NamedTuple):
-    """Settings that cost something together, and the modes in which they do."""
+    """A check, the settings that trigger it, and the modes in which it applies."""
 
     settings: tuple[str, ...]
     stake: RiskKind
@@ -425,12 +429,12 @@ COSTS = (
 
 
 def judged_settings() -> set[str]:
-    """Return the settings whose values the table reads."""
+    """Return the settings whose values the rules read."""
     return {*_DEFAULTS, *(name for row in COSTS for name in row.settings)}
 
 
 def find_costs(cases: Iterable[ConfigChange], keys: Collection[str]) -> list[tuple[RiskKind, Risk]]:
-    """Return what the settings with these names cost. Each row gives at most one cost: a fatal one, if it has any."""
+    """Return the risks of the settings in `keys`. Each rule contributes at most one, preferring a fatal one."""
     names = set(map(usual_name, keys))
     servers = list(cases)
     found = []
@@ -445,13 +449,13 @@ def find_costs(cases: Iterable[ConfigChange], keys: Collection[str]) -> list[tup
 
 
 def costs_of_start(spec: ClusterSpec, keys: Collection[str]) -> list[Risk]:
-    """Return what some settings of a specification cost, whatever its servers hold."""
+    """Return the risks of the given settings of a specification that apply regardless of the servers' data."""
     case = replace(ConfigChange.of(spec), new=True)
     return [cost for _, cost in find_costs([case], keys)]
 
 
 def tightened(before: ConfigChange, after: ConfigChange) -> set[str]:
-    """Return the settings whose new values may cost keys, depending on what the servers hold."""
+    """Return the settings whose new values may cause data loss, depending on the servers' data."""
     found = set()
     databases = after.databases_setting
     if 0 < after.number(databases) < before.number(databases):

@@ -18,12 +18,12 @@ from valkey_bootstrap.planning.spec import ClusterSpec
 CONFIG_FILE = "valkey.conf"
 
 SENTINEL_FILE = "sentinel.conf"
-"""The configuration of a Sentinel, in which it also keeps what it knows."""
+"""A Sentinel's configuration file, in which it also persists its state."""
 ANNOUNCE_HOSTNAME = "cluster-announce-hostname"
 ENDPOINT_TYPE = "cluster-preferred-endpoint-type"
 
 NODES_FILE = "nodes.conf"
-"""The file in which a server keeps what it knows of its cluster."""
+"""The file in which a server persists its cluster state."""
 ACL_FILE = "users.acl"
 """The file with a server's users, if the cluster was created with an ACL file. `ACL SAVE` writes it."""
 CA_FILE = "ca.crt"
@@ -31,9 +31,9 @@ CERTIFICATE_FILE = "node.crt"
 KEY_FILE = "node.key"
 
 VOLUME_FOLDER = "/data"
-"""The folder in a container where its volume is mounted, as in official images."""
+"""The mount point of a container's volume, as in the official images."""
 DATA_FOLDER = f"{VOLUME_FOLDER}/server"
-"""Where a container's server works. Unlike the volume itself, it can belong to the server's user before the start."""
+"""A containerized server's working directory. Unlike the mount point, the server's user can own it before startup."""
 
 CONTAINER_SETTINGS = {
     # The server listens on all interfaces of its container. The container's network and the published ports decide
@@ -41,16 +41,16 @@ CONTAINER_SETTINGS = {
     # container.
     "bind": EVERYWHERE,
     "dir": DATA_FOLDER,
-    # An empty name stands for stdout, which the engine keeps as the container's log.
+    # An empty name means stdout, which the engine keeps as the container's log.
     "logfile": "",
 }
 
 
 NODE_TIMEOUT = "5000"
-"""Milliseconds of silence until a node is suspected to have failed: a third of the servers' own default."""
+"""Milliseconds until an unresponsive node is suspected to have failed: a third of the server default."""
 
 DEFAULT_SETTINGS: Mapping[str, str] = {"cluster-node-timeout": NODE_TIMEOUT, "appendonly": "yes"}
-"""The settings that every server gets unless the specification has other values for them."""
+"""The settings that every server gets unless the specification overrides them."""
 
 REPLICATED_SETTINGS: Mapping[str, str] = {
     "appendonly": "yes",
@@ -59,16 +59,16 @@ REPLICATED_SETTINGS: Mapping[str, str] = {
     # Without these two, a replica gets its first writes a second late.
     "repl-diskless-sync": "no",
     "repl-diskless-load": "swapdb",
-    # A server that saves nothing must not start with the copy that it once made for a replica.
+    # A server without persistence must not start from an RDB file left over from a full sync.
     "rdb-del-sync-files": "yes",
 }
-"""What servers without cluster mode get instead of `DEFAULT_SETTINGS`."""
+"""Replaces `DEFAULT_SETTINGS` for servers without cluster mode."""
 
 _EMPTY_RDB = b"REDIS0009\xff" + bytes(8)
-"""An RDB file that ends at once, without a checksum."""
+"""An RDB file with no keys and no checksum."""
 
 _EMPTY_AOF_SEQUENCE = 1000
-"""The number in the names of empty append-only files. The server counts on from it, and overwrites no older file."""
+"""The sequence number of empty AOF files. The server continues from it, so no older file is overwritten."""
 
 ConfigLine = tuple[str, ...]
 """A line of a configuration file: a setting and its values."""
@@ -83,12 +83,12 @@ def config_file(node: Node) -> str:
 
 
 def identity_file(node: Node) -> str:
-    """Return the file without which a node counts as one that never ran, or has lost its folder."""
+    """Return the file whose absence means that a node has never run, or has lost its directory."""
     return NODES_FILE if node.in_cluster_mode else config_file(node)
 
 
 def program_arguments(node: Node, folder: str) -> list[str]:
-    """Return the arguments with which the server program starts as this node, whose files are in a folder."""
+    """Return the command-line arguments that start the server binary as this node, with its files in `directory`."""
     arguments = [f"{folder}/{config_file(node)}"]
     if node.sentinel:
         arguments.append("--sentinel")
@@ -96,9 +96,9 @@ def program_arguments(node: Node, folder: str) -> list[str]:
 
 
 def render_config(node: PlannedNode, secret: Sequence[ConfigLine] = ()) -> bytes:
-    """Return the node's configuration file; values are quoted as the server's `sdssplitargs` reads them.
+    """Return the node's configuration file, with values quoted for the server's `sdssplitargs`.
 
-    `secret` has the lines that must not be in a plan, such as those with passwords.
+    `secret` holds the lines that must not appear in a plan, such as those with passwords.
     """
     lines = [f"# {node.name}: valkey-bootstrap writes this file at every start, and your changes are lost"]
     modules = [("loadmodule", *words) for words in node.modules]
@@ -110,7 +110,7 @@ def render_config(node: PlannedNode, secret: Sequence[ConfigLine] = ()) -> bytes
 def server_settings(
     spec: ClusterSpec, server: ServerInfo, node: PlannedNode, reached: Reachability | None = None
 ) -> tuple[tuple[str, str], ...]:
-    """Return the settings of a node in the order of its file. `reached` is None for a local process."""
+    """Return a node's settings in configuration file order. `reachability` is None for a local process."""
     if reached is None:
         found = process_settings(spec, node)
         for_clients = node.addresses.announced
@@ -150,19 +150,19 @@ def saves_every_write(settings: Mapping[str, str]) -> bool:
 
 
 def snapshot_file(settings: Mapping[str, str]) -> str:
-    """Return the name of the file that a server loads when it starts, unless it saves every write."""
+    """Return the name of the RDB file that a server loads at startup, unless AOF is enabled."""
     return settings.get("dbfilename", "dump.rdb")
 
 
 def append_only_index(settings: Mapping[str, str]) -> str:
-    """Return the path of the file that lists the append-only files that a server loads when it starts."""
+    """Return the path of the manifest that lists the AOF files to load at startup."""
     folder = settings.get("appenddirname", "appendonlydir")
     name = settings.get("appendfilename", "appendonly.aof")
     return f"{folder}/{name}.manifest"
 
 
 def empty_data_files(settings: Mapping[str, str]) -> dict[str, bytes]:
-    """Return the data files with which a server starts without keys. Append-only files that it had stay beside them."""
+    """Return data files that make a server start empty. Its existing AOF files are left in place."""
     if not saves_every_write(settings):
         return {snapshot_file(settings): _EMPTY_RDB}
     index = append_only_index(settings)
@@ -173,22 +173,22 @@ def empty_data_files(settings: Mapping[str, str]) -> dict[str, bytes]:
 
 
 def saves_nothing(settings: Mapping[str, str]) -> bool:
-    """Return whether servers with these settings of the specification do not save their keys when they stop."""
+    """Return whether servers with these specified settings lose their keys when they stop."""
     if saves_every_write(settings):
         return False
     values = as_servers_read(settings)
     at_stop = values.get("shutdown-on-sigterm", "").split()
-    # Unless it is told otherwise, a server writes a snapshot when it stops if it does so from time to time (`save`).
+    # By default, a server writes an RDB snapshot at shutdown if periodic snapshots (`save`) are enabled.
     return "nosave" in at_stop or (values.get("save") == "" and "save" not in at_stop)
 
 
 def relies_on_snapshots(settings: Mapping[str, str]) -> bool:
-    """Return whether servers keep their keys in snapshots, which they write from time to time and when they stop."""
+    """Return whether servers persist keys only in RDB snapshots, written periodically and at shutdown."""
     return not (saves_every_write(settings) or saves_nothing(settings))
 
 
 def server_modules(spec: ClusterSpec, server: ServerInfo) -> tuple[tuple[str, ...], ...]:
-    """Return the modules of the image and of the specification. If both have a path, the latter gives arguments."""
+    """Return the modules of the image and the specification. If both list a path, the latter's arguments apply."""
     of_image: dict[str, tuple[str, ...]] = {path: (path,) for path in server.modules}
     of_spec = {words[0]: words for words in map(module_words, spec.modules)}
     return tuple((of_image | of_spec).values())
@@ -209,9 +209,9 @@ def process_settings(spec: ClusterSpec, node: PlannedNode) -> dict[str, str]:
 
 
 def client_settings(announced: Address, port: int, server: ServerInfo, *, tls: bool) -> dict[str, str]:
-    """Return the settings that make a server send clients to another address. Other nodes still use its real one."""
-    # Some clients read CLUSTER NODES. It shows an address for clients in place of the node's own, but a host name only
-    # in a separate field.
+    """Return the settings that announce a different address to clients. Other nodes still use the real one."""
+    # Some clients parse CLUSTER NODES. It shows a client IP address in place of the node's own, but a host name only in
+    # a separate field.
     if looks_like_an_address(announced.host) and server.has("cluster-announce-client-ipv4"):
         settings = {"cluster-announce-client-ipv4": announced.host, ANNOUNCE_HOSTNAME: "", ENDPOINT_TYPE: "ip"}
     else:
@@ -221,12 +221,12 @@ def client_settings(announced: Address, port: int, server: ServerInfo, *, tls: b
 
 
 def client_port_setting(*, tls: bool) -> str:
-    """Return the name of the setting for the port that clients are sent to, if a server listens at another one."""
+    """Return the name of the setting that announces a port to clients, if the server listens on a different one."""
     return "cluster-announce-client-tls-port" if tls else "cluster-announce-client-port"
 
 
 def port_settings(port: int, *, tls: bool) -> dict[str, str]:
-    """Return the settings of the data port. TLS files are named relative to the server's working folder (``dir``)."""
+    """Return the settings for the data port. TLS paths are relative to the server's working directory (``dir``)."""
     if not tls:
         return {"port": str(port)}
     return {
@@ -237,6 +237,6 @@ def port_settings(port: int, *, tls: bool) -> dict[str, str]:
         "tls-key-file": KEY_FILE,
         "tls-replication": "yes",
         "tls-cluster": "yes",
-        # Clients log in with a password and need no certificate. Nodes show each other their certificates in any case.
+        # Clients authenticate with a password and need no certificate. Nodes always present theirs to each other.
         "tls-auth-clients": "no",
     }

@@ -1,4 +1,4 @@
-"""Reads and checks the values of single fields of a specification. They may have any type."""
+"""Parses and validates individual fields of a specification. Input values may be of any type."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from valkey_bootstrap.errors import Problem
 
-# The patterns are compiled when they are used: most commands need only the first.
+# The patterns are compiled on first use, since most commands need only the first one.
 _NAME = r"[a-z0-9]([a-z0-9-]{0,38}[a-z0-9])?"
 USER_PATTERN = r"[A-Za-z0-9_][A-Za-z0-9_.@-]{0,63}"
 _SETTING = r"[a-z][a-z0-9-]*(\.[a-z0-9_-]+)?"
@@ -28,12 +28,12 @@ def is_name(text: str) -> bool:
 
 
 def module_words(text: str) -> tuple[str, ...]:
-    """Return the path and the arguments of a module. Raises `ValueError` if a quotation mark is missing."""
+    """Split a module into its path and arguments. Raises `ValueError` for unbalanced quotes."""
     return tuple(shlex.split(text))
 
 
 def memory_bytes(text: str) -> int:
-    """Return an amount such as ``256m`` in bytes; units are powers of 1024. Raises `ValueError` for other text."""
+    """Convert a size such as ``256m`` to bytes; units are powers of 1024. Raises `ValueError` if it is malformed."""
     match = re.fullmatch(_MEMORY, text.strip())
     if match is None:
         raise ValueError(f"{text!r} is no amount of memory")
@@ -76,7 +76,7 @@ def is_ipv4_address(value: object) -> bool:
 
 
 def looks_like_an_address(name: str) -> bool:
-    """Return whether a host consists of numbers and dots, so that programs read it as an IPv4 address."""
+    """Return whether a host consists only of digits and dots, and would therefore be parsed as an IPv4 address."""
     return all(part.isdigit() for part in name.split("."))
 
 

@@ -1,4 +1,4 @@
-"""The shape of a cluster: which primary serves which slots, and which replicas follow it."""
+"""The layout of a cluster: which primary serves which slots, and which nodes replicate it."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from dataclasses import dataclass
 from valkey_bootstrap.planning.slots import SlotRange, count
 
 FAILOVER_PRIMARIES = 3
-"""The fewest primaries with which a cluster fails over automatically."""
+"""The minimum number of primaries for automatic failover."""
 
 
 @dataclass(frozen=True, slots=True)
 class Shard:
-    """One primary, its slots and its replicas; nodes are given by name."""
+    """One primary, its slots and its replicas. Nodes are identified by name."""
 
     primary: str
     slots: tuple[SlotRange, ...]
@@ -57,9 +57,9 @@ def make_layout(shards: Iterable[Shard]) -> Layout:
 
 
 def failover_needs(replicas: Sequence[int]) -> tuple[int, str]:
-    """Return how many nodes automatic failover needs, and their flags, given the replicas of each present primary.
+    """Return the node count and flags needed for automatic failover, given the replica count of each primary.
 
-    It needs 3 primaries with replicas. Otherwise no majority is left to elect a replica when a primary fails.
+    Failover needs 3 primaries with replicas. Otherwise no majority is left to elect a replica when a primary fails.
     """
     present_nodes = len(replicas) + sum(replicas)
     replicas_each = max(min(replicas), 1)

@@ -1,6 +1,6 @@
-"""Decides the number, port, place, slots and primary of each node of a cluster.
+"""Assigns each node of a cluster its index, port, failure domain, slots and primary.
 
-`planning.build` decides the rest. An existing cluster keeps its nodes, and these decisions about them.
+`planning.build` determines the rest. An existing cluster keeps its nodes and their assignments.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ def new_node(cluster: str, index: int, port: int, where: FailureDomain) -> Plann
 
 
 def counted_spec(spec: ClusterSpec, nodes: Sequence[PlannedNode]) -> ClusterSpec:
-    """Return the specification with the numbers of nodes and replicas that these nodes have.
+    """Return the specification with its node and replica counts updated to match `nodes`.
 
-    If the primaries have different numbers of replicas, the lowest one counts. The specified number is never raised.
+    If the primaries have different numbers of replicas, the lowest is used. The specified number is never increased.
     """
     fewest = fewest_replicas({node.name: node.primary for node in nodes})
     return replace(spec, nodes=len(nodes), replicas=min(spec.replicas_each, fewest), extra_replica_of=())
@@ -40,7 +40,7 @@ def fewest_replicas(primary_of: Mapping[str, str | None]) -> int:
 
 
 def deal(nodes: Sequence[PlannedNode], placement: Placement) -> tuple[PlannedNode, ...]:
-    """Return the nodes, given in the order of the placement, with roles: the first ones share the slots."""
+    """Assign roles to nodes in placement order. The first nodes become primaries and share the slots."""
     count = len(nodes) - len(placement.primary_of)
     primaries, replicas = nodes[:count], nodes[count:]
     return (
@@ -50,7 +50,7 @@ def deal(nodes: Sequence[PlannedNode], placement: Placement) -> tuple[PlannedNod
 
 
 def check_members(cluster: str, nodes: Sequence[PlannedNode]) -> None:
-    """Raise `Conflict` for nodes that contradict each other. This package never records such nodes."""
+    """Raise `Conflict` if the nodes are inconsistent with each other. This package never writes such a record."""
     names = {node.name for node in nodes if node.primary is None}
     ranges = [pair for node in nodes for pair in node.slots]
     wrong = {
@@ -73,10 +73,10 @@ def check_members(cluster: str, nodes: Sequence[PlannedNode]) -> None:
 def with_epochs(nodes: Sequence[PlannedNode]) -> tuple[PlannedNode, ...]:
     """Return the nodes with their config epochs.
 
-    Each has one of its own before the first MEET, and replicas have the lower ones. When two nodes with equal epochs
-    meet, one of them raises its epoch. If that node then becomes a replica, nodes that stored the raised epoch ignore
-    its messages, and show it as a primary without slots for ever ("Ignore stale message", clusterProcessPacket in
-    cluster_legacy.c).
+    Each node gets a unique epoch before the first MEET, and replicas get the lower ones. When two nodes with equal
+    epochs meet, one of them bumps its epoch. If that node then becomes a replica, nodes that stored the bumped epoch
+    ignore its messages, and permanently show it as a primary without slots ("Ignore stale message",
+    clusterProcessPacket in cluster_legacy.c).
     """
     replicas = sum(node.primary is not None for node in nodes)
     epochs = {"replica": count_up(1), "primary": count_up(1 + replicas)}

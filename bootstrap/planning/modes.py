@@ -1,12 +1,12 @@
-"""The modes in which servers can run, and what is fixed about Sentinels.
+"""The deployment modes, and the defaults and limits for Sentinels.
 
-==============  ==========================================================================
+==============  ==============================================================================
 ``cluster``     servers in cluster mode, which share the slots
-``standalone``  one plain server, or a plain primary with replicas
-``sentinel``    the same, watched by Sentinels, which promote a replica if the primary fails
-==============  ==========================================================================
+``standalone``  a single server, or a primary with replicas, without cluster mode
+``sentinel``    the same, monitored by Sentinels, which promote a replica if the primary fails
+==============  ==============================================================================
 
-The last two are the *replicated* modes.
+The last two are the *replication* modes.
 """
 
 from __future__ import annotations
@@ -27,16 +27,16 @@ MAX_SENTINELS = 25
 DEFAULT_REPLICAS: Mapping[str, int] = {"standalone": 0, "sentinel": 2}
 
 DEFAULT_SENTINEL_SETTINGS: Mapping[str, str] = {"down-after-milliseconds": "5000", "failover-timeout": "2000"}
-"""After a split election, Sentinels try again after twice the second value. Their own default makes that 6 minutes."""
+"""After a split vote, Sentinels retry after twice `failover-timeout`. With their own default, that takes 6 minutes."""
 
 SETTINGS_OF_THE_PRIMARY = frozenset({
     "down-after-milliseconds", "failover-timeout", "parallel-syncs", "notification-script", "client-reconfig-script",
     "master-reboot-down-after-period", "primary-reboot-down-after-period",
 })  # fmt: skip
-"""Settings that a Sentinel's file has as ``sentinel KEY PRIMARY VALUE``."""
+"""Settings that are written as ``sentinel KEY PRIMARY VALUE`` in a Sentinel's configuration file."""
 
 SETTINGS_OF_THE_SENTINEL = frozenset({"deny-scripts-reconfig"})
-"""Settings that it has as ``sentinel KEY VALUE``. All others stand there as in the file of a server."""
+"""Settings that are written as ``sentinel KEY VALUE``. All others use the same syntax as for a server."""
 
 _DECIDED = (
     "sentinel", "myid", "config-epoch", "current-epoch", "leader-epoch", "known-replica", "known-slave",
@@ -51,17 +51,17 @@ RESERVED_SENTINEL_SETTINGS: Mapping[str, str] = {
     **dict.fromkeys(("auth-pass", "auth-user"), "Sentinels get the login of --password-file and --user"),
     **dict.fromkeys(("requirepass", "sentinel-pass", "sentinel-user"), "use --sentinel-auth"),
 }
-"""Settings that ``--sentinel-set`` refuses, each with the reason. It also refuses those that ``--set`` does."""
+"""Settings that ``--sentinel-set`` rejects, each with the reason. It also rejects everything that ``--set`` does."""
 
 
 @dataclass(frozen=True, slots=True)
 class ModeInfo:
-    """How clients find the server that has a key.
+    """The deployment mode, which determines how clients find the server for a key.
 
     Args:
         mode: the mode of the servers.
-        primary_name: the name by which Sentinels know the primary, "" without Sentinels.
-        sentinel_auth: whether Sentinels ask for the password, too.
+        primary_name: the name under which Sentinels monitor the primary, "" without Sentinels.
+        sentinel_auth: whether the Sentinels also require the password.
     """
 
     mode: Mode = "cluster"
@@ -70,38 +70,38 @@ class ModeInfo:
 
     @classmethod
     def of(cls, mode: Mode, primary_name: str | None, *, sentinel_auth: bool) -> ModeInfo:
-        """Return the discovery for these fields of a specification."""
+        """Build the mode info from the corresponding fields of a specification."""
         if mode != "sentinel":
             return cls(mode)
         return cls(mode, primary_name or DEFAULT_PRIMARY_NAME, sentinel_auth)
 
     @property
     def has_slots(self) -> bool:
-        """Whether the keys are divided by slots."""
+        """Whether keys are sharded by hash slot."""
         return self.mode == "cluster"
 
     @property
     def title(self) -> str:
-        """The word with which a headline begins."""
+        """The noun for the deployment in headings."""
         return "Cluster" if self.has_slots else "Deployment"
 
     @property
     def served(self) -> str:
-        """The words for a deployment that takes the writes of all keys."""
+        """The phrase for a deployment that accepts writes to all keys."""
         return "all slots are served" if self.has_slots else "clients can write"
 
     @property
     def serving(self) -> str:
-        """The same as `served`, in words that follow the deployment's name."""
+        """Like `served`, but phrased to follow the deployment's name."""
         return "serves all slots" if self.has_slots else "takes writes"
 
     def as_dict(self) -> dict[str, Any]:
-        """Return the fields that the JSON forms of plans and statuses have for it."""
+        """Return the mode fields for the JSON form of a plan or a status."""
         return {"mode": self.mode, "primary_name": self.primary_name or None, "sentinel_auth": self.sentinel_auth}
 
 
 def majority(sentinels: int) -> int:
-    """Return how many of these Sentinels have to vote for the one that promotes a replica."""
+    """Return how many Sentinels must vote for the one that performs a failover."""
     return sentinels // 2 + 1
 
 
@@ -116,5 +116,5 @@ N = TypeVar("N", bound=_AnyNode)
 
 
 def contacts_of(nodes: Sequence[N]) -> Sequence[N]:
-    """Return the nodes whose addresses clients are given: the Sentinels, or all nodes if there are none."""
+    """Return the nodes that clients connect to first: the Sentinels, or all nodes if there are none."""
     return [node for node in nodes if node.sentinel] or nodes

@@ -1,4 +1,4 @@
-"""Decides which slots move between primaries: as few as possible, and always the same ones for the same layout."""
+"""Plans slot moves between primaries. The result is deterministic, and moves as few slots as possible."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from valkey_bootstrap.planning.slots import SLOTS, SlotRange, count, expand, for
 from valkey_bootstrap.planning.text import listing, plural
 
 THRESHOLD = Fraction(2)
-"""Per cent of its share that a primary may be off before slots move, as with valkey-cli's ``--cluster-threshold``."""
+"""The percentage by which a primary may deviate from its share before slots move (valkey-cli's --cluster-threshold)."""
 
 
 @dataclass(frozen=True, slots=True)
 class SlotMove:
-    """The slots that one primary hands to another; `source` and `target` are the names of the two nodes."""
+    """The slots that migrate from one primary to another; `source` and `target` are node names."""
 
     source: str
     target: str
@@ -33,16 +33,16 @@ class SlotMove:
 
 
 def split(move: SlotMove, most: int) -> tuple[SlotMove, ...]:
-    """Return the move as parts with at most `most` slots each, the lowest slots first."""
+    """Split a move into parts of at most `max_slots` slots, the lowest slots first."""
     slots = sorted(expand(move.slots))
     return tuple(replace(move, slots=merge(slots[at : at + most])) for at in range(0, len(slots), most))
 
 
 def shares(owned: Mapping[str, int], weights: Mapping[str, Fraction]) -> dict[str, int]:
-    """Return how many slots each primary should own: in proportion to its weight, which is 1 if it is not named.
+    """Return how many slots each primary should own, in proportion to its weight. The default weight is 1.
 
-    Primaries with the largest remainders are rounded up. Among equal remainders, those that own the most beyond their
-    share come first, because that moves the fewest slots, and then the order of `owned` decides.
+    Primaries with the largest remainders are rounded up. Ties go to those that own the most beyond their share, because
+    that moves the fewest slots. Remaining ties are broken by the order of `owned`.
     """
     _check_primaries(weights, owned)
     weighed = {name: weights.get(name, Fraction(1)) for name in owned}
@@ -73,7 +73,7 @@ def rebalance(
     """
     owned = {shard.primary: count(shard.slots) for shard in layout.shards}
     wanted = shares(owned, weights or {})
-    # Nothing is off by more than 100 per cent, so that this threshold moves no slot.
+    # Deviations are capped at 100 per cent, so that a threshold of 100 moves no slots.
     off = {name: min(abs(owned[name] - wanted[name]), wanted[name] or SLOTS) for name in owned}
     if all(off[name] * 100 <= threshold * wanted[name] for name in owned):
         return ()
@@ -81,9 +81,9 @@ def rebalance(
 
 
 def moves_to(layout: Layout, wanted: Mapping[str, int]) -> tuple[SlotMove, ...]:
-    """Return the moves that give each primary the wanted number of slots (0 if not named), with as few as possible.
+    """Return the minimal moves that give each primary its `desired` number of slots (0 if omitted).
 
-    A primary with too many slots gives its highest ones away, so that the slots that it keeps stay together.
+    A primary with too many slots gives up its highest ones, so that the remaining ones stay contiguous.
     """
     if sum(wanted.values()) != layout.slots:
         raise ValueError(f"{sum(wanted.values())} slots are wanted, and there are {layout.slots}")
@@ -98,9 +98,9 @@ def moves_to(layout: Layout, wanted: Mapping[str, int]) -> tuple[SlotMove, ...]:
 
 
 def reshard(layout: Layout, sources: Sequence[str], targets: Sequence[str], number: int) -> tuple[SlotMove, ...]:
-    """Return the moves of `number` slots from some primaries (none: all but the targets) to others.
+    """Return the moves of `slot_count` slots from `sources` (if empty, all other primaries) to `targets`.
 
-    Sources give slots in proportion to what they own, and targets get equal numbers.
+    Sources contribute in proportion to the slots that they own, and targets receive equal shares.
     """
     owned = {shard.primary: shard.slots for shard in layout.shards}
     sources = list(dict.fromkeys(sources)) or [name for name in owned if name not in targets and owned[name]]
@@ -169,7 +169,7 @@ def _check_primaries(names: Iterable[str], primaries: Collection[str]) -> None:
 
 
 def _deal(giving: Mapping[str, Sequence[int]], lacking: Mapping[str, int]) -> Iterable[SlotMove]:
-    """Yield the moves that give every target what it lacks: always fewer than sources and targets together."""
+    """Yield the moves that cover every target's deficit. There are always fewer moves than sources plus targets."""
     need = dict(lacking)
     for source, slots in giving.items():
         rest = list(slots)

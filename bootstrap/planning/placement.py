@@ -1,8 +1,8 @@
-"""Decides which primary each replica follows, so that a lost host or zone costs each shard as few nodes as possible.
+"""Assigns replicas to primaries, so that each shard loses as few nodes as possible when a host or zone fails.
 
-`place` decides it for a new cluster, and chooses the primaries, too. `attach` decides it for the new replicas of an
-existing cluster. Both start with a simple arrangement, which `_Arrangement` improves. A shard is given as the
-places of its nodes, the primary's first.
+`place_nodes` does this for a new cluster, and also chooses the primaries. `place_replicas` does it for new replicas of
+an existing cluster. Both start from a simple arrangement, which `_Arrangement` improves. A shard is represented by the
+failure domains of its nodes, the primary's first.
 """
 
 from __future__ import annotations
@@ -20,15 +20,15 @@ class _Seat(NamedTuple):
     """The position of a node in an arrangement."""
 
     shard: int
-    rank: int  # in its shard: 0 for the primary, and from 1 on for the replicas
+    rank: int  # within the shard: 0 for the primary, 1 and up for replicas
 
 
 _Shards = list[list["FailureDomain | None"]]
-"""The places of the nodes in all shards, None for an empty seat."""
+"""The failure domains of the nodes in each shard, None for an empty position."""
 
 
 class _Snapshot(NamedTuple):
-    """A copy of an arrangement in which every seat is taken."""
+    """A copy of an arrangement in which every position is filled."""
 
     cost: int
     shards: _Shards
@@ -37,8 +37,8 @@ class _Snapshot(NamedTuple):
 _EXACT = 8
 """For up to this number of nodes, every arrangement is tried."""
 
-# The rules of docs/placement.md as one number. Two nodes in one zone or on one host cost something, depending on their
-# roles. Each rule outweighs all later ones, because 1000 nodes form fewer than _MANY pairs.
+# The rules of docs/placement.md as a single cost. Each pair of nodes that share a zone or a host adds a penalty that
+# depends on their roles. Each rule outweighs all later ones, because 1000 nodes form fewer than _MAX_PAIRS pairs.
 _MANY = 2**20
 _ZONE = 1
 _HOST = _MANY**2
@@ -50,22 +50,22 @@ _PRIMARY_AND_REPLICA = _MANY**3 + _MANY**4
 
 @dataclass(frozen=True, slots=True)
 class FailureDomain:
-    """The declared host of a node, and its zone. The zone "" is unknown: no two nodes share it."""
+    """The declared host and zone of a node. The zone "" means unknown, and never counts as shared."""
 
     host: str
     zone: str = ""
 
 
 _NOBODY = FailureDomain("")
-"""Takes a seat that stays empty. Two of them in one shard cost more than anything else."""
+"""Fills a position that stays vacant. Two placeholders in one shard cost more than anything else."""
 
 
 @dataclass(frozen=True, slots=True)
 class Placement:
-    """The place of each node, and the primary of each replica. The first nodes are the primaries.
+    """The failure domain of each node, and the primary of each replica. The first nodes are the primaries.
 
     Args:
-        order: for each node, the index of its place in the places that were given.
+        order: for each node, the index of its failure domain in the input.
         primary_of: for each replica, the index of its primary.
     """
 
@@ -74,10 +74,10 @@ class Placement:
 
 
 def place(places: Sequence[FailureDomain], replicas: Sequence[int]) -> Placement:
-    """Return the best placement that was found for primaries with these numbers of replicas.
+    """Return the best placement found for primaries with these replica counts.
 
-    With up to 8 nodes there is no better one. If that of `valkey-cli --cluster create` is as good, it is returned
-    (valkey-cli.c, clusterManagerCommandCreate).
+    The result is optimal for up to 8 nodes. The placement of `valkey-cli --cluster create` is preferred if it is
+    equally good (valkey-cli.c, clusterManagerCommandCreate).
     """
     if not replicas or min(replicas) < 0 or len(replicas) + sum(replicas) != len(places):
         raise ValueError(f"{len(places)} places cannot hold primaries with {list(replicas)} replicas")
@@ -97,7 +97,7 @@ def place(places: Sequence[FailureDomain], replicas: Sequence[int]) -> Placement
 
 
 def as_given(shard_of: Sequence[int]) -> Placement:
-    """Return the placement of nodes whose shards are given, numbered from 0. The first node of a shard leads it."""
+    """Return the placement for user-specified shards, numbered from 0. The first node of a shard is its primary."""
     primaries = [shard_of.index(shard) for shard in sorted(set(shard_of))]
     replicas = [node for node in range(len(shard_of)) if node not in primaries]
     return Placement((*primaries, *replicas), tuple(shard_of[node] for node in replicas))
@@ -106,7 +106,7 @@ def as_given(shard_of: Sequence[int]) -> Placement:
 def attach(shards: Sequence[Sequence[FailureDomain]], replicas: Sequence[FailureDomain]) -> list[int]:
     """Return the index of the shard that each new replica joins. No other node changes its shard.
 
-    The smallest shards get the replicas. Where that leaves a choice, it is made by the rules of `place`.
+    The smallest shards get the replicas. Ties are broken by the rules of `place_nodes`.
     """
     found = _Arrangement(shards)
     for replica in replicas:
@@ -123,14 +123,14 @@ def attach(shards: Sequence[Sequence[FailureDomain]], replicas: Sequence[Failure
 
 
 def choose_zone(zones: Sequence[str], host: str, shard: Sequence[FailureDomain]) -> str:
-    """Return the first of the zones that suit a new replica of a shard best, by the rules of `place`."""
+    """Return the best zone for a new replica of a shard, by the rules of `place_nodes`. The first one wins a tie."""
     found = _Arrangement([shard])
     seat = _Seat(0, len(shard))
     return min(zones, key=lambda zone: found.price(seat, FailureDomain(host, zone)))
 
 
 def clash(one: FailureDomain, other: FailureDomain) -> int:
-    """Return what it costs that two nodes share a host or a zone, 0 if they share neither. A host costs more."""
+    """Return the penalty for two nodes sharing a host or a zone, 0 if they share neither. A host costs more."""
     if one.host == other.host == _NOBODY.host:
         return _EMPTY
     cost = 0
@@ -142,7 +142,7 @@ def clash(one: FailureDomain, other: FailureDomain) -> int:
 
 
 def interleave(places: Sequence[FailureDomain]) -> list[int]:
-    """Return the indexes of the places in another order: one place of each host in turn, one host of each zone in turn.
+    """Return the indexes of `domains` in round-robin order across hosts, with the hosts round-robin across zones.
 
     Hosts and zones keep the order in which they first appear. Without zones this is the order of valkey-cli.
     """
@@ -159,7 +159,7 @@ def interleave(places: Sequence[FailureDomain]) -> list[int]:
 
 
 def describe(shards: Sequence[Sequence[FailureDomain]]) -> tuple[str, ...]:
-    """Return sentences about what the loss of a host, or of a zone, would mean."""
+    """Return sentences that describe the impact of losing a host or a zone."""
     places = [spot for shard in shards for spot in shard]
     pairs = [(shard[0], replica) for shard in shards for replica in shard[1:]]
     lines: list[str] = []
@@ -184,11 +184,11 @@ def _in_turn(groups: Iterable[Sequence[_T]]) -> list[_T]:
 
 
 def _dealt(places: Sequence[FailureDomain], replicas: Sequence[int], *, strict: bool) -> _Arrangement:
-    """Return the arrangement of valkey-cli. The places of the primaries come first.
+    """Return the arrangement that valkey-cli would choose. `domains` starts with those of the primaries.
 
-    First, each primary takes the number of replicas that all primaries get. Each time it takes the first remaining node
-    that fits best. Then the primaries that need more take one each in turn. valkey-cli only avoids the primary's host.
-    With `strict`, all costs count.
+    First, each primary gets the number of replicas that all have in common, always picking the first of the best
+    remaining nodes. Extra replicas are then assigned round-robin. valkey-cli only avoids the primary's host. With
+    `strict`, the full cost function applies.
     """
     dealt = _Arrangement([()] * len(replicas))
     for at, primary in enumerate(places[: len(replicas)]):
@@ -212,24 +212,24 @@ def _dealt(places: Sequence[FailureDomain], replicas: Sequence[int], *, strict: 
 
 
 class _Arrangement:
-    """The places of nodes by shard, and what they cost. The nodes that it is made with keep their seats."""
+    """The failure domains of nodes by shard, and their total cost. Nodes passed to the constructor never move."""
 
     def __init__(self, shards: Iterable[Sequence[FailureDomain]]) -> None:
         self.shards: _Shards = [list(shard) for shard in shards]
         self.seats: list[_Seat] = []
-        """The seats whose nodes can change."""
+        """The positions whose nodes can be swapped."""
         self.cost = 0
         self._hosts: Counter[str] = Counter()
         self._zones: Counter[str] = Counter()
 
     def add(self, seat: _Seat, place: FailureDomain) -> None:
-        """Add a seat to the end of a shard, and put a node there."""
+        """Append a position to a shard, and put a node in it."""
         self.shards[seat.shard].append(None)
         self.seats.append(seat)
         self._put(seat, place)
 
     def price(self, seat: _Seat, place: FailureDomain) -> int:
-        """Return what a node at this place would add to the cost in a seat that is empty, or does not exist yet."""
+        """Return the cost added by putting a node of this failure domain in an empty or new position."""
         cost = 0
         for rank, other in enumerate(self.shards[seat.shard]):
             if other is not None:
@@ -242,7 +242,7 @@ class _Arrangement:
         return cost
 
     def improve(self) -> None:
-        """Exchange nodes as long as that lowers the cost. If they are few, try all other arrangements, too."""
+        """Swap nodes while that lowers the cost. If there are few nodes, also search exhaustively."""
         kinds = set(map(self._place, self.seats))
         improved = True
         while improved:
@@ -256,7 +256,7 @@ class _Arrangement:
             self.cost, self.shards = self._cheapest(unseated, present)
 
     def assign(self, places: Sequence[FailureDomain], nodes: Iterable[int]) -> dict[int, _Seat]:
-        """Return the seat of each index in `nodes`. In this order, each takes the first seat left for its place."""
+        """Map each index in `nodes`, in order, to the first remaining position that has its failure domain."""
         left: dict[FailureDomain, deque[_Seat]] = {}
         for seat in self.seats:
             left.setdefault(self._place(seat), deque()).append(seat)
@@ -288,7 +288,7 @@ class _Arrangement:
             self._zones[place.zone] += change
 
     def _improve(self, seat: _Seat, kinds: Iterable[FailureDomain]) -> bool:
-        """Exchange the node in this seat with another one if that lowers the cost, and return whether it does."""
+        """Swap the node in this position with another if that lowers the cost. Return whether it was swapped."""
         before = self.cost
         place = self._take(seat)
         price = self.price(seat, place)
@@ -296,9 +296,9 @@ class _Arrangement:
         self._put(seat, place)
         for other in self.seats:
             if other == seat or seat.rank == other.rank == 0:
-                continue  # Two primaries could as well exchange their replicas.
-            # Between two shards, an exchange helps only if one of the nodes fits better. If only the other one does,
-            # the exchange is found when that one is improved.
+                continue  # Swapping two primaries is equivalent to swapping their replicas.
+            # A swap between two shards helps only if one of the nodes fits better. If only the other one does, the swap
+            # is found when that node's position is tried.
             if other.shard == seat.shard or self._place(other) in better:
                 self._exchange(seat, other)
                 if self.cost < before:
@@ -313,12 +313,12 @@ class _Arrangement:
         self._put(other, first)
 
     def _cheapest(self, left: Sequence[FailureDomain], best: _Snapshot) -> _Snapshot:
-        """Return the cheapest way to give the empty seats to the nodes that are left, or `best` if none is cheaper."""
+        """Return the cheapest way to fill the empty positions with the remaining nodes, or `best` if none beats it."""
         if self.cost >= best.cost:
             return best
         if not left:
             return self._snapshot()
-        # Equal shards are interchangeable, and so are the seats of a shard's replicas.
+        # Equal shards are interchangeable, and so are the replica positions within a shard.
         empty = [seat for seat in self.seats if self.shards[seat.shard][seat.rank] is None]
         seats = {(seat.rank == 0, *self.shards[seat.shard]): seat for seat in empty}
         for seat in seats.values():

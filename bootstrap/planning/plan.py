@@ -1,7 +1,7 @@
-"""A `Plan` holds, as data, everything that is decided about a cluster before anything is done.
+"""A `Plan` holds, as data, every decision about a cluster before any action is taken.
 
-`planning.build` makes plans. Some facts exist only after preparation, such as a cluster's folder and the
-address of the engine's machine. They stand in the plan as symbols such as ``${folder}``, which `fill_symbols` replaces.
+`planning.build` creates plans. Some values are known only after preparation, such as the cluster's directory and the
+address of the engine host. They appear in the plan as symbols such as ``${folder}``, which `fill_symbols` replaces.
 """
 
 from __future__ import annotations
@@ -31,11 +31,11 @@ class Container:
     """The container of a node, as the engine will create it.
 
     Args:
-        program: the name of the server's program in the image, such as ``valkey-server``.
+        program: the name of the server binary in the image, such as ``valkey-server``.
         address: the container's fixed address on its network.
-        published: addresses and ports of the engine's machine that lead to the same port of the container.
+        published: addresses and ports on the engine host that are forwarded to the same port of the container.
         hosts: host names that the container resolves, with their addresses.
-        volume: "" if it has none, so that deleting it deletes the data.
+        volume: the name of the data volume. If it is "", the data is deleted with the container.
         memory: the limit in bytes, 0 for none.
     """
 
@@ -51,17 +51,17 @@ class Container:
 
 @dataclass(frozen=True, slots=True)
 class Node:
-    """The facts about a node that a failover does not change. `Cluster.status` returns its current role.
+    """The properties of a node that a failover does not change. `Cluster.status` returns its current role.
 
     Args:
         name: the node's name, unique in the cluster.
-        index: the node's number. The name and the fixed address of a managed node are made from it. In a new cluster
-            the first nodes are the primaries. After nodes were added or removed, indexes may have gaps, and roles may
+        index: the node's number, from which a managed node's name and fixed address are derived. In a new cluster the
+            first nodes are the primaries. Once nodes have been added or removed, indexes may have gaps, and roles may
             be in any order.
         host: the declared machine that it runs on.
         zone: its zone, "" if unknown.
         addresses: the addresses at which it is reached.
-        sentinel: whether it is a Sentinel, which has no keys. Their indexes follow after those of the servers.
+        sentinel: whether it is a Sentinel, which stores no keys. Sentinels are numbered after the servers.
     """
 
     name: str
@@ -77,18 +77,18 @@ class Node:
         return self.addresses.bus_port != 0
 
 
-@takes_old("role", convert=lambda _old, _others: {})  # 6cdf782; the role follows from `primary`
+@takes_old("role", convert=lambda _old, _others: {})  # 6cdf782; the role is derived from `primary`
 @dataclass(frozen=True, slots=True)
 class PlannedNode(Node):
-    """A node, and what is planned for it.
+    """A node with its planned role and configuration.
 
     Args:
         primary: the name of the primary that it replicates, None for a primary. Failovers may change that later.
-        slots: the slot ranges that it is given, empty for a replica.
-        epoch: the config epoch that it is given before it meets any other node.
-        settings: its configuration, in the order of the file.
+        slots: the slot ranges assigned to it, empty for a replica.
+        epoch: the config epoch assigned to it before it meets any other node.
+        settings: its settings, in configuration file order.
         modules: the modules that its server loads, each as its path and its arguments.
-        container: its container, None if it runs in none.
+        container: its container, None if it does not run in one.
     """
 
     primary: str | None = None
@@ -100,7 +100,7 @@ class PlannedNode(Node):
 
     @property
     def port(self) -> int:
-        """The port at which its server listens for clients."""
+        """The port on which the server listens for clients."""
         return self.addresses.control.port
 
     @property
@@ -112,14 +112,14 @@ class PlannedNode(Node):
 
     @property
     def served_slots(self) -> tuple[SlotRange, ...]:
-        """The slots whose keys clients write to it at first."""
+        """The slots for which the node initially accepts writes."""
         if self.role == "primary" and not self.in_cluster_mode:
             return ALL_SLOTS
         return self.slots
 
     @property
     def ports(self) -> tuple[int, ...]:
-        """All ports at which it listens."""
+        """All ports on which the node listens."""
         if self.in_cluster_mode:
             return (self.port, self.addresses.bus_port)
         return (self.port,)
@@ -146,7 +146,7 @@ class PlannedNode(Node):
 
 @dataclass(frozen=True, slots=True)
 class PlannedResource:
-    """One thing that the plan would create: its kind (folder, server ...), its name, and a detail for people."""
+    """A resource that the plan would create: its kind (``folder``, ``server`` ...), name, and a short description."""
 
     kind: str
     name: str
@@ -155,9 +155,9 @@ class PlannedResource:
 
 @dataclass(frozen=True, slots=True)
 class UnfinishedChange:
-    """A change of a running cluster: its command (the verb and its arguments), and the names of the nodes that leave.
+    """A change to a running cluster: its subcommand with arguments, and the names of the nodes being removed.
 
-    It is recorded before the change begins, so that the change can be continued after its command was killed.
+    It is recorded before the change begins, so that the change can be resumed if the command is killed.
     """
 
     command: str
@@ -165,13 +165,13 @@ class UnfinishedChange:
 
     @property
     def upgrades(self) -> bool:
-        """Whether nodes run different servers. Only `upgrade` may start or add one then."""
+        """Whether this is an upgrade. Nodes then run different servers, and only `upgrade` may start or add one."""
         return self.command.startswith("upgrade ")
 
 
 @dataclass(frozen=True, slots=True)
 class RetainedChoices:
-    """The decisions that a cluster keeps when it is planned again: the fields of the same names in `Plan`."""
+    """The choices that a cluster retains when it is planned again. See the fields of the same names in `Plan`."""
 
     base_port: int
     announcement: Announcement | None = None
@@ -188,17 +188,17 @@ class Plan:
         server: the server binary or image that the nodes run.
         runtime: the kind of runtime, ``none`` for external servers.
         nodes: the nodes of the cluster.
-        creations: the things that would be created.
-        arithmetic: the number of nodes as a sum of primaries and replicas, as text.
-        placement: sentences about how many replicas share a host or a zone with their primary.
-        warnings: sentences about what may go wrong.
-        notes: sentences about choices that the plan made.
-        assumptions: sentences about facts that were assumed, not checked.
-        network: the network of the containers, None where there are none.
-        announcement: how the containers announce themselves, None where there are none.
+        creations: the resources that would be created.
+        arithmetic: a human-readable breakdown of the node count into primaries and replicas.
+        placement: messages about how many replicas share a host or a zone with their primary.
+        warnings: messages about what may go wrong.
+        notes: messages about choices made during planning.
+        assumptions: messages about what was assumed rather than checked.
+        network: the container network, None without containers.
+        announcement: how the containers announce themselves, None without containers.
         base_port: the first data port of the block that the cluster was created with, 0 for external servers.
-        underway: the unfinished change that leads to this plan, None if the cluster is not being changed.
-        sources: the full names of the sources of a new cluster's data. None keeps those that are recorded.
+        underway: the unfinished change that has this plan as its goal, None if the cluster is not being changed.
+        sources: the full names of a new cluster's seed data sources. None keeps the recorded ones.
     """
 
     spec: ClusterSpec
@@ -234,7 +234,7 @@ class Plan:
 
     @property
     def servers(self) -> tuple[PlannedNode, ...]:
-        """The nodes that have keys."""
+        """The nodes that store keys: all except Sentinels."""
         return tuple(node for node in self.nodes if not node.sentinel)
 
     @property
@@ -249,7 +249,7 @@ class Plan:
 
     @property
     def layout(self) -> Layout:
-        """The planned shards, with nodes given by name."""
+        """The planned shards, with nodes identified by name."""
         return make_layout(
             Shard(each.name, each.served_slots, tuple(node.name for node in self.replicas if node.primary == each.name))
             for each in self.primaries
@@ -257,7 +257,7 @@ class Plan:
 
     @property
     def announced(self) -> dict[str, Address]:
-        """Node name -> the address that the nodes announce for it, for all nodes whose plan has one."""
+        """The announced addresses by node name. Nodes without a planned one are omitted."""
         return {node.name: node.addresses.announced for node in self.nodes if node.addresses.announced}
 
     def as_dict(self) -> dict[str, Any]:
@@ -287,7 +287,7 @@ class Plan:
 
 @dataclass(frozen=True, slots=True)
 class SymbolValues:
-    """The facts that are known only after preparation: symbol -> value. See `fill_symbols`."""
+    """The values of plan symbols, which are known only after preparation. See `fill_symbols`."""
 
     values: Mapping[str, str]
 
@@ -299,7 +299,7 @@ def fill_symbols(plan: Plan, facts: SymbolValues) -> Plan:
 def _fill_node(node: PlannedNode, facts: SymbolValues) -> PlannedNode:
     settings = []
     for key, value in node.settings:
-        # Only settings that the plan itself decides have symbols. A user's value stays as it is, even if it has ``${``.
+        # Only reserved settings contain symbols. User-supplied values are left unchanged, even if they contain ``${``.
         if key in RESERVED_SETTINGS:
             settings.append((key, _fill_text(value, facts)))
         else:

@@ -1,4 +1,4 @@
-"""Chooses a cluster's block of ports: data ports in a row, each with its bus port 10000 above."""
+"""Chooses a cluster's port block: consecutive data ports, each with its bus port 10000 higher."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from valkey_bootstrap.planning.text import listing, plural
 
 DEFAULT_BASE_PORT = 6379
 ENDED = "a connection that has ended"
-"""The holder of a port that becomes free within a minute: no process uses it (TIME-WAIT)."""
+"""The holder reported for a port in TIME-WAIT: no process uses it, and it becomes free within a minute."""
 _LOWEST_RANDOM = 10000
 
 
 @dataclass(frozen=True, slots=True)
 class PortBlock:
-    """A block of ports, by its first data port, with a note and a warning about the choice (empty if there is none)."""
+    """A port block, identified by its first data port, with an optional note and warning about the choice."""
 
     base: int
     note: str = ""
@@ -57,13 +57,13 @@ def choose_block(spec: ClusterSpec, site: Site, use: PortUse = "all") -> PortBlo
 def choose_plain_block(
     wanted: int | Literal["auto"] | None, count: int, usual: int, site: Site, flag: str
 ) -> PortBlock:
-    """Choose ports in a row for nodes without a cluster bus. `wanted` is the value of the `flag`."""
+    """Choose consecutive ports for nodes without a cluster bus. `requested` is the value of `flag`."""
     if wanted == "auto":
         return PortBlock(_first_free(_random_bases(count, site), count, site, "data"))
     if wanted is None:
         return _preferred_block(usual, count, site, "data")
     ports = block_ports(wanted, count, "data")
-    # A user may share ports with a stopped cluster on purpose, but hardly thinks of its bus ports.
+    # A user may deliberately reuse the ports of a stopped cluster, but is unlikely to think of its bus ports.
     taken = _in_use(ports, _reserved_for_buses(site)) | lasting_holders(_in_use(ports, site.taken_ports))
     if taken:
         raise taken_error(taken, hint=f"choose another {flag}, or leave it out to take the next free block")
@@ -76,9 +76,9 @@ def _reserved_for_buses(site: Site) -> dict[int, str]:
 
 
 def next_ports(site: Site, used: Collection[int], number: int, use: PortUse, *, base: int) -> tuple[int, ...]:
-    """Return data ports for `number` further nodes: the lowest free ones from the cluster's first port on.
+    """Return data ports for `count` additional nodes: the lowest free ones, starting at the cluster's base port.
 
-    `used` has the data ports of its present nodes. They may also be among the taken or reserved ports of the site.
+    `used` holds the data ports of the current nodes. These may also be among the site's taken or reserved ports.
     """
     avoided = set(site.taken_ports) | set(site.reserved_ports)
     avoided.update(port for each in used for port in block_ports(each, 1, use))
@@ -87,7 +87,7 @@ def next_ports(site: Site, used: Collection[int], number: int, use: PortUse, *, 
         if len(found) == number:
             break
         needed = block_ports(port, 1, use)
-        # Nodes get different ports even where they use none of this machine, and `needed` is empty.
+        # Nodes get distinct ports even if they use no host ports, in which case `needed` is empty.
         if port not in used and avoided.isdisjoint(needed):
             found.append(port)
             avoided.update(needed)
@@ -97,12 +97,12 @@ def next_ports(site: Site, used: Collection[int], number: int, use: PortUse, *, 
 
 
 def lasting_holders(taken: Mapping[int, str]) -> dict[int, str]:
-    """Return the ports in use without those that become free by themselves, for which servers wait."""
+    """Return the ports in use, except those in TIME-WAIT, which servers wait for."""
     return {port: holder for port, holder in taken.items() if holder != ENDED}
 
 
 def taken_error(taken: Mapping[int, str], *, hint: str = "") -> PortTaken:
-    """Return the error for ports in use, which names each holder with its ports. "" takes the hint of `PortTaken`."""
+    """Return an error that lists the ports in use by holder. An empty `hint` selects the default of `PortTaken`."""
     held: dict[str, list[str]] = {}
     for port, holder in sorted(taken.items()):
         held.setdefault(holder, []).append(str(port))
@@ -120,7 +120,7 @@ def _preferred_block(usual: int, nodes: int, site: Site, use: PortUse) -> PortBl
     if base == usual:
         return PortBlock(base)
     taken = _in_use(block_ports(usual, nodes, use), {**site.reserved_ports, **site.taken_ports})
-    # The note names a holder in the default block only: that is why the ports do not start there.
+    # Mention only a holder in the default block, since that explains why the ports do not start there.
     port, holder = min(taken.items())
     return PortBlock(base, note=f"ports start at {base}: {port} is held by {holder}")
 

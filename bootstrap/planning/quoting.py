@@ -1,29 +1,29 @@
-"""Reads and writes quoted words as servers do, in configuration files and in `valkey-cli` (`sdssplitargs`)."""
+"""Quotes and splits arguments the way servers do in configuration files and in `valkey-cli` (`sdssplitargs`)."""
 
 from __future__ import annotations
 
 import re
 
-# The repetitions take whole runs, and give nothing back. Otherwise the engine would keep some hundred bytes for each
-# character of a long word.
+# The quantifiers are possessive and match whole runs. Otherwise the regex engine would keep a few hundred bytes of
+# backtracking state for each character of a long argument.
 _DOUBLE_QUOTED = rb'''"(?P<double>(?:[^"\\]++|\\.)*+)"'''
 _SINGLE_QUOTED = rb"'(?P<single>(?:\\'|(?>[^']*[^'\\])|\\)*)'"
 _WORD = re.compile(rb"""(?P<bare>[^\s"']*+)(?:%b|%b)?(?:\s+|$)""" % (_DOUBLE_QUOTED, _SINGLE_QUOTED))
-"""A word: text without quotation marks, and then perhaps text in double or in single ones."""
+"""One argument: an unquoted part, optionally followed by a double-quoted or single-quoted part."""
 _SECTION = re.compile(rb"(?:[^\\]++|\\x[0-9a-fA-F]{2}|\\.){1,1000}+")
-"""A part of a quoted text that ends within no escape. Replacing all escapes at once would take much memory."""
+"""A chunk of a quoted string that never ends inside an escape. Unescaping it all in one pass takes too much memory."""
 _ESCAPE = re.compile(rb"\\(?:x(?P<hex>[0-9a-fA-F]{2})|(?P<character>.))")
 _ESCAPED = {b"n": b"\n", b"r": b"\r", b"t": b"\t", b"b": b"\b", b"a": b"\a"}
 
 
 def quoted(value: str) -> str:
-    """Return a value as one word."""
+    """Quote a value as a single argument."""
     escaped = value.replace("\\", "\\\\").replace('"', '\\"').replace("\n", "\\n").replace("\r", "\\r")
     return f'"{escaped}"'
 
 
 def split_words(line: bytes) -> list[bytes]:
-    """Return the words of a line without their quotation marks. Raises `ValueError` if one of these is misplaced."""
+    """Split a line into unquoted arguments. Raises `ValueError` for a misplaced quote."""
     text = line.strip()
     words = []
     at = 0

@@ -1,4 +1,4 @@
-"""Decides which replicas of a running cluster should follow other primaries. Each move costs a full copy."""
+"""Decides which replicas of a running cluster should move to other primaries. Each move requires a full sync."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from typing import NamedTuple
 from valkey_bootstrap.planning.layout import Layout, Shard, make_layout
 
 _Choice = Mapping[str, str]
-"""Replica -> its primary."""
+"""Maps each replica to its primary."""
 
 
 class _Cost(NamedTuple):
-    """What is bad about a choice of primaries, the worst first."""
+    """The drawbacks of an assignment, the most severe first."""
 
     without_replica: int
     without_replica_elsewhere: int
@@ -45,7 +45,7 @@ def _replicas_of(primary: str, choice: _Choice) -> tuple[str, ...]:
 def _changes(
     choice: _Choice, primaries: Collection[str], hosts: Mapping[str, str], movable: Collection[str]
 ) -> Iterator[_Choice]:
-    """Yield the choices that may be better: after a move to a smaller shard, and after an exchange of two replicas."""
+    """Yield assignments that may be better: with a replica moved to a smaller shard, or with two replicas swapped."""
     sizes = {primary: len(_replicas_of(primary, choice)) for primary in primaries}
     replicas = [name for name in choice if name in movable]
     clashing = [name for name in replicas if hosts[name] == hosts[choice[name]]]

@@ -1,4 +1,4 @@
-"""Lists the server settings that users may not give, or only with a warning."""
+"""Lists the server settings that users cannot set, and those that cause a warning."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ RESERVED_SETTINGS: Mapping[str, str] = {
     "cluster-protocol": "valkey-bootstrap forms clusters by gossip, and nodes of another protocol join in other steps",
     "rename-command": "valkey-bootstrap needs the commands under their own names",
 }
-"""Server settings that ``--set`` refuses, each with the reason."""
+"""Server settings that ``--set`` rejects, each with the reason."""
 
 
 WARNED_SETTINGS: Mapping[str, str] = {

@@ -1,26 +1,26 @@
-"""Defines what a server holds and uses: keys, memory, connections."""
+"""Describes a server's resource usage: keys, memory and connections."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
 _WORKING_BYTES = 768 * 1024
-"""What a server allocates after its start, also without keys. Redis 7.0 to Valkey 9.1 take 0.4 to 0.7 MB."""
+"""The memory that a server allocates after startup, even without keys: 0.4 to 0.7 MB from Redis 7.0 to Valkey 9.1."""
 
 
 @dataclass(frozen=True, slots=True)
 class ResourceUsage:
-    """What a server holds and uses at one moment.
+    """A server's resource usage at one point in time.
 
     Args:
-        leads: whether it is a primary.
+        is_primary: whether the server is a primary.
         keys: the number of keys in all databases.
-        expiring_keys: how many of them have an expiry time.
-        databases: the numbers of the databases with keys.
+        expiring_keys: how many of them have a TTL.
+        databases: the indexes of the non-empty databases.
         used_bytes: the memory that counts against `maxmemory`.
-        startup_bytes: the part that it took at its start.
-        backlog_bytes: the part with recent writes for replicas. It does not shrink when keys are deleted.
-        connections: those that count against `maxclients`, without the one that asked.
+        startup_bytes: the part allocated at startup.
+        backlog_bytes: the part used by the replication backlog. It does not shrink when keys are deleted.
+        connections: the connections that count against `maxclients`, excluding the one used for this query.
     """
 
     leads: bool
@@ -41,5 +41,5 @@ class ResourceUsage:
 
     @property
     def key_bytes(self) -> int:
-        """An estimate of the memory that its keys take."""
+        """An estimate of the memory used by keys."""
         return self.used_bytes - self.bytes_without_keys()

@@ -1,8 +1,8 @@
-"""Works out the new layout of a running cluster that gets more, fewer or other nodes.
+"""Computes the new layout of a running cluster when nodes are added, removed or replaced.
 
-A `PlacedLayout` describes the cluster as it is now. `scaled`, `with_primaries`, `with_replicas` and `without` return
-the layout that it should have. `changes` lists the differences between the two layouts, and `moves_between` the slots
-that have to move. The steps that lead to the new layout are decided elsewhere (`reconcile.rules.next_steps`).
+A `PlacedLayout` describes the current cluster. `scale_layout`, `with_primaries`, `with_replicas` and `without_nodes`
+return the target layout. `diff_layouts` lists the differences between the two, and `moves_between` the slots that have
+to move. `reconcile.rules.next_steps` determines the steps that reach the target layout.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from valkey_bootstrap.planning.text import listing, plural
 
 @dataclass(frozen=True, slots=True)
 class PlacedLayout:
-    """The present layout, and the places of its nodes and of those that will join, in the order of their indexes."""
+    """The current layout, and the failure domains of its existing and joining nodes in index order."""
 
     layout: Layout
     places: Mapping[str, FailureDomain]
@@ -47,15 +47,15 @@ class Change:
 
 
 def scaled(current: PlacedLayout, members: Sequence[str], primaries: int) -> Layout:
-    """Return the layout of the members, given in the order of their indexes, with this number of primaries.
+    """Return the layout for `members`, passed in index order, with this number of primaries.
 
     - Primaries stay primaries where possible.
-    - If the primary of a shard leaves, one of its replicas becomes the primary. That moves no slot.
-    - If there are too many primaries, those with the highest indexes hand over their slots.
-    - If there are too few primaries, members that belong to no shard become primaries first, and replicas of the shards
-      with the most replicas after them.
-    - Replicas stay in their shards, unless others have fewer.
-    - Slots move only if a primary is off its share by more than `moves.THRESHOLD`.
+    - If the primary of a shard leaves, one of its replicas is promoted. That moves no slots.
+    - If there are too many primaries, those with the highest indexes give up their slots.
+    - If there are too few primaries, members that belong to no shard become primaries first, followed by replicas from
+      the shards with the most replicas.
+    - Replicas stay in their shards, unless other shards have fewer.
+    - Slots move only if a primary deviates from its share by more than `moves.REBALANCE_THRESHOLD`.
     """
     leaders = _leaders(current, members, primaries)
     homes = {leader: shard for leader, shard in leaders.items() if shard is not None}
@@ -65,9 +65,9 @@ def scaled(current: PlacedLayout, members: Sequence[str], primaries: int) -> Lay
 
 
 def with_primaries(current: PlacedLayout, names: Sequence[str]) -> Layout:
-    """Return the layout with further primaries. Members that are primaries without slots may be among them.
+    """Return the layout with additional primaries, which may include existing primaries without slots.
 
-    Each new primary gets an average share of the slots. The others give slots in proportion to what they own.
+    Each new primary gets an average share of the slots. The others contribute in proportion to what they own.
     """
     old = {shard.primary: count(shard.slots) for shard in current.layout.shards if shard.primary not in names}
     weights = {name: Fraction(number) for name, number in old.items()}
@@ -81,9 +81,9 @@ def with_primaries(current: PlacedLayout, names: Sequence[str]) -> Layout:
 
 
 def with_replicas(current: PlacedLayout, names: Sequence[str], of: Sequence[str] = ()) -> Layout:
-    """Return the layout with further replicas, which follow the primaries `of` in turn, or those that fit best.
+    """Return the layout with additional replicas, assigned round-robin to `primaries`, or else where they fit best.
 
-    Members that are primaries without slots may be among the new replicas: their own replicas move, too.
+    The new replicas may include existing primaries without slots, whose own replicas are then reassigned too.
     """
     shards = {shard.primary: list(shard.replicas) for shard in current.layout.shards if shard.slots}
     _refuse_unknown(of, shards, current)
@@ -101,11 +101,11 @@ def with_replicas(current: PlacedLayout, names: Sequence[str], of: Sequence[str]
 
 
 def without(current: PlacedLayout, leaving: Sequence[str], *, replicas: int, fewer: bool = False) -> Layout:
-    """Return the layout without some nodes.
+    """Return the layout without the `leaving` nodes.
 
-    Primaries that leave hand their slots to the remaining primaries. Their replicas go to the shards with the fewest
-    replicas. A primary that would be left with fewer than `replicas` gets those of primaries that have more. If there
-    are not enough, that is a `Conflict`, unless `fewer` allows it.
+    The slots of leaving primaries move to the remaining primaries, and their replicas to the shards with the fewest
+    replicas. A primary that would be left with fewer than `replicas` gets spares from primaries that have more. Raises
+    `Conflict` if there are not enough, unless `allow_fewer` is set.
     """
     staying = [shard for shard in current.layout.shards if shard.primary not in leaving]
     if not any(shard.slots for shard in staying):
@@ -168,10 +168,10 @@ def moved(layout: Layout, moves: Iterable[SlotMove]) -> Layout:
 
 
 def moves_between(now: Layout, goal: Layout) -> tuple[SlotMove, ...]:
-    """Return the slot moves that lead from the present layout to the goal, after its failovers.
+    """Return the slot moves that are needed to reach `goal` from the current layout, after any failovers.
 
-    The failovers come first, because they move no slot: a replica that is a primary in the goal can take over the slots
-    of its shard (see `successor`). Slots that have no owner now are left out.
+    Failovers come first, because they move no slots: a replica that is a primary in the goal inherits the slots of its
+    shard when promoted (see `primary_after_failover`). Slots that currently have no owner are omitted.
     """
     wanted = {shard.primary: shard.slots for shard in goal.shards}
     moves: list[SlotMove] = []
@@ -188,12 +188,12 @@ def moves_between(now: Layout, goal: Layout) -> tuple[SlotMove, ...]:
 
 
 def successor(shard: Shard, goal: Layout) -> str:
-    """Return the node of a shard that owns the shard's slots after the failovers, before any slot moves.
+    """Return the node that owns a shard's slots after the failovers, before any slot moves.
 
-    - If the shard's primary is a primary in the goal, too, it keeps the slots.
-    - Otherwise a replica that is a primary in the goal takes over. If there are several, the one that owns the most of
-      these slots in the goal does.
-    - If no node of the shard is a primary in the goal, the present primary keeps the slots until they move.
+    - If the shard's primary is also a primary in the goal, it keeps the slots.
+    - Otherwise a replica that is a primary in the goal is promoted. If there are several, it is the one that owns the
+      most of these slots in the goal.
+    - If no node of the shard is a primary in the goal, the current primary keeps the slots until they move.
     """
     leading = {each.primary: each.slots for each in goal.shards if each.primary in shard.nodes}
     if shard.primary in leading or not leading:
@@ -221,7 +221,7 @@ def _roles(layout: Layout) -> Iterator[tuple[str, str]]:
 
 
 def _leaders(current: PlacedLayout, members: Sequence[str], primaries: int) -> dict[str, Shard | None]:
-    """Return the new layout's primaries, each with the present shard that it continues, or None for a new shard."""
+    """Map each primary of the new layout to the existing shard that it inherits, or to None for a new shard."""
     order = {name: index for index, name in enumerate(members)}
     continued: dict[str, Shard] = {}
     for shard in current.layout.shards:
@@ -267,7 +267,7 @@ def _replicas(
 
 
 def _take_spare(current: PlacedLayout, shards: Mapping[str, list[str]], replicas: int, number: int) -> list[str]:
-    """Take up to `number` replicas from primaries that have more than `replicas` of them, and return them."""
+    """Remove and return up to `limit` replicas from primaries that have more than `replicas`."""
     taken: list[str] = []
     while len(taken) < number:
         giver = max(shards, key=lambda primary: (len(shards[primary]), current.rank(primary)))
@@ -278,7 +278,7 @@ def _take_spare(current: PlacedLayout, shards: Mapping[str, list[str]], replicas
 
 
 def _pop_closest(current: PlacedLayout, primary: str, replicas: list[str]) -> str:
-    """Remove and return the replica that shares most with its primary, because both could be lost together."""
+    """Remove and return the replica most closely colocated with its primary, since both could fail together."""
     place = current.places[primary]
     name = max(replicas, key=lambda name: (clash(current.places[name], place), current.rank(name)))
     replicas.remove(name)
@@ -286,7 +286,7 @@ def _pop_closest(current: PlacedLayout, primary: str, replicas: list[str]) -> st
 
 
 def _attach(current: PlacedLayout, shards: Mapping[str, list[str]], names: Sequence[str]) -> None:
-    """Add replicas to `shards`, which has the replicas of each primary. See `placement.attach`."""
+    """Add replicas to `shards`, which maps each primary to its replicas. See `placement.place_replicas`."""
     places = current.places
     primaries = sorted(shards, key=current.rank)
     present = [[places[name] for name in (primary, *shards[primary])] for primary in primaries]
@@ -299,13 +299,13 @@ def _spread(
 ) -> dict[str, tuple[SlotRange, ...]]:
     """Return the slots of each primary in the new layout.
 
-    A primary keeps the slots of the shard that it continues, unless some primary is off its share by more than the
-    threshold. Then all primaries get their shares.
+    A primary keeps the slots of the shard that it inherits, unless any primary deviates from its share by more than the
+    threshold. In that case, all primaries are rebalanced.
     """
     continued = {shard.primary for shard in homes.values()}
     inherited = {leader: shard.slots for leader, shard in homes.items()}
     new_shards = [Shard(leader, inherited.get(leader, ())) for leader in leaders]
-    # Shards that end give up all their slots. The suffix keeps their names apart from those of the new primaries.
+    # Removed shards give up all their slots. The suffix keeps their names distinct from those of the new primaries.
     ended = [
         Shard(f"{shard.primary}\0", shard.slots)
         for shard in current.layout.shards

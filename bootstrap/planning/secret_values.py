@@ -1,6 +1,7 @@
-"""Keeps secrets in settings and in the arguments of modules out of plans and records.
+"""Keeps secrets in settings and module arguments out of plans and records.
 
-These get a mark such as ``<secret-1>`` instead. Only a server gets the value, in its configuration file.
+Each secret is replaced by a placeholder such as ``<secret-1>``. Only a server gets the real value, in its configuration
+file.
 """
 
 from __future__ import annotations
@@ -25,9 +26,9 @@ _MARK = r"<secret-([1-9]\d{0,5})>"
 
 @dataclass(slots=True)
 class SecretValues:
-    """The values that the marks stand for, in the order of their numbers.
+    """The secret values, ordered by placeholder number.
 
-    Values are only added. So the plan from before a change stays valid, in case the change is undone.
+    The list is append-only, so the previous plan stays valid if a change is rolled back.
     """
 
     values: list[str] = field(default_factory=list, repr=False)
@@ -43,7 +44,7 @@ class SecretValues:
         return {VALUES_FILE: json.dumps(self.values).encode()} if self.values else {}
 
     def conceal_spec(self, spec: ClusterSpec, recorded: Mapping[str, Any] | None = None) -> ClusterSpec:
-        """Return a specification with marks. What a released version has recorded stays, since it is compared."""
+        """Replace secrets with placeholders. Values recorded by a released version are kept, as they are compared."""
         recorded = recorded or {}
         settings = self.conceal_settings(spec.settings, kept=recorded.get("settings", {}).items())
         modules = [each if each in recorded.get("modules", ()) else self._conceal_module(each) for each in spec.modules]
@@ -60,7 +61,7 @@ class SecretValues:
         return self._conceal_logins(value)
 
     def _conceal_module(self, module: str) -> str:
-        """Modules take a secret after its name, as a word of its own or after an equals sign."""
+        """Conceal secret module arguments, which have the form ``NAME VALUE`` or ``NAME=VALUE``."""
         words = list(module_words(module))
         concealed = []
         for before, word in pairwise(["", *words]):
@@ -80,7 +81,7 @@ class SecretValues:
         return f"<secret-{self.values.index(value) + 1}>"
 
     def reveal(self, text: str) -> str:
-        """Return a text with the values in place of their marks. Raises `UsageError` if one is not stored."""
+        """Replace placeholders with their values. Raises `UsageError` if a value is not stored."""
         return re.sub(_MARK, self._value, text)
 
     def _value(self, mark: re.Match[str]) -> str:

@@ -7,10 +7,10 @@ from valkey_bootstrap.planning.spec import ClusterSpec
 
 
 def describe_open_sentinels(spec: ClusterSpec, announcement: Announcement | None) -> str:
-    """Return who can control the Sentinels without the password, "" if no other machine can.
+    """Describe who can control the Sentinels without the password; "" if no other machine can.
 
     `announcement` is None for local processes. TLS makes no difference, since clients need no certificate. Neither does
-    ``--insecure``: the image always passes it, also with a password.
+    ``--insecure``: the image always passes it, even with a password.
     """
     if not spec.sentinel_count or spec.user is None or spec.sentinel_auth:
         return ""

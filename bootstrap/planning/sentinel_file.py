@@ -1,6 +1,6 @@
-"""Writes the lines that tell a Sentinel which servers it watches, and reads back what it has made of them.
+"""Generates a Sentinel's monitoring configuration, and parses the file after the Sentinel has rewritten it.
 
-A Sentinel that knows its replicas and its peers from its file need not find them, which would take seconds.
+Listing the replicas and peers in the file saves the Sentinel from discovering them, which would take seconds.
 """
 
 from __future__ import annotations
@@ -28,19 +28,19 @@ _CURRENT_EPOCH = re.compile(rb"^sentinel current-epoch (?P<epoch>\d+)$", re.MULT
 
 
 class PrimaryRecord(NamedTuple):
-    """The server that is the primary from a config epoch on. Of two such notes, that with the higher epoch counts."""
+    """The server that is the primary as of a config epoch. The record with the higher epoch wins."""
 
     primary: str
     epoch: int
 
 
 def primary_address(plan: Plan, primary: str) -> Address:
-    """Return the address at which replicas follow a server."""
+    """Return the address that replicas use to replicate from a server."""
     return peer_address(plan, next(node for node in plan.servers if node.name == primary))
 
 
 def peer_address(plan: Plan, node: PlannedNode) -> Address:
-    """Return the address at which the other nodes connect to a node. Sentinels demand the one that they hand out."""
+    """Return the address at which other nodes connect to a node. Sentinels require the one that they advertise."""
     return node.addresses.handed_out if plan.sentinels else node.addresses.meet
 
 
@@ -49,7 +49,7 @@ def quorum_of(spec: ClusterSpec) -> int:
 
 
 def sentinel_lines(plan: Plan, node: PlannedNode, lead: PrimaryRecord) -> list[ConfigLine]:
-    """Return the lines of a Sentinel's file that begin with ``sentinel``, apart from those with a login."""
+    """Return the ``sentinel`` directives of a Sentinel's configuration file, except those with credentials."""
     name = plan.spec.discovery.primary_name
     lines: list[ConfigLine] = []
     if not looks_like_an_address(node.addresses.handed_out.host):
@@ -79,12 +79,12 @@ def _words(address: Address) -> tuple[str, str]:
 
 
 def _id_of(node: Node) -> str:
-    """Return the id of a Sentinel. It stays the same, so that its peers know it again after a restart."""
+    """Return a stable id for a Sentinel, so that its peers recognise it after a restart."""
     return hashlib.sha1(node.name.encode(), usedforsecurity=False).hexdigest()
 
 
 def read_lead(content: bytes, names: Mapping[int, str]) -> PrimaryRecord | None:
-    """Return the primary in a Sentinel's file, None if it is none of these servers. `names` are by their ports."""
+    """Return the primary in a Sentinel's file, or None if it is not in `names`, which maps ports to server names."""
     plain = content.replace(b'"', b"")
     monitor = _MONITOR.search(plain)
     epoch = _CONFIG_EPOCH.search(plain)
@@ -94,6 +94,6 @@ def read_lead(content: bytes, names: Mapping[int, str]) -> PrimaryRecord | None:
 
 
 def read_current_epoch(content: bytes) -> int:
-    """Return the epoch of the last election that a Sentinel has heard of, even if it had no winner."""
+    """Return the epoch of the last election that a Sentinel has seen, even if it had no winner."""
     found = _CURRENT_EPOCH.search(content.replace(b'"', b""))
     return int(found["epoch"]) if found else 0

@@ -1,4 +1,4 @@
-"""Compares server settings, which have several names and spellings, and decides what a request changes."""
+"""Normalizes and compares server settings, which have aliases and several notations, and applies requested changes."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from valkey_bootstrap.planning.server_versions import BUS_PROTECTION
 from valkey_bootstrap.redaction import HIDDEN, is_secret_name
 
 FILE_SETTINGS = frozenset({"appendfilename", "appenddirname", "dbfilename"})
-"""Settings that name the files with the keys. With other values, servers would start without them."""
+"""Settings that name the data files. If they changed, servers would start without their data."""
 
 BUFFER_LIMITS = "client-output-buffer-limit"
-"""A value names some classes of clients, each with its limits. A server keeps the limits of the other classes."""
+"""A value sets the limits of some client classes. The server keeps its current limits for the other classes."""
 
 _WORDS_FOR_EACH_CLASS = 4
 
@@ -25,7 +25,7 @@ _LISTS = frozenset({
     BUFFER_LIMITS, "save", "shutdown-on-sigint", "shutdown-on-sigterm", "oom-score-adj-values",
     "latency-tracking-info-percentiles",
 })  # fmt: skip
-"""Settings with several words. A starting server splits their values once more, and so drops quotation marks."""
+"""Settings with several arguments. At startup, a server splits their values a second time, which strips quotes."""
 
 _ALWAYS_WRITTEN = {"latency-tracking-info-percentiles": "50 99 99.9", "save": "3600 1 300 100 60 10000"}
 """Default values that `CONFIG REWRITE` writes, too."""
@@ -39,11 +39,11 @@ _OLD_NAMES = {
 _UNITS = {"b": 1, "k": 10**3, "m": 10**6, "g": 10**9, "kb": 2**10, "mb": 2**20, "gb": 2**30}
 
 _SURROGATE = r"[\ud800-\udfff]"
-"""What Python makes of a byte of the command line that is not UTF-8."""
+"""How Python represents a command-line byte that is not valid UTF-8."""
 
 
 def usual_name(key: str) -> str:
-    """Return the same text for all names of one setting."""
+    """Return the name that all aliases of a setting map to."""
     return _with_new_words(_OLD_NAMES.get(key, key))
 
 
@@ -60,28 +60,28 @@ def plain_value(value: str) -> str:
 
 
 def unquoted_value(key: str, value: str) -> str:
-    """Return a value as `CONFIG SET` takes it. In a configuration file, ``save ""`` means an empty value."""
+    """Return a value as `CONFIG SET` expects it. In a configuration file, ``save ""`` means an empty value."""
     if key not in _LISTS:
         return value
-    with suppress(ValueError):  # A server refuses such a value.
+    with suppress(ValueError):  # The server rejects such a value anyway.
         return b" ".join(split_words(value.encode(errors="surrogateescape"))).decode(errors="surrogateescape")
     return value
 
 
 def as_servers_read(settings: Mapping[str, str]) -> dict[str, str]:
-    """Return settings under their usual names, and with plain values."""
+    """Return the settings with canonical names and normalized values."""
     return {usual_name(key): plain_value(unquoted_value(key, value)) for key, value in settings.items()}
 
 
 def limits_by_class(value: str) -> dict[str, str]:
-    """Return class of clients -> its part of a value of `BUFFER_LIMITS`, such as ``pubsub 32mb 8mb 60``."""
+    """Split a `BUFFER_LIMITS` value into parts such as ``pubsub 32mb 8mb 60``, keyed by client class."""
     words = unquoted_value(BUFFER_LIMITS, value).split()
     starts = range(0, len(words), _WORDS_FOR_EACH_CLASS)
     return {plain_value(words[at]): " ".join(words[at : at + _WORDS_FOR_EACH_CLASS]) for at in starts}
 
 
 def with_changes(settings: Mapping[str, str], given: Mapping[str, str], unset: Collection[str] = ()) -> dict[str, str]:
-    """Return the settings with which a server starts as it runs after `CONFIG SET` of the given values."""
+    """Return the startup settings that reproduce a server's configuration after `CONFIG SET` of `updates`."""
     replaced = set(map(usual_name, (*given, *unset)))
     changed = {key: value for key, value in settings.items() if usual_name(key) not in replaced} | {**given}
     if BUFFER_LIMITS in given and BUFFER_LIMITS in settings:
@@ -91,7 +91,7 @@ def with_changes(settings: Mapping[str, str], given: Mapping[str, str], unset: C
 
 
 def read_rewritten(content: bytes) -> dict[str, str]:
-    """Return the settings in a file that `CONFIG REWRITE` wrote, without those that this tool decides, and secrets."""
+    """Parse a file written by `CONFIG REWRITE`, omitting secrets and the settings that this tool manages."""
     found: dict[str, list[str]] = {}
     for line in content.splitlines():
         if line.startswith(b"#"):
@@ -107,9 +107,9 @@ def read_rewritten(content: bytes) -> dict[str, str]:
 
 
 def deviations(present: Mapping[str, str], wanted: Mapping[str, str]) -> dict[str, str]:
-    """Return the `present` values of a server that differ from those that it starts with under the `wanted` settings.
+    """Return the `actual` values that differ from those of a server started with the `configured` settings.
 
-    Servers also round, sort and shorten values. That is not known here.
+    Servers also round, sort and shorten values, which this function does not account for.
     """
     expected = as_servers_read({**_ALWAYS_WRITTEN, **wanted})
     found = {usual_name(key): (key, value) for key, value in present.items()}
@@ -117,7 +117,7 @@ def deviations(present: Mapping[str, str], wanted: Mapping[str, str]) -> dict[st
 
 
 def refuse_unwritable(settings: Mapping[str, str]) -> None:
-    """Raise `SpecError` for newly given values with bytes that are not UTF-8. Exported files could not have them."""
+    """Raise `SpecError` for new values that are not valid UTF-8, since exported files could not contain them."""
     problems = [
         Problem(
             "settings",

@@ -11,11 +11,11 @@ from valkey_bootstrap.planning.server_versions import Version, brings_modules, i
 from valkey_bootstrap.planning.spec import DEFAULT_IMAGE, ClusterSpec
 
 ASSUMED_SERVER: Version = (9, 1, 0)
-"""The version of Valkey that is assumed for a server that was not asked."""
+"""The Valkey version assumed for a server that was not queried."""
 
 ASSUMED_ENGINE = "28.0.0"
 ASSUMED_NEIGHBOURS = 1024
-"""How many entries a dry run assumes that the kernel's neighbour table can take: Linux's default limit."""
+"""The capacity of the kernel's neighbour table that a dry run assumes: the Linux default."""
 
 _MAX_VERSION_DIGITS = 9
 _TAG = r"(?P<flavor>valkey|redis)[^/:@]*:v?(?P<version>\d+(\.\d+){0,2})"
@@ -29,9 +29,9 @@ class ServerInfo:
 
     Args:
         modules: the paths of the modules that the image's own entry point loads.
-        build: what tells two programs of one version apart, such as the id of an image. "" if that is not known.
-        optional_settings: those that it has accepted, None if it was not asked.
-        snapshot_format: the format that it writes, 0 if it was not asked.
+        build: an identifier that distinguishes builds of the same version, such as an image id; "" if unknown.
+        optional_settings: the optional settings that the server accepted, None if it was not probed.
+        snapshot_format: the RDB version that the server writes, 0 if it was not queried.
     """
 
     flavor: Literal["valkey", "redis"]
@@ -44,12 +44,12 @@ class ServerInfo:
 
     @classmethod
     def named(cls, name: str, path: str, modules: tuple[str, ...] = (), build: str = "") -> ServerInfo:
-        """Return the server whose text is `name`, such as ``valkey 9.1.0``."""
+        """Build the server info from its string form, such as ``valkey 9.1.0``."""
         flavor, _, version = name.partition(" ")
         return cls("valkey" if flavor == "valkey" else "redis", parse_version(version), path, modules, build)
 
     def is_same(self, other: ServerInfo) -> bool:
-        """Return whether two are one program: the same path as it was given, and the same build, as far as known."""
+        """Return whether both are the same binary: same version, same path as specified, and same build if known."""
         builds = {self.build, other.build} - {""}
         return (str(self), self.path) == (str(other), other.path) and len(builds) <= 1
 
@@ -67,7 +67,7 @@ class ServerInfo:
         return brings_modules(self)
 
     def has(self, setting: str) -> bool:
-        """Return whether the server knows a setting. That is only in doubt for those that older servers lack."""
+        """Return whether the server supports a setting. Only settings that older servers lack can yield False."""
         known = listed_settings(self) if self.optional_settings is None else self.optional_settings
         return setting in known or not is_optional(setting)
 
@@ -85,7 +85,7 @@ class Host:
 
 @dataclass(frozen=True, slots=True)
 class ResolvedAddress:
-    """The IPv4 address that a name resolves to on this machine: a loopback address, another of its own, or neither."""
+    """The IPv4 address that a name resolves to on this machine, and whether it is loopback, local or remote."""
 
     address: str
     whose: Literal["loopback", "own", "elsewhere"]
@@ -119,27 +119,27 @@ class Engine:
 
     @property
     def major(self) -> int:
-        """The first number of the engine's version; 0 if it does not begin with a number."""
+        """The engine's major version; 0 if the version does not begin with a number."""
         first = self.version.split(".", maxsplit=1)[0]
         return int(first) if first.isdigit() else 0
 
 
 @dataclass(frozen=True, slots=True)
 class Site:
-    """The facts that a runtime found when it surveyed the place where servers will run.
+    """The environment in which servers will run, as surveyed by a runtime.
 
     Args:
         runtime: the kind of runtime, ``docker`` or ``process``.
-        hosts: the machines where nodes can run; the nodes get them in turn.
+        hosts: the machines where nodes can run, assigned round-robin.
         server: the server binary or image that the nodes run.
-        taken_ports: port in use -> its holder, in words.
-        reserved_ports: port that is recorded for a managed cluster, running or stopped -> that cluster, in words. New
-            clusters avoid these ports, but a user may ask for those of a stopped cluster by number.
+        taken_ports: maps each port in use to a description of its holder.
+        reserved_ports: maps each port recorded for a managed cluster, running or stopped, to a description of that
+            cluster. New clusters avoid these ports, but a user may explicitly request those of a stopped cluster.
         ephemeral_ports: the first and last port of the range that the system takes source ports from.
-        seed: any number; it decides which block ``base_port="auto"`` takes.
-        assumptions: sentences about facts that were assumed, not checked.
-        engine: the container engine, None where servers are local processes.
-        names: what the names that a plan may announce resolve to; names that do not resolve are left out.
+        seed: the random seed that determines which block ``base_port="auto"`` selects.
+        assumptions: messages about what was assumed rather than checked.
+        engine: the container engine, None if servers are local processes.
+        names: the resolved addresses of the names that a plan may announce. Unresolvable names are omitted.
     """
 
     runtime: str
@@ -214,7 +214,7 @@ def _version_number(part: str) -> int:
 
 
 def server_of_tag(image: str) -> ServerInfo | None:
-    """Return the server that an image's name contains, as in ``valkey/valkey:8.1-alpine``; None if it contains none."""
+    """Infer the server from an image name such as ``valkey/valkey:8.1-alpine``. Return None if that is not possible."""
     # Search after the last slash only: a registry's port (`valkey:5000/...`) looks like a version.
     match = re.search(_TAG, image.rpartition("/")[2])
     if match is None:

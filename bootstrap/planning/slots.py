@@ -13,7 +13,7 @@ SlotRange = tuple[int, int]
 """First and last slot, both inclusive."""
 
 _OPENING_BRACE = ord("{")
-"""`in` finds a number in bytes much faster than `find` finds bytes."""
+"""Searching bytes for an integer with `in` is much faster than `bytes.find`."""
 
 _RANGES_IN_A_MESSAGE = 10
 
@@ -22,10 +22,10 @@ ALL_SLOTS: tuple[SlotRange, ...] = ((0, SLOTS - 1),)
 
 
 def key_slot(key: bytes | str) -> int:
-    """Return the slot (0..16383) that a key hashes to; text is taken as UTF-8.
+    """Return the slot (0..16383) that a key hashes to. Strings are encoded as UTF-8.
 
-    The hash is CRC16/XMODEM of the key, or of its hash tag if there is one. The hash tag is the text between the first
-    '{' and the first '}' after it, unless that is empty (Valkey's cluster.c, keyHashSlot).
+    The hash is CRC16/XMODEM of the key, or of its hash tag if there is one. The hash tag is the substring between the
+    first '{' and the first '}' after it, unless that is empty (Valkey's cluster.c, keyHashSlot).
     """
     data = key.encode() if isinstance(key, str) else key
     if _OPENING_BRACE in data:
@@ -37,7 +37,7 @@ def key_slot(key: bytes | str) -> int:
 
 
 def key_slots(keys: Iterable[bytes]) -> list[int]:
-    """Return the `key_slot` of many keys, in half the time."""
+    """Return the slots of many keys, twice as fast as calling `key_slot` for each."""
     return [key_slot(key) if _OPENING_BRACE in key else crc_hqx(key, 0) % SLOTS for key in keys]
 
 
@@ -50,7 +50,7 @@ def slot_ranges(primaries: int) -> tuple[SlotRange, ...]:
     """
     if not 1 <= primaries <= SLOTS:
         raise ValueError(f"primaries must be 1..{SLOTS}, not {primaries}")
-    # The range of number `index` ends at index * SLOTS / primaries - 1, rounded, halves up.
+    # Range number `index` ends at index * SLOTS / primaries - 1, rounded half up.
     ends = [(2 * SLOTS * index - primaries) // (2 * primaries) for index in range(1, primaries + 1)]
     starts = [0, *(end + 1 for end in ends[:-1])]
     return tuple(zip(starts, ends, strict=True))
@@ -92,7 +92,7 @@ def gaps(ranges: Iterable[SlotRange]) -> tuple[SlotRange, ...]:
 
 
 def union(ranges: Iterable[SlotRange]) -> tuple[SlotRange, ...]:
-    """Return the slots of all ranges as few ascending ranges. The given ranges may overlap, and be in any order."""
+    """Merge ranges into as few ascending ranges as possible. The input may overlap, and be in any order."""
     return gaps(gaps(ranges))
 
 
@@ -107,7 +107,7 @@ def count(ranges: Iterable[SlotRange]) -> int:
 
 
 def divide(ranges: Iterable[SlotRange], parts: int) -> list[tuple[SlotRange, ...]]:
-    """Return these slots in this number of parts, in order. Their sizes differ by one at most."""
+    """Split the slots into `parts` ordered groups, whose sizes differ by at most one."""
     slots = sorted(expand(ranges))
     return [merge(slots[len(slots) * part // parts : len(slots) * (part + 1) // parts]) for part in range(parts)]
 
@@ -118,7 +118,7 @@ def format_ranges(ranges: Iterable[SlotRange]) -> str:
 
 
 def slots_text(slots: Iterable[int]) -> str:
-    """Return the slots as text for messages, such as ``slot 7`` or ``slots 0-5460,5500``."""
+    """Format slots for a message, such as ``slot 7`` or ``slots 0-5460,5500``."""
     ranges = merge(slots)
     noun = "slot" if count(ranges) == 1 else "slots"
     if len(ranges) > _RANGES_IN_A_MESSAGE:

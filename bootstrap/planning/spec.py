@@ -1,4 +1,4 @@
-"""A `ClusterSpec` describes the cluster that a user asks for. It is frozen, and checked as a whole."""
+"""A `ClusterSpec` describes the requested cluster. It is frozen, and validated as a whole."""
 
 from __future__ import annotations
 
@@ -38,8 +38,7 @@ from valkey_bootstrap.planning.reserved_settings import RESERVED_SETTINGS
 from valkey_bootstrap.planning.text import plural
 
 MAX_NODES = 1000
-"""The largest cluster that servers are specified for (cluster specification, "High performance and linear scalability
-up to 1000 nodes")."""
+"""The size limit in the cluster specification ("High performance and linear scalability up to 1000 nodes")."""
 
 BUS_OFFSET = 10000
 """The cluster bus listens on the data port plus this, unless `cluster-port` is set (`CLUSTER_PORT_INCR`, cluster.h)."""
@@ -47,7 +46,7 @@ BUS_OFFSET = 10000
 MAX_PORT = 65535
 
 MAX_DATA_PORT = MAX_PORT - BUS_OFFSET
-"""The highest data port with room for its bus port."""
+"""The highest data port whose bus port is still valid."""
 
 DEFAULT_IMAGE = "valkey/valkey:9.1"
 """The image that containers run if the specification names none."""
@@ -56,16 +55,16 @@ TOOL_IMAGE = "valkey-bootstrap:9.1"
 """The image that the Dockerfile of this project builds."""
 
 MAX_ANNOUNCED = 45
-"""Characters of the longest host that a node can announce (`NET_IP_STR_LEN` in server.h, less the closing NUL)."""
+"""The maximum length of an announced host (`NET_IP_STR_LEN` in server.h, minus the terminating NUL)."""
 
 PASSWORD_VARIABLE = "VALKEY_BOOTSTRAP_PASSWORD"  # noqa: S105 -- a variable's name
-"""The environment variable from which commands take the password."""
+"""The environment variable from which commands read the password."""
 
 DEFAULT_USER = "default"
-"""The server's user for clients that log in without a user name."""
+"""The ACL user for clients that authenticate without a user name."""
 
 _REPLICAS_FROM_NODES = 6
-"""From this number of nodes on, primaries have a replica by default."""
+"""With at least this many nodes, each primary has a replica by default."""
 
 RuntimeKind = Literal["auto", "docker", "process"]
 Pull = Literal["missing", "always", "never"]
@@ -76,10 +75,10 @@ AudienceChoice = Literal["auto", "both", "host", "network"]
 
 
 class _Unstated(int):
-    """A number of nodes that the user did not give. It follows from the mode, also after `dataclasses.replace`."""
+    """A node count that the user did not specify. It is derived from the mode, even after `dataclasses.replace`."""
 
     def __deepcopy__(self, memo: dict[int, object]) -> int:
-        # `dataclasses.asdict` and `astuple` copy their values like this. Serializers such as PyYAML refuse a subclass.
+        # `dataclasses.asdict` and `astuple` deep-copy their values. Serializers such as PyYAML reject int subclasses.
         return int(self)
 
 
@@ -89,7 +88,7 @@ BOOLEAN_FIELDS = ("publish", "insecure", "ephemeral", "tls", "sentinel_auth", "a
 LIST_FIELDS = ("extra_replica_of", "zones", "modules")
 
 SENTINEL_FIELDS = ("sentinels", "quorum", "sentinel_port", "primary_name", "sentinel_settings", "sentinel_auth")
-"""The fields of a specification that only the mode ``sentinel`` has."""
+"""The fields of a specification that apply only in ``sentinel`` mode."""
 
 
 class SpecFields(TypedDict, total=False):
@@ -132,63 +131,65 @@ class SpecFields(TypedDict, total=False):
 
 @dataclass(frozen=True, slots=True)
 class ClusterSpec:
-    """The description of a cluster that a user asks for.
+    """The specification of a cluster.
 
-    `problems` returns everything that is wrong with it; `check` raises `SpecError` with all problems.
+    `problems` returns all validation problems; `check` raises `SpecError` with all of them.
 
     Args:
         name: the cluster's name: at most 40 lower-case letters, digits and hyphens. Node names begin with it.
-        nodes: the number of nodes, primaries and replicas together. Sentinels do not count. Without cluster mode, it
-            follows from `replicas` if it is left out.
-        replicas: the number of replicas of each primary; ``primaries = nodes // (replicas + 1)``. Nodes that are left
-            over become extra replicas, one per primary in order. ``None`` takes 1 from 6 nodes on, otherwise 0 (see
+        nodes: the total number of primaries and replicas, excluding Sentinels. Without cluster mode, it is derived from
+            `replicas` if omitted.
+        replicas: the number of replicas per primary; ``primaries = nodes // (replicas + 1)``. Leftover nodes become
+            extra replicas, one per primary in order. ``None`` means 1 with 6 or more nodes, otherwise 0 (see
             `replicas_each`).
-        extra_replica_of: the primaries (name or index) that get the extra replicas instead, in turn.
-        min_primaries: refuse a cluster with fewer primaries than this.
-        runtime: ``docker`` runs the servers in containers, ``process`` as local processes; ``auto`` takes containers if
-            an engine answers, otherwise processes.
-        base_port: the data port of the first node; the other nodes have the ports after it. ``None`` takes 6379 or the
-            next free block, and ``"auto"`` a random free block. A number is an error if a port of its block is in use.
-            Bus ports are 10000 above.
-        server: the path of the server binary for local processes; ``None`` looks for one.
-        image: the image that containers run; ``None`` takes `DEFAULT_IMAGE`.
+        extra_replica_of: the primaries (name or index) that get the extra replicas instead, round-robin.
+        min_primaries: reject a cluster with fewer primaries than this.
+        runtime: ``docker`` runs the servers in containers, ``process`` as local processes; ``auto`` uses containers if
+            an engine responds, otherwise processes.
+        base_port: the data port of the first node; the other nodes get consecutive ports. ``None`` selects 6379 or the
+            next free block, and ``"auto"`` a random free block. With an explicit number, it is an error if any port of
+            the block is in use. Bus ports are 10000 higher.
+        server: the path of the server binary for local processes; ``None`` searches for one.
+        image: the image that containers run; ``None`` means `DEFAULT_IMAGE`.
         pull: when the image is pulled: if it is ``missing``, ``always`` or ``never``.
-        announce: how containers announce themselves to clients (see `planning.addressing`); ``auto`` takes
-            what fits the engine and the audience.
-        announce_host: a host name that leads to this machine; every node announces it (``host-name``). Local processes
-            announce it only together with `bind`.
-        audience: the clients that must be able to use the cluster: programs on this machine (``host``), programs in
-            containers on the servers' network (``network``), or ``both``; ``auto`` serves both where that is possible.
-        publish: publish data ports on 127.0.0.1 even where clients reach the announced addresses without that.
-        expose: an address of this machine on its local network. Data ports are published there, clients are sent
-            there, and a password is required.
-        bind: an address at which local processes listen in addition to 127.0.0.1; ``0.0.0.0`` stands for all addresses
-            of this machine. A password is required.
+        announce: how containers announce themselves to clients (see `planning.addressing`); ``auto`` chooses based on
+            the engine and the audience.
+        announce_host: a host name that resolves to this machine; every node announces it (``host-name``). Local
+            processes announce it only if `bind` is set.
+        audience: the clients that must be able to use the cluster: applications on this machine (``host``), containers
+            on the servers' network (``network``), or ``both``; ``auto`` serves both where possible.
+        publish: publish data ports on 127.0.0.1 even if clients can reach the announced addresses directly.
+        expose: an address of this machine on its local network. Data ports are published on it, clients are redirected
+            to it, and a password is required.
+        bind: an address on which local processes listen in addition to 127.0.0.1; ``0.0.0.0`` means all interfaces. A
+            password is required.
         insecure: allow ports that are open to the local network without a password.
         ephemeral: create no volumes, so that the data is deleted with the containers.
         memory: the memory limit of each container, such as ``256m``.
-        zones: simulated availability zones, which the nodes get in turn.
-        user: the user that clients and nodes log in as; None for a cluster without login. The password is passed
-            separately, because the specification holds no secrets. Unless an ACL file says otherwise, this user may do
-            everything, and no other user can log in.
-        tls: encrypt the traffic of clients, nodes and replicas, and close the plain ports. Certificates are passed
-            separately, or created.
-        modules: server modules that every node loads, each as ``PATH`` or ``PATH ARGUMENT ...``; words with blanks are
-            quoted. The path is one in the image for containers, and one on this machine for local processes. Modules
-            that the image loads by itself need not be named.
-        settings: further server settings, as in the server's configuration file.
-        state_root: the folder that holds the clusters of the process runtime; ``None`` takes the user's state folder.
-        mode: ``cluster``; ``standalone`` for one plain primary, by default without replicas; or ``sentinel`` for such a
-            primary under Sentinels, by default with 2 replicas. The next six fields are only for the last one.
-        sentinels: the number of Sentinels; ``None`` takes 3.
-        quorum: how many of them must miss the primary before a failover; ``None`` takes the majority.
-        sentinel_port: the port of the first Sentinel, with the same meaning as `base_port`. ``None`` takes 26379 or the
-            next free block, and a random one if `base_port` is ``"auto"``.
-        primary_name: the name by which clients ask the Sentinels for the primary; ``None`` takes ``mymaster``.
-        sentinel_settings: further settings of the Sentinels, such as ``down-after-milliseconds``.
-        sentinel_auth: let the Sentinels ask for the password, too. Usually only the servers do.
-        allow_eviction: let the servers evict keys while seed data is loaded, at the creation and at every reset.
-            Otherwise an eviction is an error.
+        zones: simulated availability zones, assigned to the nodes round-robin.
+        user: the user that clients and nodes authenticate as; None for a cluster without authentication. The password
+            is passed separately, because the specification holds no secrets. Unless an ACL file specifies otherwise,
+            this user has all permissions, and no other user can authenticate.
+        tls: encrypt client, cluster bus and replication traffic, and close the plaintext ports. Certificates are passed
+            separately, or generated.
+        modules: server modules that every node loads, each as ``PATH`` or ``PATH ARGUMENT ...``; quote any part that
+            contains spaces. The path is inside the image for containers, and on this machine for local processes.
+            Modules that the image loads by itself need not be listed.
+        settings: additional server settings, as in the server's configuration file.
+        state_root: the directory that holds the clusters of the process runtime; ``None`` means the user's state
+            directory.
+        mode: ``cluster``; ``standalone`` for one primary without cluster mode, by default without replicas; or
+            ``sentinel`` for such a primary monitored by Sentinels, by default with 2 replicas. The next six fields
+            apply only to ``sentinel``.
+        sentinels: the number of Sentinels; ``None`` means 3.
+        quorum: how many Sentinels must consider the primary down before a failover; ``None`` means a majority.
+        sentinel_port: the port of the first Sentinel, with the same meaning as `base_port`. ``None`` selects 26379 or
+            the next free block, or a random block if `base_port` is ``"auto"``.
+        primary_name: the name that clients use to look up the primary from the Sentinels; ``None`` means ``mymaster``.
+        sentinel_settings: additional Sentinel settings, such as ``down-after-milliseconds``.
+        sentinel_auth: require the password on the Sentinels too. By default, only the servers require it.
+        allow_eviction: let the servers evict keys while seed data is loaded, at creation and on every reset. Otherwise
+            an eviction is an error.
     """
 
     name: str = "valkey"
@@ -226,8 +227,8 @@ class ClusterSpec:
     allow_eviction: bool = False
 
     def __post_init__(self) -> None:
-        # Copy lists and dicts, so that a caller cannot change the frozen specification through them. A value of a wrong
-        # type stays as it is, and `problems` reports it.
+        # Copy lists and dicts, so that a caller cannot mutate the frozen specification through them. A value of the
+        # wrong type is left unchanged for `problems` to report.
         for name in LIST_FIELDS:
             value = getattr(self, name)
             if isinstance(value, (list, tuple)):
@@ -244,7 +245,7 @@ class ClusterSpec:
             object.__setattr__(self, "nodes", _unstated_nodes(self.mode, self.replicas))
 
     def __deepcopy__(self, memo: dict[int, object]) -> Self:
-        # `nodes` is not copied, so that it still follows from the mode in the copy: see `_Unstated`.
+        # `nodes` is not copied, so that the copy still derives it from the mode: see `_DefaultNodeCount`.
         copied = copy(self)
         for each in fields(self):
             if each.name != "nodes":
@@ -253,7 +254,7 @@ class ClusterSpec:
 
     @property
     def discovery(self) -> ModeInfo:
-        """How clients find the server that has a key."""
+        """The deployment mode, which determines how clients find the server for a key."""
         return ModeInfo.of(self.mode, self.primary_name, sentinel_auth=self.sentinel_auth)
 
     @property
@@ -265,10 +266,10 @@ class ClusterSpec:
 
     @property
     def replicas_each(self) -> int:
-        """The number of replicas of each primary: `replicas`, or the default for the number of nodes.
+        """The number of replicas per primary: `replicas`, or the default for the node count.
 
-        By default there are replicas only if that leaves 3 primaries. With fewer, no replica would take over by itself.
-        Without cluster mode, all servers but one are replicas.
+        By default there are replicas only if that leaves 3 primaries, the minimum for automatic failover. Without
+        cluster mode, all servers but one are replicas.
         """
         if self.replicas is not None:
             return self.replicas
@@ -277,13 +278,13 @@ class ClusterSpec:
         return 1 if self.nodes >= _REPLICAS_FROM_NODES else 0
 
     def check(self) -> None:
-        """Raise `SpecError` with every problem, if there is one."""
+        """Raise `SpecError` with all problems if the specification is invalid."""
         problems = self.problems()
         if problems:
             raise SpecError(problems)
 
     def problems(self) -> tuple[Problem, ...]:
-        """Return every problem of the specification; empty if it has none."""
+        """Return all validation problems; empty if the specification is valid."""
         wrong = tuple(_field_problems(self))
         # The topology and the ports can only be checked if the fields that they are calculated from are valid.
         invalid = {problem.field for problem in wrong}
@@ -314,7 +315,7 @@ _OTHER_FLAGS = {
 SPEC_FLAGS: Mapping[str, str] = {
     each.name: _OTHER_FLAGS.get(each.name, f"--{each.name.replace('_', '-')}") for each in fields(ClusterSpec)
 }
-"""Field of `ClusterSpec` -> its flag. Messages name the flag instead of the field."""
+"""Maps each `ClusterSpec` field to its flag. Messages refer to the flag instead of the field."""
 
 
 def node_name(cluster: str, index: int) -> str:
@@ -339,7 +340,7 @@ def replica_counts(spec: ClusterSpec) -> tuple[int, ...]:
 
 
 def primary_index(spec: ClusterSpec, ref: str) -> int | None:
-    """Return the index of the primary that a node name or an index stands for, or None if it stands for none."""
+    """Return the index of the primary that a node name or index refers to, or None if there is no such primary."""
     primaries = spec.nodes // (spec.replicas_each + 1)
     names = {node_name(spec.name, index): index for index in range(primaries)}
     names |= {str(index): index for index in range(primaries)}
@@ -405,7 +406,7 @@ def _container_problems(spec: ClusterSpec) -> Iterator[Problem]:
 
 
 def _runtime_problems(spec: ClusterSpec) -> Iterator[Problem]:
-    """Find fields for containers that are combined with fields for local processes."""
+    """Yield a problem for each conflict between container-only and process-only fields."""
     asked = containers_asked(spec)
     if asked:
         if spec.runtime == "process":
@@ -578,7 +579,7 @@ _REPLICATED_RULES = _ModeRules(_replicated_shape_problems, _replicated_port_prob
 
 
 def given_ports(spec: ClusterSpec) -> frozenset[int]:
-    """Return the ports for clients that the user chose. They are never replaced by free ones."""
+    """Return the client ports that the user specified. They are never replaced by free ones."""
     ports: set[int] = set()
     if isinstance(spec.base_port, int):
         ports.update(range(spec.base_port, spec.base_port + spec.nodes))
@@ -588,7 +589,7 @@ def given_ports(spec: ClusterSpec) -> frozenset[int]:
 
 
 def split_modules(settings: Mapping[str, str], modules: Sequence[str]) -> tuple[dict[str, str], Sequence[str]]:
-    """Return the settings of a specification without ``loadmodule``, and the modules with it, as 6cdf782 took it."""
+    """Move ``loadmodule`` from the settings, where 6cdf782 accepted it, to the modules. Return both."""
     others = {**settings}
     module = others.pop("loadmodule", None)
     if module is None:

@@ -1,4 +1,4 @@
-"""Makes a `ClusterSpec` of the values of flags, variables or a TOML file."""
+"""Builds a `ClusterSpec` from flags, environment variables or a TOML file."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from valkey_bootstrap.planning.spec import BOOLEAN_FIELDS, LIST_FIELDS, SPEC_FLA
 
 
 def parse_spec(raw: Mapping[str, object]) -> ClusterSpec:
-    """Return the specification for values from flags, the environment or TOML, where numbers may be text."""
+    """Return the specification for values from flags, the environment or TOML. Numbers may be passed as strings."""
     unknown = [Problem(name, "no such field", _unknown_field_hint(name)) for name in raw if name not in SPEC_FLAGS]
     values = {name: _parse_field(name, value) for name, value in raw.items() if name in SPEC_FLAGS}
     spec = ClusterSpec(**values)
@@ -25,7 +25,7 @@ _NUMBER_FIELDS = ("nodes", "replicas", "min_primaries", "base_port", "sentinels"
 
 
 def _parse_field(name: str, value: object) -> Any:
-    """Return the value in the type of its field. If that fails, it stays as it is, and `problems` reports it."""
+    """Convert a value to its field's type. If that fails, return it unchanged for `problems` to report."""
     if name in ("settings", "sentinel_settings") and isinstance(value, Mapping):
         return {str(key): _setting_text(each) for key, each in value.items()}
     if not isinstance(value, str):

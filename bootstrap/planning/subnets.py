@@ -1,4 +1,4 @@
-"""Chooses the small subnet that a cluster's own container network gets."""
+"""Chooses a small subnet for a cluster's dedicated container network."""
 
 from __future__ import annotations
 
@@ -10,11 +10,14 @@ from valkey_bootstrap.errors import Conflict
 from valkey_bootstrap.planning.slots import key_slot
 
 POOL = IPv4Network("172.28.0.0/15")
-"""The pool that subnets are taken from first. Its private addresses (RFC 1918) are at the upper end of those that
-engines use for networks of their own choice: engines begin at 172.17, and take 65536 addresses for each network."""
+"""The preferred pool of subnets.
+
+These private addresses (RFC 1918) are at the upper end of the range from which engines allocate networks automatically:
+engines start at 172.17, and use 65536 addresses per network.
+"""
 
 SECOND_POOL = IPv4Network("10.214.0.0/15")
-"""The pool that subnets are taken from when the first pool is full, or routed elsewhere as a whole."""
+"""The pool to use when the preferred one is exhausted, or entirely routed elsewhere."""
 
 _FEWEST_FIXED = 32
 
@@ -26,13 +29,13 @@ _RESERVED_ADDRESSES = 2
 class Network:
     """The container network of one cluster.
 
-    Nodes have fixed addresses in the lower half of the subnet, and the engine gives other containers addresses of the
-    upper half. Otherwise the engine could give them the address of a stopped node, which could not start again then.
+    Nodes have fixed addresses in the lower half of the subnet, and the engine assigns addresses from the upper half to
+    other containers. Otherwise one of them could get the address of a stopped node, and prevent it from restarting.
 
     Args:
-        subnet: its addresses, such as ``172.28.0.0/26``.
-        gateway: the first address, which the engine's machine has on this network.
-        clients: the upper half of the subnet, for containers that are no nodes.
+        subnet: the address range, such as ``172.28.0.0/26``.
+        gateway: the first address, which belongs to the engine host.
+        clients: the upper half of the subnet, for containers other than nodes.
     """
 
     name: str
@@ -63,10 +66,10 @@ def make_network(cluster: str, subnet: IPv4Network) -> Network:
 
 
 def choose_network(cluster: str, nodes: int, taken: Sequence[str]) -> Network:
-    """Return a network in the first free subnet with fixed addresses for twice the nodes.
+    """Return a network in the first free subnet that has fixed addresses for twice the number of nodes.
 
-    The search begins at a subnet that depends on the cluster's name. So clusters that are created at the same time
-    seldom choose the same subnet, and a cluster that is created again usually gets its former addresses.
+    The search starts at a subnet derived from the cluster's name. As a result, clusters created concurrently rarely
+    choose the same subnet, and a recreated cluster usually gets its previous addresses.
     """
     fixed = max(_FEWEST_FIXED, 1 << (2 * nodes + 1).bit_length())
     prefix = IPV4LENGTH - fixed.bit_length()

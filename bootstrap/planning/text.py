@@ -8,16 +8,16 @@ MEGABYTE = 1 << 20
 
 
 def plural(count: int, one: str, many: str = "") -> str:
-    """Return the count with its noun, such as ``2 primaries``; `many` defaults to `one` with an s."""
+    """Return the count with its noun, such as ``2 primaries``. `plural_form` defaults to `singular` plus "s"."""
     if count == 1:
         return f"{count} {one}"
     return f"{count} {many or one + 's'}"
 
 
 def mid_sentence(words: str) -> str:
-    """Return a sentence for use inside another one: without its full stop, and without its capital.
+    """Prepare a sentence for embedding in another: drop the full stop, and lower-case the first letter.
 
-    A first word that begins with two capitals is taken for an abbreviation, and stays as it is.
+    A first word that begins with two capitals is treated as an abbreviation, and left unchanged.
     """
     words = words.rstrip(".")
     if words[1:2].islower():
@@ -26,7 +26,7 @@ def mid_sentence(words: str) -> str:
 
 
 def listing(items: Sequence[str], most: int = 5, *, separator: str = ", ") -> str:
-    """Return a list such as ``a, b, c and 4 more``, which names at most `most` items."""
+    """Format a list such as ``a, b, c and 4 more``, showing at most `limit` items."""
     shown = separator.join(items[:most])
     if len(items) > most:
         return f"{shown} and {len(items) - most} more"
@@ -34,12 +34,12 @@ def listing(items: Sequence[str], most: int = 5, *, separator: str = ", ") -> st
 
 
 def short_id(node_id: str) -> str:
-    """Return the beginning of a node id, which is enough to tell nodes apart."""
+    """Return a prefix of a node id that is long enough to distinguish nodes."""
     return node_id[:8]
 
 
 def megabytes(size: int) -> str:
-    """Return a size in the megabytes of `maxmemory`, such as ``2.5 MB``. A much smaller one is given in bytes."""
+    """Format a size in megabytes as `maxmemory` counts them, such as ``2.5 MB``. Much smaller sizes use bytes."""
     if size < MEGABYTE // 10:
         return plural(size, "byte")
     return f"{size / MEGABYTE:.1f} MB"

@@ -1,1 +1,1 @@
-"""Finds the clusters and nodes that a user names, and asks them."""
+"""Resolves the clusters and nodes that a user refers to, and queries them."""

@@ -1,4 +1,4 @@
-"""Runs one command on many nodes at once."""
+"""Runs one command on several nodes concurrently."""
 
 from __future__ import annotations
 
@@ -21,19 +21,19 @@ from valkey_bootstrap.reconcile.rules.views import PollFailure, Views, respondin
 Which = Literal["all", "primaries", "replicas", "owner"]
 
 _WITH_SHARD_CHANNELS = ("SPUBLISH", "SSUBSCRIBE", "SUNSUBSCRIBE")
-"""Their channels have slots as keys do, but `COMMAND GETKEYS` does not name them."""
+"""Shard channels hash to slots like keys, but `COMMAND GETKEYS` does not report them."""
 
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """A node's answer to a command.
+    """A node's reply to a command.
 
     Args:
         node: the node's name.
-        role: the role that the node itself reported just before the command. For a node that does not answer it is the
-            role that other nodes report, or None if they do not know the node.
-        reply: text, a number, None, or a list of these. It is None, too, if there is an error.
-        error: the server's error reply, or the reason why the server could not be asked; "" if there is a reply.
+        role: the role that the node reported just before the command. For an unresponsive node, it is the role that
+            other nodes report, or None if they do not know the node.
+        reply: a string, a number, None, or a list of these. Always None if there is an error.
+        error: the server's error reply, or the reason why the server could not be queried; "" on success.
     """
 
     node: str
@@ -48,15 +48,15 @@ class Answer:
 async def call(
     deployment: Deployment, command: Command, which: Which | int | Sequence[str | int] = "all", *, timeout: float
 ) -> list[Answer]:
-    """Run a command on several nodes side by side.
+    """Run a command on several nodes concurrently.
 
-    A node that refuses the command or does not answer raises no error: its answer says so.
+    If a node rejects the command or does not respond, the error is reported in its `Answer` instead of being raised.
 
     Args:
-        which: ``all``, ``primaries``, ``replicas``, or one or several nodes as `resolve_node` takes them. ``owner`` is
-            the primary that has the command's first key; for commands without a key, it stands for all nodes.
-            Unless they are named, Sentinels get only the command `SENTINEL`, and servers do not get that one.
-        timeout: seconds that a node may take to answer. One that is silent already gets only the usual time.
+        which: ``all``, ``primaries``, ``replicas``, or one or more node references (see `resolve_node`). ``owner``
+            selects the primary that serves the command's first key, or all nodes if the command has no key. Unless
+            nodes are named explicitly, `SENTINEL` goes only to Sentinels, and other commands only to servers.
+        timeout: seconds to wait for each reply. A node that is already unresponsive gets only the default timeout.
     """
     if not command:
         hint = f"put the command at the end: `valkey-bootstrap call -c {deployment.name} PING`"
@@ -85,17 +85,17 @@ async def call(
 
 
 def _has_shut_down(command: Command, error: BootstrapError) -> bool:
-    """Return whether a server has obeyed `SHUTDOWN`. It sends no reply then."""
+    """Return whether the error indicates a successful `SHUTDOWN`, which closes the connection without a reply."""
     return command[0].upper() == "SHUTDOWN" and "connection closed by server" in error.message
 
 
 async def _owner_of_first_key(
     command: Command, clients: Clients, views: Views, nodes: Sequence[NodeStatus]
 ) -> Sequence[str]:
-    """Return the primary that has the first key of a command. The result is empty if there is no key or no owner.
+    """Return the primary that serves a command's first key. The result is empty if there is no key or no owner.
 
-    A server finds the keys, since it also knows the commands of its modules. If the keys are in several slots, the
-    primary refuses the command, and says so.
+    Key extraction is left to the servers, because they also know the commands of their modules. If the keys span
+    several slots, the primary rejects the command with its own error.
     """
     replies, _ = await run_per_node(
         responding_servers(views), lambda name: clients.read(name, ("COMMAND", "GETKEYS", *command))

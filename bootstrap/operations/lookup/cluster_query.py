@@ -1,7 +1,7 @@
-"""Decides which cluster a command line means. The functions are pure: they get the clusters that this tool created.
+"""Determines which cluster a command line refers to. The functions are pure: callers pass in the managed clusters.
 
-CLUSTER is a name, or HOST:PORT of any node. NODE is a full name such as ``shop3``, an index, the start of a node id, or
-HOST:PORT. A full name or an address also says which cluster the node belongs to.
+CLUSTER is a name, or HOST:PORT of any node. NODE is a full name such as ``shop3``, an index, a node id prefix, or
+HOST:PORT. A full name or an address also identifies the node's cluster.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.redaction import HIDDEN, shown_command_line
 
 FOR_ALL_NODES = {"call", "logs", "restart", "start", "stop"}
-"""The commands that work on all nodes of a cluster if the command line names none."""
+"""The commands that apply to all nodes of a cluster if the command line names none."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,29 +24,30 @@ class KnownCluster:
     """A cluster that this tool created.
 
     Args:
-        addresses: the addresses of its nodes, ``host:port``. It is empty if no server of the cluster runs, since other
-            servers may use these ports by now.
+        addresses: the ``host:port`` addresses of its nodes. Empty if none of its servers is running, since other
+            servers may have taken the ports.
     """
 
     name: str
     addresses: frozenset[str] = frozenset()
 
     def has(self, node: str) -> bool:
-        """Return whether a word is the address or the full name of a node. The name fits with any index."""
+        """Return whether `node` is the address or full name of a node. Names match with any index."""
         stem = node_name(self.name, 0).removesuffix("0")
         return node in self.addresses or (node.startswith(stem) and node.removeprefix(stem).isdecimal())
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterQuery:
-    """The parts of a command line that decide which cluster it means.
+    """The parts of a command line that determine which cluster it refers to.
 
     Args:
-        clusters: the given CLUSTER: one name, or addresses of some nodes. Empty if none is given.
-        nodes: every NODE that the command line names.
-        default: the CLUSTER to use if neither `clusters` nor `nodes` name one, "" if there is none.
-        typed: the whole command line without the program's name. Hints repeat it with a correction. Empty for programs.
-        for_one_node: the same command for one node, for hints: ``remove-node`` for ``delete``; "" if there is none.
+        clusters: the CLUSTER argument: one name, or the addresses of some nodes. Empty if omitted.
+        nodes: every NODE on the command line.
+        default: the CLUSTER to use if neither `clusters` nor `nodes` identifies one, "" if there is none.
+        argv: the command line without the program name, which hints repeat with a correction. Empty for API calls.
+        node_command: the single-node equivalent of the command, for hints: ``remove-node`` for ``delete``; "" if there
+            is none.
     """
 
     clusters: tuple[str, ...] = ()
@@ -57,7 +58,7 @@ class ClusterQuery:
 
     @property
     def name(self) -> str:
-        """The cluster's name if it is given, otherwise ""."""
+        """The cluster name if one was specified, otherwise ""."""
         if self.clusters:
             given = self.clusters[0]
         elif self.nodes:
@@ -68,7 +69,7 @@ class ClusterQuery:
 
     @property
     def addresses(self) -> tuple[str, ...]:
-        """The addresses that are given as CLUSTER. Empty if it is a name, or follows from a NODE."""
+        """The addresses passed as CLUSTER. Empty if the cluster is identified by name or through a NODE."""
         given = self.clusters
         if not given and not self.nodes:
             given = split_addresses(self.default)
@@ -76,12 +77,12 @@ class ClusterQuery:
 
 
 def is_address(word: str) -> bool:
-    """Return whether a word is meant as HOST:PORT. Names have no colon."""
+    """Return whether an argument is intended as HOST:PORT. Names never contain a colon."""
     return ":" in word
 
 
 def split_addresses(word: str) -> tuple[str, ...]:
-    """Return the addresses in a word that has commas between them, as ``--quiet`` prints them. A name stays whole."""
+    """Split a comma-separated list of addresses, as printed by ``--quiet``. A name is not split."""
     # A password in a URL may contain commas, and is only recognised in the whole URL.
     if is_address(word) and "://" not in word:
         return tuple(word.split(","))
@@ -91,12 +92,12 @@ def split_addresses(word: str) -> tuple[str, ...]:
 def choose_cluster(
     query: ClusterQuery, known: Sequence[KnownCluster], *, complete: bool = True
 ) -> str | tuple[str, ...]:
-    """Return the name of the cluster that is meant, or the addresses of nodes if this tool did not create it.
+    """Return the name of the selected cluster, or node addresses if this tool did not create it.
 
-    The first case that applies decides.
+    The first matching case wins.
 
     Args:
-        complete: whether `known` has all of them. It does not if a container engine cannot be asked.
+        complete: whether `known` lists all clusters. False if a container engine could not be queried.
     """
     names = list(dict.fromkeys(cluster.name for cluster in known))
 
@@ -106,11 +107,11 @@ def choose_cluster(
             raise no_cluster(query, known)
         return query.name
 
-    # Case 2: CLUSTER is given by addresses. A cluster that this tool created is recognised by them.
+    # Case 2: CLUSTER is a list of addresses. They may belong to a managed cluster.
     if query.clusters:
         return next((each.name for each in known if each.addresses.issuperset(query.clusters)), query.clusters)
 
-    # Case 3: a NODE is given by its full name or by its address.
+    # Case 3: a NODE is a full name or an address.
     owners = list(dict.fromkeys(each.name for each in known if any(map(each.has, query.nodes))))
     if len(owners) > 1:
         message = f"these are nodes of different clusters: {listing(query.nodes)}"
@@ -121,12 +122,12 @@ def choose_cluster(
     if addresses:
         return addresses
 
-    # Case 4: the name of a cluster is given as NODE.
+    # Case 4: a cluster name was passed as NODE.
     mistaken = next((node for node in query.nodes if node in names and not node.isdecimal()), "")
     if mistaken:
         raise _cluster_given_as_node(query.typed, mistaken, names_nodes=len(query.nodes) > 1)
 
-    # Case 5: the command line does not say which cluster is meant. The default counts.
+    # Case 5: the command line does not identify a cluster. Use the default.
     if query.default:
         return choose_cluster(replace(query, clusters=split_addresses(query.default), nodes=()), known)
 
@@ -160,7 +161,7 @@ def _several_clusters(typed: Sequence[str], names: Sequence[str]) -> UsageError:
 
 
 def no_cluster(query: ClusterQuery, known: Sequence[KnownCluster]) -> UsageError:
-    """Return the error for a name that no cluster has. Without a name, it says that there is no cluster at all."""
+    """Return the error for an unknown cluster name. Without a name, it reports that no cluster exists."""
     message = "there is no cluster"
     if query.name:
         message += f' "{query.name}"'
@@ -182,7 +183,7 @@ def _no_cluster_hint(query: ClusterQuery, known: Sequence[KnownCluster]) -> str:
 
 
 def _with_other_cluster(query: ClusterQuery, name: str) -> str:
-    """Return the typed command with this name instead of the given one. Programs get the name alone."""
+    """Return the command line with the cluster name replaced by `name`. For API calls, return only the name."""
     if not query.typed:
         return f'"{name}"'
     if query.name in query.typed:
@@ -191,16 +192,16 @@ def _with_other_cluster(query: ClusterQuery, name: str) -> str:
 
 
 def similar_name(name: str, known: Sequence[KnownCluster]) -> str:
-    """Return the name of the cluster for which a name is probably a typing mistake, or "".
+    """Return the cluster name that `name` is probably a typo of, or "".
 
-    Two letters may be swapped, and one may be missing or too many. Digits are never taken for a mistake, since they
-    often number clusters: a script that deletes "ci-1" twice does not mean "ci-2".
+    A typo is two swapped letters, or one missing or extra letter. Digits never count, since they often number clusters:
+    a script that deletes "ci-1" twice does not mean "ci-2".
     """
     return next((each.name for each in known if _is_typo(name, each.name) or _is_typo(each.name, name)), "")
 
 
 def _is_typo(typed: str, meant: str) -> bool:
-    """Return whether `typed` becomes `meant` if two neighbouring letters are swapped, or one letter is left out."""
+    """Return whether swapping two adjacent letters of `typed`, or dropping one letter, yields `intended`."""
     swapped = (
         typed[:at] + typed[at + 1] + typed[at] + typed[at + 2 :]
         for at in range(len(typed) - 1)
@@ -211,23 +212,23 @@ def _is_typo(typed: str, meant: str) -> bool:
 
 
 def misplaced(typed: Sequence[str], name: str) -> UsageError:
-    """Return the error for a cluster that is named where a command takes other words, such as ``call shop DBSIZE``."""
+    """Return the error for a cluster name where a command expects other arguments, as in ``call shop DBSIZE``."""
     at = typed.index(name)
     right = with_option((*typed[:at], *typed[at + 1 :]), "-c", name)
     return UsageError(f'the cluster "{name}" needs its flag: -c {name}', hint=f"use {right}")
 
 
 def corrected(typed: Sequence[str], word: str, *better: str) -> str:
-    """Return a typed command in backticks, with one of its words replaced."""
+    """Return the command line in backticks, with one argument replaced."""
     at = typed.index(word)
     return quoted(*typed[:at], *better, *typed[at + 1 :])
 
 
 def with_option(typed: Sequence[str], *option: str) -> str:
-    """Return a typed command in backticks, with one more option.
+    """Return the command line in backticks, with an option added.
 
-    The option is added at the end. In `call`, and where ``--`` is typed, it comes right after the verb, because the
-    words at the end are another command.
+    The option is normally appended. For `call`, or if ``--`` is present, it goes right after the subcommand, because
+    the trailing arguments form another command.
     """
     if "--" in typed or typed[0] == "call":
         return quoted(typed[0], *option, *typed[1:])
@@ -235,7 +236,7 @@ def with_option(typed: Sequence[str], *option: str) -> str:
 
 
 def quoted(*words: str) -> str:
-    """Return a command line for a hint, without the passwords that the user has typed."""
+    """Format a command line for a hint, with passwords redacted."""
     shown = shown_command_line(words)
     command = f"`{shlex.join(['valkey-bootstrap', *shown])}`"
     if shown == list(words):

@@ -1,4 +1,4 @@
-"""Finds all nodes of a cluster that this tool did not create, from the addresses of some of its nodes."""
+"""Discovers all nodes of an external cluster, starting from the addresses of some of them."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class _Advice(NamedTuple):
 
 
 _ADVICE: Mapping[str, _Advice] = {
-    # The key is the `PollFailure.code` of a node that could not be asked.
+    # Keyed by the `PollFailure.code` of a node that could not be queried.
     "login": _Advice(code="login-failed", hint="give the password with --password-file"),
     "certificate": _Advice(
         code="certificate",
@@ -52,7 +52,7 @@ _ADVICE: Mapping[str, _Advice] = {
 }
 
 _SERVER_FAULTS: frozenset[PollFailureCode] = frozenset({"forbidden", "protected", "full", "certificate"})
-"""Why a server that runs does not answer as a node, if the cause is on its side."""
+"""The server-side reasons why a running server does not respond as a cluster node."""
 
 
 def bus_port_hint(seed: Address, reason: str) -> str:
@@ -66,13 +66,13 @@ def bus_port_hint(seed: Address, reason: str) -> str:
 
 
 async def discover(seeds: Sequence[Address], access: Access, *, every_seed: bool = False) -> Deployment:
-    """Return the deployment of the cluster that the seed nodes belong to. Raises `Unreachable` if none answers.
+    """Return the deployment of the cluster that the seed nodes belong to. Raises `Unreachable` if none responds.
 
-    Its nodes are named by their addresses, and it by that of the first seed that answers. Primaries come first.
+    Nodes are named by their addresses, and the deployment by that of the first responding seed. Primaries come first.
 
-    `every_seed` includes seeds that do not answer, are not in cluster mode, or have the same node id as another seed.
-    Then a fault that all servers have is no error either: the doctor explains it. If no seed is a node of a
-    cluster, but one is a Sentinel, the result is then `SentinelSeeds`.
+    `every_seed` includes seeds that are unresponsive, are not in cluster mode, or share a node id with another seed. It
+    also suppresses the error for a fault that all servers share, which is left for the doctor to explain. And if no
+    seed is a cluster node but one is a Sentinel, it makes the result a `SentinelSeeds`.
     """
     async with open_clients(access.connect, {str(seed): seed for seed in seeds}) as clients:
         views = await clients.poll()
@@ -102,7 +102,7 @@ async def discover(seeds: Sequence[Address], access: Access, *, every_seed: bool
         listed = addresses_before_renaming | {member.address for member in ordered}
         locations += [_Location(seed, "", seed.port + BUS_OFFSET) for seed in seeds if seed not in listed]
     members = [await _make_node(index, location) for index, location in enumerate(locations)]
-    # The name is the address of a node that answers, so that hints with this name lead to the cluster.
+    # Use the address of a responding node as the name, so that commands in hints can reach the cluster.
     name = next(iter(nodes), str(seeds[0]))
     deployment = deployment_of_others(name, access, tuple(members))
     answered = {seed: str(found[view.id].address) for seed, view in nodes.items() if view.id in found}
@@ -110,12 +110,12 @@ async def discover(seeds: Sequence[Address], access: Access, *, every_seed: bool
 
 
 def _may_be_sentinel(view: View) -> bool:
-    """A Sentinel may refuse the login of its servers."""
+    """Return whether the node could be a Sentinel, which may reject the credentials of its servers."""
     return isinstance(view, NodeView) or view.code == "login"
 
 
 def _hint_for_sentinels(views: Views) -> str:
-    """Return the end of the doctor's hint. A node that cannot be asked does not tell whether it is a Sentinel."""
+    """Return a suffix for the doctor's hint. A node that cannot be queried could be a Sentinel."""
     codes = {view.code for view in views.values() if isinstance(view, PollFailure)}
     if "login" in codes:
         return "; for a Sentinel, that may be another one than the servers have"
@@ -128,16 +128,16 @@ def _hint_for_sentinels(views: Views) -> str:
 
 
 def _has_host_name(address: Address) -> bool:
-    """Return whether the host is a name. IP addresses are not, and `localhost` does not count."""
+    """Return whether the host is a host name other than `localhost`, rather than an IP address."""
     is_ipv6 = ":" in address.host
     return not (address.loopback or is_ipv6 or looks_like_an_address(address.host))
 
 
 async def _ask_other_members(found: dict[str, _Found], seed_views: Views, access: Access) -> Views:
-    """Poll the living members that are no seeds, add the nodes that they know to `found`, and return their views.
+    """Poll the live members other than the seeds, add the nodes they know to `discovered`, and return their views.
 
-    A seed may have forgotten a living node that other nodes know. If that node were left out, its slots would seem to
-    have no owner.
+    A seed may have forgotten a live node that other nodes still know. If that node were omitted, its slots would appear
+    to have no owner.
     """
     alive = {str(member.address): member.address for member in found.values() if member.alive}
     unasked = {name: address for name, address in alive.items() if name not in seed_views}
@@ -148,9 +148,9 @@ async def _ask_other_members(found: dict[str, _Found], seed_views: Views, access
 
 
 async def _use_host_names(found: dict[str, _Found], nodes: Mapping[str, NodeView], access: Access) -> None:
-    """Call nodes by the host names that they announce, if these lead to them. This is for users who give host names.
+    """Address nodes by their announced host names, if these resolve to them. Used when the user passes host names.
 
-    That includes the seeds: a given name may lead to another node each time, as a Service in Kubernetes does.
+    This includes the seeds, since a seed's name may reach a different node each time, like a Kubernetes Service.
     """
     names = {peer.id: peer.hostname for view in nodes.values() for peer in view.peers.values() if peer.hostname}
 
@@ -168,10 +168,10 @@ async def _use_host_names(found: dict[str, _Found], nodes: Mapping[str, NodeView
 
 
 async def _look_at_host(host: str, found: dict[str, _Found], answers: Views, access: Access) -> None:
-    """Look for nodes that could not be reached at the host of one that answers.
+    """Retry unreachable nodes on the host of a node that responds.
 
-    Nodes may announce addresses that work only for other clients (`cluster-announce-client-ipv4`), or only in a network
-    of containers. A server counts if it has the right node id.
+    Nodes may announce addresses that work only for other clients (`cluster-announce-client-ipv4`), or only inside a
+    container network. A server is accepted if its node id matches.
     """
     expected_ids = {
         str(Address(host, member.address.port)): node_id
@@ -185,12 +185,12 @@ async def _look_at_host(host: str, found: dict[str, _Found], answers: Views, acc
 
 
 def _have_faults(views: Views) -> bool:
-    """Return whether servers run at some seeds, but do not answer as nodes because of a fault on their side."""
+    """Return whether a server is running at any seed, but a server-side fault keeps it from responding as a node."""
     return any(isinstance(view, NodeView) or view.code in _SERVER_FAULTS for view in views.values())
 
 
 def _unreachable(views: Views, seeds: Sequence[Address], access: Access) -> Unreachable:
-    """Return the error for seeds of which none answers as a cluster node. It gives the reason for each seed."""
+    """Return the error for when no seed responds as a cluster node. It includes the reason for each seed."""
     reasons = {
         name: view.reason if isinstance(view, PollFailure) else "is not in cluster mode" for name, view in views.items()
     }
@@ -235,7 +235,7 @@ class _Location(NamedTuple):
 def _add_members(
     found: dict[str, _Found], nodes: Mapping[str, NodeView], *, tls: bool, only_alive: bool = False
 ) -> None:
-    """Add every node that these nodes know to `found`, by id. What a node reports about itself counts most.
+    """Add every node that `nodes` know to `discovered`, keyed by id. A node's report about itself takes precedence.
 
     With `tls`, announced host names are used, since certificates may be valid only for these.
     """
@@ -244,7 +244,7 @@ def _add_members(
             if peer.handshake or "noaddr" in peer.flags or (only_alive and peer.faults):
                 continue
             if peer.id == view.id:
-                # A node learns its own address from other nodes, so its own line may lack it. It answered at `name`.
+                # A node learns its address from other nodes, so its own line may lack it. It responded at `name`.
                 found[peer.id] = _found_at(Address.parse(name), peer)
             elif peer.id not in found:
                 address = peer.address
@@ -271,10 +271,10 @@ async def _make_node(index: int, location: _Location) -> Node:
 
 
 async def _resolve(host: str, reported: str) -> str:
-    """Return the IP address of a host at which other nodes reach it.
+    """Return the IP address at which other nodes reach a host.
 
-    If the host has several addresses, or only one of this machine (loopback), the one that the nodes report is
-    preferred. If the host cannot be resolved, return it as it is: the server does not answer, which other code reports.
+    If the host resolves to several addresses, or to a loopback address, the one that the nodes report is preferred. An
+    unresolvable host is returned unchanged: other code then reports the server as unresponsive.
     """
     if host == reported:
         return host

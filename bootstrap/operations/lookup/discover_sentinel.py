@@ -1,6 +1,6 @@
-"""Finds the primary, the replicas and the peers of a Sentinel that this tool did not start. Only the doctor does that.
+"""Discovers the primary, replicas and peers of an external Sentinel. Only the doctor uses this.
 
-Servers and Sentinels often have different logins. So each node is tried with the given one, and without it.
+Servers and Sentinels often have different credentials, so each node is tried with and without the supplied ones.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ _WHO: tuple[Command, ...] = (("INFO", "server"), ("INFO", "replication"))
 
 
 class _Answer(NamedTuple):
-    """What a node says about itself, and the login that it has accepted."""
+    """A node's `INFO` fields, and the credentials that it accepted."""
 
     login: Credentials
     info: Mapping[str, str]
@@ -40,18 +40,18 @@ class _Answer(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class SentinelSeeds(Deployment):
-    """The addresses that a user gave, of which at least one leads to a Sentinel. It has no `nodes` yet."""
+    """User-supplied addresses, at least one of which belongs to a Sentinel. `nodes` is still empty."""
 
     answers: Mapping[Address, _Answer | None] = field(default_factory=dict, repr=False, compare=False)
 
 
 @dataclass(frozen=True, slots=True)
 class ExternalSentinels(Deployment):
-    """External Sentinels with the servers that they watch under one name. The nodes are named by their addresses."""
+    """External Sentinels and the servers that they monitor under one name. Nodes are named by their addresses."""
 
     primary_name: str = ""
     accepted: Mapping[str, Credentials] = field(default_factory=dict, repr=False, compare=False)  # by node
-    aliases: Mapping[Address, str] = field(default_factory=dict, compare=False)  # further addresses of the nodes
+    aliases: Mapping[Address, str] = field(default_factory=dict, compare=False)  # other addresses of the nodes
 
     @property
     def logins(self) -> Mapping[str, Credentials]:
@@ -68,7 +68,7 @@ class ExternalSentinels(Deployment):
 
 
 async def find_sentinel_seeds(seeds: Sequence[Address], access: Access) -> SentinelSeeds | None:
-    """Return the seeds with their answers, None if none of them is a Sentinel that lets this tool in."""
+    """Return the seeds with their identities, or None if none is a Sentinel that this tool can access."""
     access = deployment_of_others("", access, ()).access
     answers = await _introduce(seeds, access)
     sentinels = [seed for seed, answer in answers.items() if answer and answer.is_sentinel]
@@ -78,7 +78,7 @@ async def find_sentinel_seeds(seeds: Sequence[Address], access: Access) -> Senti
 
 
 async def _introduce(addresses: Iterable[Address], access: Access) -> dict[Address, _Answer | None]:
-    """Ask nodes who they are. None stands for one that does not answer, or accepts no login."""
+    """Query each node's identity. It is None for a node that does not respond, or rejects all credentials."""
     by_name = {str(address): address for address in addresses}
 
     async def ask(name: str) -> _Answer | None:
@@ -97,7 +97,7 @@ async def _introduce(addresses: Iterable[Address], access: Access) -> dict[Addre
 
 
 def _logins_to_try(given: Credentials) -> Iterator[Credentials]:
-    """Sentinels seldom have the users of their servers, and a node without a password refuses one."""
+    """Yield credentials to try. Sentinels rarely share their servers' users; a node without a password rejects one."""
     yield given
     if given.username:
         yield replace(given, user=DEFAULT_USER)
@@ -106,7 +106,7 @@ def _logins_to_try(given: Credentials) -> Iterator[Credentials]:
 
 
 async def _run(address: Address, access: Access, commands: Sequence[Command]) -> Sequence[Reply]:
-    """Run commands on a connection of their own. A Sentinel that waits for a name server answers late."""
+    """Run commands on a dedicated connection, retrying on timeouts: a Sentinel blocked on DNS responds late."""
     name = str(address)
     async with open_clients(access.connect, {name: address}) as clients:
         for _ in range(TRIES - 1):
@@ -122,22 +122,22 @@ class _Listed(NamedTuple):
     """A node as a Sentinel lists it."""
 
     address: Address
-    id: str  # the `run_id` of a server, the `myid` of a Sentinel; "" if the Sentinel has not heard it yet
+    id: str  # a server's `run_id` or a Sentinel's `myid`; "" if the Sentinel has not learned it yet
     sentinel: bool
 
 
 async def discover_watched(seeds: SentinelSeeds, primary_name: str | None = None) -> ExternalSentinels:
-    """Return all nodes that the Sentinels know under one name. Without a name, they have to watch only one.
+    """Return all nodes that the Sentinels know under `primary_name`, which is optional if they monitor one primary.
 
     Raises:
-        UsageError: the Sentinels do not watch that name, watch none, or watch several.
+        UsageError: the Sentinels do not monitor that name, monitor nothing, or monitor several and none was chosen.
     """
     access = seeds.access
     answers = dict(seeds.answers)
     name = await _choose_name(seeds, primary_name)
     listed: list[_Listed] = []
     own_ids: dict[Address, str] = {}
-    # The seeds are asked, and then their peers: a Sentinel that cannot log in to the primary finds no replica.
+    # Query the seeds and then their peers: a Sentinel that cannot authenticate to the primary finds no replicas.
     for _ in ("seeds", "peers"):
         unasked = {where: each for where, each in answers.items() if each and each.is_sentinel and where not in own_ids}
         for where, (own_id, known) in (await _ask_sentinels(unasked, access, name)).items():
@@ -186,7 +186,7 @@ async def _choose_name(seeds: SentinelSeeds, wanted: str | None) -> str:
 async def _ask_sentinels(
     sentinels: Mapping[Address, _Answer], access: Access, name: str
 ) -> dict[Address, tuple[str, list[_Listed]]]:
-    """Return the id of each Sentinel that answers, and the nodes that it lists."""
+    """Return the id of each responding Sentinel, and the nodes that it lists."""
     questions = [("SENTINEL", "MYID"), *(("SENTINEL", what, name) for what in ("MASTER", "REPLICAS", "SENTINELS"))]
     by_name = {str(where): where for where in sentinels}
 
@@ -205,7 +205,7 @@ def _read_list(reply: Reply, *, sentinel: bool) -> Iterator[_Listed]:
         return
     for fields in map(as_map, reply):
         port = str(fields.get("port", ""))
-        # A peer whose address was taken over by another one has the port 0.
+        # A peer whose address now belongs to another Sentinel is listed with port 0.
         if port.isdecimal() and int(port):
             yield _Listed(Address(str(fields.get("ip", "")), int(port)), str(fields.get("runid", "")), sentinel)
 
@@ -213,7 +213,7 @@ def _read_list(reply: Reply, *, sentinel: bool) -> Iterator[_Listed]:
 def _node_names(
     answers: Mapping[Address, _Answer | None], own_ids: Mapping[Address, str], listed: Iterable[_Listed]
 ) -> dict[Address, str]:
-    """Return the node at each address. A node with several addresses is named by the first one at which it answers."""
+    """Map each address to a node name. A node with several addresses is named by the first at which it responds."""
     ids = {each.address: each.id for each in listed if each.id}
     ids |= {where: own_id for where, own_id in own_ids.items() if own_id}
     answering_first = sorted(answers, key=lambda where: answers[where] is None)
@@ -230,7 +230,7 @@ def _node_names(
 
 
 def _followed_addresses(answers: Mapping[Address, _Answer | None], names: Mapping[Address, str]) -> dict[Address, str]:
-    """Return the primary at each address that a linked replica follows, which may be a name that only it knows."""
+    """Map each address that a connected replica replicates from to its primary. Only the replica may know that host."""
     infos = {names[where]: each.info for where, each in answers.items() if each}
     primaries = {info.get("master_replid"): name for name, info in infos.items() if info.get("role") == "master"}
     found = {}

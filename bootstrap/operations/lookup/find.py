@@ -1,4 +1,4 @@
-"""Finds the cluster and the nodes that a command or a program means."""
+"""Finds the cluster and the nodes that a command or an API call refers to."""
 
 from __future__ import annotations
 
@@ -17,26 +17,26 @@ from valkey_bootstrap.runtimes import Inventory, ListedCluster, list_clusters
 from valkey_bootstrap.runtimes.base import Record
 
 DIAL_SECONDS = 1.0
-"""How long a server may take to accept a connection, before its address counts as free."""
+"""How long to wait for a server to accept a connection before its address is considered free."""
 
 
 async def find_any(
     query: ClusterQuery, runtime: str = "auto", *, state_root: str | None = None, stopped: bool = True
 ) -> ListedCluster | tuple[str, ...]:
-    """Return the managed cluster that is meant, or the given addresses if they belong to none.
+    """Return the managed cluster that the query selects, or the query's addresses if they belong to none.
 
     Args:
-        stopped: whether an address also stands for a stopped cluster, as long as no other server answers there. This
-            may be another cluster than the caller thinks, so callers that delete data must not accept it.
+        stopped: whether an address also matches a stopped cluster, provided that no other server responds there. The
+            match may not be the cluster that the caller expects, so callers that delete data must pass False.
 
     Raises:
-        UsageError: no cluster or several clusters fit.
-        Conflict: the record of the cluster cannot be read.
-        RuntimeUnavailable: an engine cannot be asked, and no cluster was found or no name is given.
+        UsageError: no cluster matches, or several do.
+        Conflict: the cluster's record cannot be read.
+        RuntimeUnavailable: an engine cannot be queried, and either no cluster was found or the query has no name.
     """
     if query.name:
-        # Looking up one name is faster than listing all clusters. It also raises an error for a record that cannot be
-        # read. A list leaves such a cluster out.
+        # Looking up one name is faster than listing all clusters. It also raises an error for an unreadable record,
+        # whereas a listing skips that cluster.
         inventory = await list_clusters(runtime, state_root=state_root, name=query.name)
         if inventory.found:
             return only(inventory.found, query.name)
@@ -69,7 +69,7 @@ async def find_any(
 def _raise_if_engine_failed(
     error: UsageError, failures: Sequence[RuntimeUnavailable], known: Sequence[KnownCluster]
 ) -> None:
-    """Raise the failure of an engine instead of `error`, since that engine may have the cluster."""
+    """Raise an engine failure in preference to `error`, since that engine may be running the cluster."""
     if error.code == "which-cluster" and known:
         for failure in failures:
             failure.hint = f"name the cluster, for example `-c {known[0].name}`; or {failure.hint}"
@@ -77,7 +77,7 @@ def _raise_if_engine_failed(
 
 
 def _mention_stopped_engine(error: UsageError, inventory: Inventory, name: str) -> None:
-    """Add to the hint for a missing cluster that it may be in an engine that does not run."""
+    """Extend the hint for a missing cluster: it may belong to an engine that is not running."""
     if not inventory.stopped_engine or error.code != "no-such-cluster":
         return
     cluster = f'"{name}"' if name else "it"
@@ -89,10 +89,10 @@ def _mention_stopped_engine(error: UsageError, inventory: Inventory, name: str) 
 
 
 async def open_found(found: ListedCluster | tuple[str, ...], access: Access, *, every_seed: bool = False) -> Deployment:
-    """Return the deployment of a cluster that `find_any` found.
+    """Return the deployment for a result of `find_cluster_or_seeds`.
 
     Raises:
-        Unreachable: no server answers at these addresses.
+        Unreachable: no server responds at these addresses.
     """
     if isinstance(found, ListedCluster):
         return await open_deployment(found.record, found.runtime, access)
@@ -103,7 +103,7 @@ async def open_found(found: ListedCluster | tuple[str, ...], access: Access, *, 
 
 
 async def _stopped_at(addresses: Sequence[str], found: Sequence[ListedCluster]) -> ListedCluster | None:
-    """Return the stopped cluster that has these addresses, None if there are several or if a server answers there."""
+    """Return the stopped cluster with these addresses. None if there are several, or if a server responds there."""
     stopped = [each for each in found if not each.record.running and _spellings(each.record).issuperset(addresses)]
     if len(stopped) != 1:
         return None
@@ -111,7 +111,7 @@ async def _stopped_at(addresses: Sequence[str], found: Sequence[ListedCluster]) 
 
 
 async def _are_foreign(addresses: Sequence[str], found: ListedCluster) -> bool:
-    """Return whether these are the addresses of stopped nodes of a cluster, and another server has taken one."""
+    """Return whether the addresses belong to stopped nodes of the cluster, and another server is now using one."""
     record = found.record
     nodes = [node.name for node in record.nodes if not node.addresses.spellings.isdisjoint(addresses)]
     if not record.running.isdisjoint(nodes):
@@ -142,7 +142,7 @@ def _spellings(record: Record) -> frozenset[str]:
 
 
 def only(found: Sequence[ListedCluster], name: str) -> ListedCluster:
-    """Return the one cluster of this name. Raises `UsageError` if several runtimes have one."""
+    """Return the only cluster with this name. Raises `UsageError` if several runtimes have one."""
     if len(found) == 1:
         return found[0]
     kinds = listing([each.record.runtime for each in found])
@@ -154,23 +154,23 @@ def only(found: Sequence[ListedCluster], name: str) -> ListedCluster:
 
 
 def raise_first(errors: Sequence[RuntimeUnavailable]) -> None:
-    """Raise `RuntimeUnavailable` if an engine could not be asked.
+    """Raise `RuntimeUnavailable` if an engine could not be queried.
 
-    The engine may have clusters, so that "there is no cluster" would be a guess.
+    That engine may have clusters, so "there is no cluster" would be a guess.
     """
     if errors:
         raise errors[0]
 
 
 async def find_node(deployment: Deployment, ref: str | int) -> Node:
-    """Return the node that a name, an index, a ``host:port`` or the beginning of a node id refers to."""
+    """Return the node that a name, an index, a ``host:port`` or a node id prefix refers to."""
     names = await by_host_names(deployment, [ref])
     ref = names.get(ref, ref)
     try:
         return resolve_node(ref, deployment.nodes)
     except UsageError:
-        # The reference may be a node id. The nodes are asked for their ids only now, since a name has to work even if
-        # no node answers.
+        # The reference may be a node id. Ids are queried only as a fallback, since a name must work even if no node
+        # responds.
         async with deployment.clients() as clients:
             rows = describe_nodes(deployment, await clients.poll())
         return resolve_node(ref, deployment.nodes, {row.name: row.id for row in rows})

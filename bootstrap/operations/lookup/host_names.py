@@ -1,4 +1,4 @@
-"""Finds external servers by any of their host names. The cluster itself knows each one by a single address."""
+"""Finds external servers by any of their host names. The cluster itself knows only one address for each."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ _INDEX_OR_ID = re.compile("[0-9a-fA-F]*")
 
 
 async def by_host_names(cluster: Deployment, refs: Iterable[str | int]) -> dict[str | int, str]:
-    """Return the node's name for each reference that leads to it as ``HOST:PORT``, or as ``HOST`` if it is alone there.
+    """Map ``HOST:PORT`` references to node names. ``HOST`` alone is enough if only one node runs there.
 
-    References that `resolve_node` understands are left out, and so are those that lead to no node.
+    References that `resolve_node` understands are omitted, as are those that match no node.
     """
     if cluster.runtime:
         return {}
@@ -32,7 +32,7 @@ async def by_host_names(cluster: Deployment, refs: Iterable[str | int]) -> dict[
             raise UsageError(
                 f"{ref!r} fits several nodes: {listing(fitting)}", code="ambiguous-node", hint="add the port"
             )
-        # A seed may lead to another interface of its server than the one that the cluster uses.
+        # A seed may point to a different network interface of its server than the one that the cluster uses.
         name = fitting[0] if fitting else cluster.seeds.get(str(ref))
         if name:
             names[ref] = name
@@ -40,7 +40,7 @@ async def by_host_names(cluster: Deployment, refs: Iterable[str | int]) -> dict[
 
 
 async def _nodes_at(cluster: Deployment, place: str) -> list[str]:
-    """Return the names of the nodes that ``HOST:PORT`` or ``HOST`` leads to."""
+    """Return the names of the nodes that ``HOST:PORT`` or ``HOST`` resolves to."""
     try:
         address = Address.parse(place)
     except ValueError:
@@ -54,7 +54,7 @@ async def _nodes_at(cluster: Deployment, place: str) -> list[str]:
 
 
 async def addresses_of(host: str) -> list[str]:
-    """Return the IP addresses of a host. A name that cannot be resolved has none."""
+    """Return the IP addresses of a host, or an empty list if it cannot be resolved."""
     from valkey_bootstrap.runtimes.port_probes import resolve
 
     try:

@@ -1,4 +1,4 @@
-"""Tells the command of `run` which cluster is its own, also if that is in another state folder than usual."""
+"""Lets the child process of `run` identify its cluster, even in a non-default state directory."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ VARIABLE = "VALKEY_BOOTSTRAP_RUN"
 
 
 class RunCluster(NamedTuple):
-    """The cluster that `run` has provided, with all that is needed to find it."""
+    """The cluster that `run` provides, with everything needed to find it."""
 
     name: str
     runtime: RuntimeKind
@@ -25,7 +25,7 @@ class RunCluster(NamedTuple):
         return {VARIABLE: json.dumps(self._asdict())}
 
     def is_same(self, other: Deployment) -> bool:
-        """Another runtime or state folder may have a cluster of the same name, but not of the same age."""
+        """Compare name and creation time: another runtime or state directory may have a cluster of the same name."""
         from valkey_bootstrap.reconcile.deployment import ManagedDeployment
 
         return isinstance(other, ManagedDeployment) and (other.name, other.record.created_at) == (
@@ -35,10 +35,10 @@ class RunCluster(NamedTuple):
 
 
 def run_cluster() -> RunCluster | None:
-    """Return the cluster of the `run` that has started this process, None if there is none."""
+    """Return the cluster of the `run` command that started this process, or None."""
     try:
         document = json.loads(os.environ[VARIABLE])
         return RunCluster(*(document[name] for name in RunCluster._fields))
     except (KeyError, TypeError, ValueError):
-        # The variable is not set, or not by `run`.
+        # The environment variable is unset, or was not set by `run`.
         return None

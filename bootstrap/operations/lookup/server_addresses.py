@@ -1,4 +1,4 @@
-"""Parses the addresses by which users name external servers."""
+"""Parses user-supplied addresses of external servers."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ from valkey_bootstrap.planning.placement import FailureDomain
 
 @dataclass(frozen=True, slots=True)
 class ServerAddress:
-    """A server as the user names it: ``HOST:PORT``, or ``HOST:PORT@MACHINE[/ZONE]`` to declare its failure domain."""
+    """A user-supplied server address: ``HOST:PORT``, or ``HOST:PORT@MACHINE[/ZONE]`` to declare its failure domain."""
 
     address: Address
     machine: str = ""
     zone: str = ""
-    shard: int | None = None  # its number, if the user named the shards
+    shard: int | None = None  # the shard index, if the user specified the shards
 
     @classmethod
     def parse(cls, text: str) -> ServerAddress:
-        """Parse the text that names a server. Raises `ValueError` if it does not have that form."""
+        """Parse a server address. Raises `ValueError` if it is malformed."""
         where, _, domain = text.partition("@")
         machine, _, zone = domain.partition("/")
         return cls(Address.parse(where), machine, zone)
@@ -41,7 +41,7 @@ class ServerAddress:
 
 
 def parse_targets(texts: Sequence[str]) -> tuple[ServerAddress, ...]:
-    """Parse the texts that name servers. Raises one `UsageError` that lists all wrong ones."""
+    """Parse server addresses. Raises a single `UsageError` that lists all invalid ones."""
     found = []
     wrong = []
     for text in texts:
@@ -60,7 +60,7 @@ def parse_targets(texts: Sequence[str]) -> tuple[ServerAddress, ...]:
 def parse_servers(
     servers: Sequence[str], shards: Sequence[Sequence[str]], replicas: int | None
 ) -> tuple[ServerAddress, ...]:
-    """Parse the servers of `form`, which are given one by one or in shards."""
+    """Parse the servers of `form`, passed either individually or grouped into shards."""
     if not shards:
         return parse_targets(servers)
     if servers or replicas is not None:
@@ -76,5 +76,5 @@ def parse_servers(
 def _parse_shard(shard: Sequence[str]) -> tuple[ServerAddress, ...]:
     if isinstance(shard, str):
         return parse_targets(split_addresses(shard))
-    # A shard without servers is reported as a wrong address.
+    # An empty shard is reported as an invalid address.
     return parse_targets(shard or [""])

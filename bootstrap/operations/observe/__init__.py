@@ -1,1 +1,1 @@
-"""Looks at a cluster, and changes nothing."""
+"""Observes a cluster without changing it."""

@@ -1,4 +1,4 @@
-"""Notices that servers have ended, and says why."""
+"""Detects servers that have exited, and reports why."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.runtimes.base import LOG_LINES, Runtime
 
 WATCH_SECONDS = 1.0
-"""The time between two checks whether all servers still run, while a cluster forms."""
+"""The interval between liveness checks while a cluster forms."""
 
 EXCERPT_LINES = 12
 """How many lines of a dead server's log an error shows."""
@@ -25,7 +25,7 @@ EXCERPT_LINES = 12
 
 @asynccontextmanager
 async def watching(plan: Plan, runtime: Runtime) -> AsyncIterator[None]:
-    """End the block with `NodeFailed` as soon as a server dies, so that the caller need not wait for the deadline."""
+    """Abort the block with `NodeFailed` as soon as a server dies, so the caller need not wait for the deadline."""
 
     async def watch() -> None:
         while True:
@@ -37,13 +37,13 @@ async def watching(plan: Plan, runtime: Runtime) -> AsyncIterator[None]:
             yield
     except NodeFailed as error:
         if error.code == "unreachable":
-            # The server may have died while it was asked. Then its log says more than the lost connection.
+            # The server may have died mid-request. Its log then explains more than the connection error.
             await check_alive(plan, {node.name for node in plan.nodes}, runtime)
         raise
 
 
 async def check_alive(plan: Plan, names: set[str], runtime: Runtime, *, fresh: bool = False) -> None:
-    """Raise an error if one of the named servers has ended. The error shows the last lines of its log."""
+    """Raise an error if any of the named servers has exited. The error includes the last lines of its log."""
     if not names:
         return
     records = await runtime.inventory(plan.name)
@@ -62,7 +62,7 @@ async def check_alive(plan: Plan, names: set[str], runtime: Runtime, *, fresh: b
 async def _death_error(
     plan: Plan, dead: Sequence[PlannedNode], runtime: Runtime, *, fresh: bool
 ) -> NodeFailed | PortTaken:
-    """Return the error for servers that have ended. The log of the first one decides the cause."""
+    """Return the error for servers that have exited. The cause is taken from the log of the first one."""
     first, *others = dead
     logs = {node.name: await log_excerpt(runtime, plan.name, node.name) for node in dead}
     causes = await causes_of_death(runtime, plan.name, [first.name])
@@ -95,7 +95,7 @@ def _death_hint(cause: str, plan: Plan, *, fresh: bool) -> str:
     if cause == "no-address":
         if fresh:
             return "give --bind an address of this machine"
-        # An existing cluster cannot get another address.
+        # An existing cluster cannot change its address.
         return lost_address_hint(str(plan.spec.bind))
     if plan.network is not None:
         use_tls = f"use an image with TLS: --image {DEFAULT_IMAGE}"

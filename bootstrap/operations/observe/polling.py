@@ -1,4 +1,4 @@
-"""Polls nodes until they show something, and reports meanwhile what is missing."""
+"""Polls nodes until a condition holds, and reports what is still missing in the meantime."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ from valkey_bootstrap.reconcile.rules.users import ALL_PERMISSIONS
 from valkey_bootstrap.reconcile.rules.views import PollFailure, Views, responding_nodes
 
 ProgressCallback = Callable[[str], None]
-"""Reports what a wait still misses."""
+"""Receives a description of what is still being waited for."""
 
 _PLAIN_POLL_SECONDS = 0.02
-"""The pause between two polls of nodes without cluster mode, whose replies are short."""
+"""The poll interval for nodes without cluster mode, whose replies are short."""
 
 
 def tell_nothing(_missing: str) -> None:
-    """The `ProgressCallback` of a wait that has no phase."""
+    """A no-op `ProgressCallback`, for waits outside a progress phase."""
 
 
 class LastPoll(NamedTuple):
@@ -41,11 +41,11 @@ async def poll_until(
     first: Views | None = None,
     between: Callable[[Views], Awaitable[None]] | None = None,
 ) -> LastPoll:
-    """Poll until `find_missing` finds nothing, or the time is up. `OperationContext.wait_until` also raises then.
+    """Poll until `find_missing` returns "" or time runs out. Use `OperationContext.wait_until` to raise on timeout.
 
     Args:
-        first: the views of a patient poll that was just made. The following polls are patient, too.
-        between: runs after each poll in which something was missing.
+        first: the views just returned by `Clients.poll_patiently`. If passed, later polls use that method too.
+        between: called after each poll in which something was missing.
     """
     poll = clients.poll if first is None else clients.poll_patiently
     last = LastPoll({}, "the nodes do not answer")
@@ -70,13 +70,13 @@ def _pause_after(views: Views) -> float:
 
 
 def still_loading(views: Views) -> str:
-    """A `find_missing` that waits until no server loads its data files."""
+    """A `find_missing` callback that waits until all servers have loaded their data files."""
     loading = [name for name, view in views.items() if isinstance(view, PollFailure) and view.loading]
     return f"{listing(loading, 3)} still loads its data" if loading else ""
 
 
 def raise_if_refused(deployment: Deployment, silent: Mapping[str, PollFailure]) -> None:
-    """Raise an error if nodes refuse the password or a command of the poll, since no wait cures that."""
+    """Raise an error if nodes reject the password or a polling command, since waiting cannot fix that."""
     refused = {name: view.reason for name, view in silent.items() if view.code == "login"}
     if refused:
         error = several_failed(refused, "login-failed")

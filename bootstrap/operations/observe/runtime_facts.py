@@ -1,4 +1,4 @@
-"""Collects what is known of a cluster without asking its nodes: from its record, and from its runtime."""
+"""Collects evidence about a cluster from its record and its runtime, without querying its nodes."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from valkey_bootstrap.runtimes.port_probes import LocalOrigin
 
 
 def known_of(deployment: Deployment) -> Evidence:
-    """Return what is known of a cluster before its nodes are asked."""
+    """Return the evidence that is available before any node is queried."""
     known = Evidence() if deployment.discovery.has_slots else _known_of_replicated(deployment)
     return replace(
         known,
@@ -39,11 +39,11 @@ def _known_of_replicated(deployment: Deployment) -> ReplicationEvidence:
 
 
 async def with_runtime_facts(deployment: Deployment, known: Evidence) -> tuple[Evidence, Sequence[ProbeOrigin]]:
-    """Add what the runtime knows: the state of processes or containers. Also return the places to dial from."""
+    """Add the state of the processes or containers from the runtime. Also return the probe origins."""
     evidence, vantages = await _ask_runtime(deployment, known)
     if known.cluster_mode:
         return evidence, vantages
-    # Replicas and Sentinels report their own links. Only the addresses for clients are left to test.
+    # Replicas and Sentinels report their own links, so only the client addresses need probing.
     return replace(known, servers=evidence.servers), [LocalOrigin(among_servers=False)]
 
 
@@ -63,7 +63,7 @@ async def _ask_runtime(deployment: Deployment, known: Evidence) -> tuple[Evidenc
 
 
 async def with_engine_facts(known: Evidence) -> tuple[Evidence, Sequence[ProbeOrigin]]:
-    """Add what this machine's container engine knows of external servers, in case they run in its containers."""
+    """Add what the local container engine knows about external servers, in case they run in its containers."""
     try:
         from valkey_bootstrap.runtimes.engine.runtime import EngineRuntime
 

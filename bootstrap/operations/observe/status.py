@@ -46,14 +46,14 @@ if TYPE_CHECKING:
     from valkey_bootstrap.reconcile.rules.next_steps import Goal
 
 MOVE_SECONDS = 1.0
-"""The pause before nodes that only disagree about slots are polled again. A single slot usually moves in less time."""
+"""The delay before polling again if nodes disagree only about slots. A single slot usually migrates in less time."""
 
 
 @dataclass(frozen=True, slots=True)
 class NodeStatus:
     """The current state of one node.
 
-    If the node does not answer, `id`, `role`, `slots` and `primary` are what other nodes report about it.
+    If the node does not respond, `id`, `role`, `slots` and `primary` are what other nodes report about it.
 
     Args:
         name, index, host, zone, addresses: see `Node`.
@@ -62,7 +62,7 @@ class NodeStatus:
         slots: the slot ranges that the node serves.
         primary: the name of the primary that the node replicates. It is None for a primary.
         health: ``ok``, or what is wrong with the node. A node that only reports another one as failing is ``ok``.
-        server: the software that answers, such as ``valkey 9.1.0``; "" if the node does not answer.
+        server: the server software and version, such as ``valkey 9.1.0``; "" if the node does not respond.
     """
 
     name: str
@@ -79,7 +79,7 @@ class NodeStatus:
 
     @property
     def sentinel(self) -> bool:
-        """Whether it is a Sentinel."""
+        """Whether the node is a Sentinel."""
         return self.role == "sentinel"
 
     def as_dict(self) -> dict[str, Any]:
@@ -104,23 +104,23 @@ class NodeStatus:
 class Status(LegacyCredentialFields):
     """The current state of a cluster.
 
-    ``unfinished`` is a sentence for a cluster on which a command was interrupted, or is still at work. It names the
-    command that finishes the work. It is "" for all other clusters.
+    ``unfinished`` is a message that is set if a command on the cluster was interrupted or is still running. It names
+    the command that finishes the work. Otherwise it is "".
 
     ``credentials`` is what a client needs to connect, without the password.
 
-    ``gaps`` says where the cluster has lost redundancy. A healthy cluster may have gaps.
+    ``gaps`` lists where the cluster has lost redundancy. A healthy cluster may have gaps.
 
-    ``unserved`` says why clients cannot write to every slot. It is "" if they can, even if the cluster is not healthy.
+    ``unserved`` explains why clients cannot write to every slot. It is "" if they can, even on an unhealthy cluster.
 
-    ``successors``: stopped primary -> the replica that took over from it, as far as that is known.
+    ``successors`` maps each stopped primary to the replica that was promoted in its place, where known.
 
-    ``faults`` describes those that were caused on purpose, and are not healed yet.
+    ``faults`` describes the injected faults that have not been healed yet.
 
-    ``unprotected`` warns that a cluster with a password lets clients in without one, or that its Sentinels do so on
-    ports that are open to other machines. It is "" otherwise.
+    ``unprotected`` warns that a password-protected cluster accepts unauthenticated clients, or that its Sentinels do so
+    on ports that are open to other machines. Otherwise it is "".
 
-    ``discovery`` has the mode of the servers, and the name by which Sentinels know the primary.
+    ``discovery`` holds the deployment mode, and the name under which Sentinels monitor the primary.
     """
 
     name: str
@@ -138,7 +138,7 @@ class Status(LegacyCredentialFields):
 
     @property
     def primary(self) -> NodeStatus | None:
-        """The server that leads a deployment without cluster mode. None for a cluster, and if no primary answers."""
+        """The primary of a standalone or Sentinel deployment. None in cluster mode, or if no primary responds."""
         layout = self.agreement.layout
         if self.discovery.has_slots or layout is None:
             return None
@@ -151,12 +151,12 @@ class Status(LegacyCredentialFields):
 
     @property
     def warnings(self) -> tuple[str, ...]:
-        """The `gaps` and `unprotected`, as sentences."""
+        """The messages for `gaps` and `unprotected`."""
         return tuple(filter(None, (*map(str, self.gaps), self.unprotected)))
 
     @property
     def stopped(self) -> tuple[str, ...]:
-        """The nodes whose servers do not run."""
+        """The nodes whose servers are not running."""
         return tuple(doubt.node for doubt in self.agreement.of("silent") if doubt.stopped)
 
     def as_dict(self) -> dict[str, Any]:
@@ -188,7 +188,7 @@ class Status(LegacyCredentialFields):
 
 
 async def read_status(deployment: Deployment) -> Status:
-    """Ask every node for its state, and change nothing. A node that does not answer raises no error."""
+    """Query the state of every node without changing anything. Unresponsive nodes do not raise an error."""
     is_changing = deployment.topology.is_changing
     async with deployment.all_clients() as clients:
         health = await check_health(clients, deployment.watcher, probe_if=lambda views: not is_changing(views))
@@ -205,10 +205,10 @@ async def read_status(deployment: Deployment) -> Status:
 
 
 async def with_stopped(deployment: Deployment, views: Views) -> Views:
-    """Return the views with `STOPPED` for each node whose server does not run.
+    """Return the views with `STOPPED` for each node whose server is not running.
 
-    Otherwise the reason would be the error of the failed connection, which depends on the network: a container that is
-    gone does not answer, and a local port refuses connections.
+    Otherwise the reason would be the connection error, which depends on the network: connections to a missing container
+    time out, while those to a closed local port are refused.
     """
     silent = [name for name, view in views.items() if isinstance(view, PollFailure) and not view.stopped]
     if deployment.runtime is None or not silent:
@@ -221,7 +221,7 @@ async def with_stopped(deployment: Deployment, views: Views) -> Views:
 
 
 async def observed_state(deployment: Deployment, clients: Clients, views: Views) -> ClusterState:
-    """Return the state of a cluster, also with the interrupted work that only its nodes show."""
+    """Return the state of a cluster, including interrupted work that is only visible on its nodes."""
     state = await read_state(deployment)
     # The command that loads the rest of the data forms the cluster first.
     if state.finishing or state.stored.loading is not None:
@@ -232,11 +232,11 @@ async def observed_state(deployment: Deployment, clients: Clients, views: Views)
 async def interrupted_formation(deployment: Deployment, clients: Clients, views: Views) -> str:
     """Return the command that finishes an interrupted formation, "" if there is none.
 
-    The nodes show it: they have never met, or still have temporary settings. `views` are from the last poll.
+    The signs are nodes that have never met, or that still have temporary settings. `views` come from the last poll.
     """
     found = await interrupted(deployment, clients)
     if not deployment.discovery.has_slots:
-        # These nodes neither meet nor get temporary settings.
+        # Outside cluster mode, there is no MEET and there are no temporary settings.
         return found.command if found.recorded else ""
     if found.recorded or (deployment.runtime is not None and never_met(views)):
         return found.command
@@ -248,7 +248,7 @@ async def interrupted_formation(deployment: Deployment, clients: Clients, views:
 
 
 async def require_answers(deployment: Deployment, clients: Clients) -> Views:
-    """Return the views of these nodes. Raises `Conflict` if one of them does not answer."""
+    """Poll the nodes and return their views. Raises `Conflict` if any of them does not respond."""
     views = await clients.poll_patiently()
     if views.keys() != responding_nodes(views).keys():
         raise not_healthy(deployment, deployment.topology.agree(views), len(views))
@@ -256,7 +256,7 @@ async def require_answers(deployment: Deployment, clients: Clients) -> Views:
 
 
 def not_healthy(deployment: Deployment, agreement: HealthReport, total: int) -> Conflict:
-    """Return the error for a change of a cluster whose nodes do not agree. `total` is the number of its nodes."""
+    """Return the error for an attempt to change a cluster whose nodes disagree. `total` is its node count."""
     doctor = deployment.command("doctor")
     hint = f"{doctor} says what is wrong, and how to repair it"
     silent = agreement.of("silent")
@@ -282,8 +282,8 @@ def not_in_time(doctor: str, text: str, loop: ReconcileLoop, goal: Goal) -> NotC
     """Return the error for a goal that was not reached in time.
 
     Args:
-        doctor: the command line that says what is wrong, in backticks.
-        text: what did not happen within how many seconds. What is still missing follows after a colon.
+        doctor: the command line that diagnoses the problem, in backticks.
+        message: what timed out, and after how many seconds. What is still missing is appended after a colon.
     """
     from valkey_bootstrap.reconcile.rules.next_steps import next_steps
 
@@ -303,13 +303,13 @@ def make_status(
     refusals: Mapping[str, str] | None = None,
     before: Views | None = None,
 ) -> Status:
-    """Return the status that follows from the state, these views and the refused writes. This function is pure.
+    """Build the status from the state, the views and the rejected writes. This function is pure.
 
-    `HealthChecker.judge` explains the last three arguments.
+    See `HealthChecker.judge` for the last three arguments.
     """
     topology = deployment.topology
     judged = topology.judge(views, refusals or {}, before)
-    # Without the servers' own lines, a status consists of values that `dataclasses.asdict` turns into JSON.
+    # Drop the peer entries, so that `dataclasses.asdict` of a status can be serialized as JSON.
     agreement = HealthReport(judged.layout, tuple(replace(doubt, peer=None) for doubt in judged.told))
     return Status(
         name=deployment.name,
@@ -329,7 +329,7 @@ def make_status(
 def describe_nodes(
     deployment: Deployment, views: Views, health: Mapping[str, str] | None = None
 ) -> tuple[NodeStatus, ...]:
-    """Return the id, the role and the slots of each node, as it or the others report them. `health` is by node."""
+    """Return each node's id, role and slots, as reported by itself or its peers. `health` is keyed by node name."""
     parts = deployment.topology.parts(views)
     health = health or {}
     return tuple(
@@ -339,7 +339,7 @@ def describe_nodes(
 
 
 def _unfinished(state: ClusterState) -> str:
-    """Return the sentence for `Status.unfinished`."""
+    """Return the message for `Status.unfinished`."""
     unless = "if no other command is running"
     if state.finishing:
         return f"a change of this cluster is not finished; {unless}, finish it: `{state.finishing}`"
@@ -350,7 +350,7 @@ def _unfinished(state: ClusterState) -> str:
 
 
 def _successors(deployment: Deployment, nodes: Mapping[str, NodeView]) -> Iterator[tuple[str, str]]:
-    """Yield each planned primary that does not answer, with the node that has its slots now."""
+    """Yield each unresponsive planned primary, with the node that now owns its slots."""
     if not isinstance(deployment, ManagedDeployment):
         return
     for planned in deployment.record.nodes:
@@ -362,7 +362,7 @@ def _successors(deployment: Deployment, nodes: Mapping[str, NodeView]) -> Iterat
 
 
 def _health_by_node(agreement: HealthReport) -> dict[str, str]:
-    """Node name -> what is wrong with it. A report that a node is failing counts for that node, not for its author."""
+    """Map node names to their issues. A failure report is attributed to the failing node, not to the reporter."""
     reports: dict[str, list[str]] = {}
     for doubt in agreement.of("flag"):
         reports.setdefault(doubt.about, []).append(doubt.node)

@@ -1,6 +1,6 @@
-"""Explains why a cluster was not ready in time: what each node lacks, and the likely causes.
+"""Explains why a cluster was not ready in time: what each node is missing, and the likely causes.
 
-If waiting cannot cure a cause, the error comes long before the deadline.
+Permanent failures, which waiting cannot fix, are reported long before the deadline.
 """
 
 from __future__ import annotations
@@ -33,12 +33,12 @@ from valkey_bootstrap.runtimes.base import ProbeOrigin
 EVIDENCE_SECONDS = 8.0
 
 LOOKS = 3
-"""How many times in a row a cause must be found. Lost packets and late gossip look like some of these causes."""
+"""How many consecutive checks must find a cause. Packet loss and delayed gossip can mimic some permanent failures."""
 
 
 @dataclass(frozen=True, slots=True)
 class TimeoutDiagnoser:
-    """Looks for the causes why planned servers do not become a cluster."""
+    """Diagnoses why the planned servers fail to form a cluster."""
 
     plan: Plan
     clients: Clients
@@ -47,20 +47,20 @@ class TimeoutDiagnoser:
     managed: bool
 
     async def explain_timeout(self, seconds: float, reporter: Reporter) -> NotConverged:
-        """Return the error for a deadline that has passed, with the evidence that `EVIDENCE_SECONDS` allow."""
+        """Return the error for an expired deadline, spending at most `EVIDENCE_SECONDS` on gathering evidence."""
         evidence = Evidence(dict.fromkeys(self.clients.names, PollFailure("does not answer", "no-answer")))
         with anyio.move_on_after(EVIDENCE_SECONDS):
             evidence = replace(self._known(), views=await self.clients.poll())
             known, vantages = await self._with_containers()
-            # One pause lets handshakes end. With `before`, nodes get no further time to agree.
+            # Pause once to let handshakes finish. Setting `before` gives the nodes no further time to converge.
             await anyio.sleep(SETTLE_SECONDS)
             evidence = await gather(self.clients, replace(known, before=evidence.views), vantages, reporter)
         return self._error(evidence, diagnose(evidence), seconds)
 
     async def lasting_cause(self, stalls: StallDetector) -> NotConverged:
-        """Return the error as soon as a cause is certain that waiting cannot cure."""
+        """Wait until a permanent failure is confirmed, and return its error."""
         evidence, found = await _await_lasting(self.clients, self._known(), self.vantages, stalls)
-        # Only now, since most formations need no container engine.
+        # Deferred until now, since most formations do not need a container engine.
         known, vantages = await self._with_containers()
         if known.servers:
             known = replace(known, before=evidence.views)
@@ -69,7 +69,7 @@ class TimeoutDiagnoser:
         return self._error(evidence, found, 0)
 
     async def containers_hint(self, views: Views) -> str:
-        """Return the hint of `_formation_inside`, if the servers run in containers of this machine."""
+        """Return `_container_address_hint` if the servers run in containers on this machine."""
         known, _ = await self._with_containers()
         return _formation_inside(replace(known, views=views), self.plan)
 
@@ -79,7 +79,7 @@ class TimeoutDiagnoser:
         return Evidence(nodes=nodes, announced=self.plan.announced, cluster=cluster, credentials=self.credentials)
 
     async def _with_containers(self) -> tuple[Evidence, Sequence[ProbeOrigin]]:
-        """Return what is known, and the places to dial from. External servers may run in containers of this machine."""
+        """Return the initial evidence and the probe origins. External servers may run in local containers."""
         if self.managed:
             return self._known(), self.vantages
         return await with_engine_facts(self._known())
@@ -88,7 +88,7 @@ class TimeoutDiagnoser:
         causes: dict[str, str] = {}
         hint = _formation_inside(evidence, self.plan)
         for finding in findings:
-            # That the nodes of a new cluster have not met yet is no cause: the time was too short.
+            # If the nodes of a new cluster simply have not met yet, the timeout was too short. That is not a cause.
             if finding.level == "error" and not (finding.cause == "unknown" and never_met(evidence.views)):
                 causes.setdefault(finding.node or "cluster", finding.text)
                 hint = hint or finding.repair
@@ -98,9 +98,9 @@ class TimeoutDiagnoser:
 async def lasting_findings(
     deployment: Deployment, clients: Clients, stalls: StallDetector, awaited: Collection[str] | None = None
 ) -> Sequence[Finding]:
-    """Look at an existing deployment until causes are certain that waiting cannot cure, and return them.
+    """Monitor an existing deployment until permanent failures are confirmed, and return their findings.
 
-    Only those count that hold up the `awaited` nodes. None stands for all.
+    Only failures that block the `awaited` nodes count. None means all nodes.
     """
     known = known_of(deployment)
     vantages: Sequence[ProbeOrigin] = ()
@@ -113,14 +113,14 @@ async def lasting_findings(
 async def wait_for_permanent_failure(
     deployment: Deployment, clients: Clients, stalls: StallDetector, what: str, awaited: Collection[str] | None = None
 ) -> NotConverged:
-    """Return the error for an existing cluster, which begins with `what`, as soon as waiting cannot cure a cause."""
+    """Wait for a permanent failure of an existing cluster, and return an error whose message starts with `prefix`."""
     found = await lasting_findings(deployment, clients, stalls, awaited)
     causes = {finding.node or "cluster": finding.text for finding in found}
     return NotConverged(f"{what}: {_first_causes(causes)}", hint=found[0].repair, nodes=causes)
 
 
 def _first_causes(causes: Mapping[str, str]) -> str:
-    """Return the first few causes, each after the name of its node, for the message of an error."""
+    """Format the first few causes for an error message, each prefixed with its node name."""
     return listing([f"{node}: {cause}" for node, cause in causes.items()], 3, separator="; ")
 
 
@@ -131,10 +131,10 @@ async def _await_lasting(
     stalls: StallDetector,
     awaited: Collection[str] | None = None,
 ) -> tuple[Evidence, Sequence[Finding]]:
-    """Look for causes until some are certain that waiting cannot cure. Return the evidence and these findings.
+    """Diagnose repeatedly until permanent failures are confirmed. Return the evidence and their findings.
 
-    Each look waits for a stall. Without a suspicion, the pauses between the looks also get longer: most of these causes
-    are there from the beginning.
+    Each check waits for a stall. While nothing is suspected, the interval between checks also grows, since most
+    permanent failures are present from the start.
     """
     looks_in_a_row: Counter[tuple[str, str]] = Counter()  # by node and cause
     quick = [each for each in vantages if not each.slow]
@@ -155,12 +155,12 @@ async def _await_lasting(
             pause = first_pause / 2
         else:
             pause *= 2
-        # A look takes a second if an address does not answer.
+        # A check takes a second if an address does not respond.
         await anyio.sleep(max(0, began + pause - anyio.current_time()))
 
 
 def _formation_inside(evidence: Evidence, plan: Plan) -> str:
-    """Return the hint to form a cluster at the containers' own addresses, if it was tried at their published ports."""
+    """Return a hint to form the cluster with the containers' own addresses, if their published ports were used."""
     given = {node.addresses.meet.host for node in plan.nodes}
     if evidence.cluster or not all(server.addresses for server in evidence.servers.values()) or not evidence.servers:
         return ""
@@ -170,13 +170,13 @@ def _formation_inside(evidence: Evidence, plan: Plan) -> str:
 
 
 def not_converged(plan: Plan, views: Views, *, seconds: float, causes: Mapping[str, str], hint: str) -> NotConverged:
-    """Return the error that says what each node lacks, and the likely causes.
+    """Return an error that lists what each node is missing, and the likely causes.
 
-    `seconds` is 0 if more time would not help. `causes` has the most certain finding of each node, and under the key
-    "cluster" the one that concerns all nodes.
+    `seconds` is 0 if more time would not help. `causes` holds the most certain finding for each node, and the
+    cluster-wide one under the key "cluster".
     """
     agreement = check_converged(views, plan.announced)
-    # This tool hides the state of new servers itself. If others forbid it, that is among the causes.
+    # This tool restricts access to the state of new servers itself. Any other restriction shows up in `causes`.
     agreement = replace(agreement, doubts=tuple(doubt for doubt in agreement.doubts if doubt.kind != "forbidden"))
     nodes = agreement.by_node()
     for node, cause in causes.items():

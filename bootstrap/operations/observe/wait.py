@@ -1,4 +1,4 @@
-"""Waits until a cluster is healthy, and changes nothing."""
+"""Waits until a cluster is healthy, without changing it."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 SLOWEST_POLL = 0.5
 
 _USUAL_NODES = 6
-"""The size of a cluster that the pauses are chosen for, if the caller expects no number of nodes."""
+"""The cluster size that poll intervals are based on if the caller does not specify a node count."""
 
 
 async def wait_healthy(
@@ -41,13 +41,13 @@ async def wait_healthy(
     """Wait until all nodes agree on one healthy cluster with this many `nodes`, and return its status.
 
     `find` is called before each poll, since nodes may still be joining the cluster. With `serving`, it is enough that
-    every slot has a primary that accepts writes. No cause ends the wait before its timeout.
+    every slot has a primary that accepts writes. Even a permanent failure does not end the wait before the timeout.
     """
     last = _Poll("no node answered")
     suspicion = _Suspicion(reporter)
 
     async def watch() -> None:
-        # Servers that are down, or may not replicate, do not matter if only clients have to be served.
+        # Servers that are down or not allowed to replicate are irrelevant if only serving clients is required.
         if not serving:
             await suspicion.look_for_causes(find, pause=look_seconds(nodes or _USUAL_NODES))
 
@@ -67,10 +67,10 @@ async def wait_healthy(
 
 @dataclass(slots=True)
 class _Suspicion:
-    """Warns once of each cause that does not go away by itself. Another program may repair it, so the wait goes on."""
+    """Warns once about each permanent failure. The wait continues, since another process may repair it."""
 
     reporter: Reporter
-    findings: Sequence[Finding] = ()  # those that were found last
+    findings: Sequence[Finding] = ()  # the most recent findings
     stalls: StallDetector = field(default_factory=StallDetector)
     _warned_of: set[str] = field(default_factory=set)
 
@@ -83,10 +83,10 @@ class _Suspicion:
         while True:
             await anyio.sleep(pause)
             await self.stalls.wait_for_stall()
-            # Imported here, because most clusters are healthy soon.
+            # Imported lazily, because most clusters become healthy quickly.
             from valkey_bootstrap.operations.observe.timeout_causes import lasting_findings
 
-            # The polls of `wait_healthy` report a cluster that cannot be asked.
+            # The polls of `wait_healthy` already report an unreachable cluster.
             with suppress(Unreachable, RuntimeUnavailable):
                 deployment = await find()
                 async with deployment.all_clients() as clients:
@@ -103,13 +103,13 @@ def _cause(finding: Finding) -> str:
 
 
 def _timed_out(last: _Poll, findings: Sequence[Finding], *, timeout: float, serving: bool) -> NotConverged:
-    """Return the error for the deadline: what the last poll missed, and the causes that were found for it."""
+    """Return the timeout error: what was missing in the last poll, and the diagnosed causes."""
     state = "clients cannot write to all slots" if serving else "the cluster is not healthy"
     if serving and last.status is not None and not last.status.discovery.has_slots:
         state = "clients cannot write"
     message = f"{state} after {timeout:g} s: {last.missing}"
     nodes = dict(last.nodes)
-    # A node that has recovered since then does not have its cause any more.
+    # Drop the findings for nodes that have since recovered.
     causes = [finding for finding in findings if not finding.node or finding.node in nodes]
     for finding in causes:
         name = finding.node or "cluster"
@@ -130,15 +130,15 @@ def _timed_out(last: _Poll, findings: Sequence[Finding], *, timeout: float, serv
 class _Poll:
     """The result of one poll of a cluster."""
 
-    missing: str  # in one line
+    missing: str  # a one-line summary
     status: Status | None = None  # None if the cluster was not found
-    nodes: Mapping[str, str] = field(default_factory=dict)  # what each node lacks
-    doctor: str = ""  # the command that finds the causes
-    refusal: Unreachable | None = None  # of servers that run, but cannot be used: a wrong password, no cluster mode
+    nodes: Mapping[str, str] = field(default_factory=dict)  # what each node is missing
+    doctor: str = ""  # the command that diagnoses the causes
+    refusal: Unreachable | None = None  # set if servers are running but unusable: wrong password, no cluster mode
 
     @property
     def healthy_nodes(self) -> int:
-        """The number of nodes that lack nothing."""
+        """The number of nodes without issues."""
         if self.status is None:
             return 0
         return len([node for node in self.status.nodes if node.name not in self.nodes])

@@ -1,4 +1,4 @@
-"""Polls a cluster again and again, for a screen that stays open. Nothing is changed."""
+"""Polls a cluster continuously for a live display, without changing it."""
 
 from __future__ import annotations
 
@@ -31,10 +31,10 @@ from valkey_bootstrap.reconcile.rules.views import NodeView, View, parse_info, r
 
 PAUSE_SECONDS = 0.2
 LOOKUP_SECONDS = 2.0
-"""The time between two looks for nodes that were added or removed, and for a new password."""
+"""The interval between checks for added or removed nodes, and for a changed password."""
 
 RATE_SECONDS = 1.0
-"""The time over which commands are counted, and between two tests whether primaries take writes."""
+"""The interval over which command rates are measured, and between write probes on the primaries."""
 
 _PAUSE_ROUND_TRIPS = 10
 """The pause between two polls lasts at least this many round trips."""
@@ -47,7 +47,7 @@ _HOUSEKEEPING = frozenset({"auth", "client", "cluster", "config", "function", "i
 
 @dataclass(frozen=True, slots=True)
 class NodeLoad:
-    """What one node has to do. `memory`, its `limit` (0 for none) and a replica's `lag` are in bytes."""
+    """The load on one node. `memory`, its `limit` (0 for none) and a replica's `lag` are in bytes."""
 
     commands_per_second: float
     memory: int
@@ -58,7 +58,7 @@ class NodeLoad:
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """A cluster at one moment. `moving`: source and target -> the number of slots that are on their way."""
+    """A cluster at one point in time. `moving` maps (source, target) to the number of slots being migrated."""
 
     status: Status
     versions: frozenset[str]
@@ -68,7 +68,7 @@ class Sample:
 
 
 async def watch(find: Callable[[], Awaitable[Deployment]], report: Callable[[Sample], None]) -> NoReturn:
-    """Report a sample several times a second. `find` returns the cluster with the nodes that it has now."""
+    """Report a sample several times a second. `find` returns the cluster with its current nodes."""
     cluster = await find()
     history = History(served=cluster.discovery.served)
     while True:
@@ -81,7 +81,7 @@ async def watch(find: Callable[[], Awaitable[Deployment]], report: Callable[[Sam
 
 @dataclass(slots=True)
 class _Watcher:
-    """Polls the nodes that answer apart from the others, whose timeouts would stop the screen."""
+    """Polls responding nodes separately from unresponsive ones, whose timeouts would freeze the display."""
 
     cluster: Deployment
     state: ClusterState
@@ -90,7 +90,7 @@ class _Watcher:
     views: dict[str, View]
 
     async def follow_record(self, find: Callable[[], Awaitable[Deployment]]) -> Deployment:
-        """Keep the state up to date until the cluster has other nodes or another login. Then return it."""
+        """Keep the state up to date until the nodes or credentials change, then return the new deployment."""
         while True:
             await anyio.sleep(LOOKUP_SECONDS)
             with suppress(NodeFailed, RuntimeUnavailable):
@@ -121,7 +121,7 @@ class _Watcher:
             if now - rates.counted_at >= RATE_SECONDS:
                 rates.measure(infos, now)
                 refusals = await refused_writes(answering, views, self.cluster.watcher)
-                # That was one command for each primary.
+                # The write probe sent one command to each primary.
                 rates.leave_out_own_command(name for name in infos if nodes[name].slots)
                 before = views
             self.history.add(began, views, serving=not status.unserved)
@@ -151,7 +151,7 @@ class _CommandRates:
         self.counted_at = now
 
     def leave_out_own_command(self, names: Iterable[str]) -> None:
-        """Keep one command that this tool has sent to each of these nodes out of the next measurement."""
+        """Exclude one command per node, sent by this tool, from the next measurement."""
         for name in names:
             self.totals[name] += 1
 
@@ -159,7 +159,7 @@ class _CommandRates:
 async def _read_work(
     clients: Clients, nodes: Mapping[str, NodeView]
 ) -> tuple[dict[str, Mapping[str, str]], Counter[tuple[str, str]]]:
-    """Return each node's figures about memory and commands, and the slots that move."""
+    """Return each node's memory and command statistics, and the counts of migrating slots."""
 
     def ask(name: str) -> Awaitable[Sequence[Reply]]:
         commands: list[Command] = [("INFO", "memory", "commandstats")]
@@ -180,7 +180,7 @@ async def _read_work(
 def _count_moving_slots(
     nodes: Mapping[str, NodeView], migrations: Mapping[str, Sequence[Migration]]
 ) -> Counter[tuple[str, str]]:
-    """Return source and target -> the number of slots that move, one by one or in ranges. `migrations` are by node."""
+    """Count migrating slots by (source, target), both single slots and ranges. `migrations` is keyed by node name."""
     names_by_id = {view.id: name for name, view in nodes.items()}
     moving: Counter[tuple[str, str]] = Counter()
     for opening in openings({name: view for name, view in nodes.items() if view.open_slots}):
