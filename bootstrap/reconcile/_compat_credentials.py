@@ -21,7 +21,7 @@ takes_login_fields = takes_old("user", "password_file", "tls", "ca_file", conver
 
 
 class LegacyCredentialFields:
-    """Gives a class with `credentials` the old fields."""
+    """Adds the legacy fields to a class that has `credentials`."""
 
     __slots__ = ()
     if TYPE_CHECKING:

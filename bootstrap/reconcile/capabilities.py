@@ -1,4 +1,4 @@
-"""Asks running servers what they can do. `planning/server_versions.py` stands in for those that do not tell."""
+"""Queries the capabilities of running servers, with `planning/server_versions.py` as the fallback."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.rules.views import NodeView
 
 _FORMAT_IN_DUMP = slice(-10, -8)
-"""The two bytes before the checksum of any dump have the number of the server's format."""
+"""The two bytes before the checksum of any dump payload hold the server's RDB version."""
 
 
 async def with_formats(nodes: Mapping[str, NodeView], clients: Clients) -> dict[str, NodeView]:
@@ -29,7 +29,7 @@ async def with_formats(nodes: Mapping[str, NodeView], clients: Clients) -> dict[
 
 
 async def moving_ranges(nodes: Mapping[str, NodeView], clients: Clients) -> set[str]:
-    """Return the nodes that know ``CLUSTER MIGRATESLOTS``, with which they move whole ranges by themselves."""
+    """Return the nodes that support atomic slot migration (``CLUSTER MIGRATESLOTS``)."""
     replies, _ = await run_per_node(nodes, lambda name: clients.run(name, ("COMMAND", "INFO", "cluster|migrateslots")))
 
     def knows_it(name: str) -> bool:

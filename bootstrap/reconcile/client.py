@@ -1,10 +1,10 @@
-"""Connects to nodes, and makes the cluster clients that users get. Only `user_clients` imports redis-py, too.
+"""Connects to nodes, and creates cluster clients for users. Only this module and `user_clients` import redis-py.
 
-This package sends commands to a certain node, needs error replies as values, and must see exactly what the server sent.
-So it speaks RESP2 over a plain stream, and hiredis parses the replies. The clients of redis-py retry, follow
-redirections and reshape replies, and importing any part of it takes longer than the rest of `status`.
+This package sends commands to a specific node, needs error replies as values, and must see exactly what the server
+sent. It therefore speaks RESP2 over a plain stream, and hiredis parses the replies. The redis-py clients retry, follow
+redirections and transform replies, and importing any part of redis-py takes longer than the rest of `status`.
 
-RESP2 replies have the same form in every server version. RESP3 begins with HELLO, which old servers refuse.
+RESP2 replies have the same format in every server version. RESP3 begins with HELLO, which old servers reject.
 """
 
 from __future__ import annotations
@@ -46,29 +46,29 @@ if TYPE_CHECKING:
     from redis.cluster import RedisCluster as BlockingRedisCluster
 
 SAVE_SECONDS = 3600.0
-"""Seconds that a server may take to write a snapshot to its disk."""
+"""Timeout for a server to write an RDB snapshot to disk."""
 
 PLAIN_SECONDS = 1.0
-"""Seconds that a server may take to answer in plain text, after it did not answer in TLS."""
+"""Timeout for the plaintext probe that follows a TLS timeout."""
 
 _INCOMPLETE = object()
-"""What the parser returns until a whole reply has arrived."""
+"""The marker that the parser returns until a complete reply has arrived."""
 
 _BUFFER = 1 << 20
 
 _REPLY_READ_BYTES = 1 << 16
 
 _SNAPSHOT_HEADER = re.compile(rb"\$(?:EOF:(?P<end_mark>.{40})|(?P<size>\d+))")
-"""The line before a snapshot. The end of the snapshot is known by a mark, or by the size."""
+"""The line that precedes a snapshot. It contains either an EOF marker or the snapshot's size."""
 
 _LOGIN_ERRORS = ("NOAUTH ", "WRONGPASS ")
 
 
 def connector(credentials: Credentials | None = None, *, timeout: float = 2.0) -> Connect:
-    """Return the function that makes a client for a node. `timeout` is in seconds, to connect and for each reply."""
+    """Return a factory for node clients. `timeout` is in seconds, and applies to connecting and to each reply."""
     known = credentials or Credentials()
-    # All connections share one TLS context. Making it takes some milliseconds, or twenty if it has to read the
-    # certificate authorities of the system.
+    # All connections share one TLS context. Creating it takes a few milliseconds, or twenty if it has to load the
+    # system's CA certificates.
     context = known.tls_context()
 
     async def connect(address: Address) -> NodeClient:
@@ -78,12 +78,12 @@ def connector(credentials: Credentials | None = None, *, timeout: float = 2.0) -
 
 
 class _Stream:
-    """An open connection. It raises `OSError` if it is lost, and `hiredis.ProtocolError` if it gets no RESP."""
+    """An open connection. Raises `OSError` if it is lost, and `hiredis.ProtocolError` on invalid RESP."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader = reader
         self.writer = writer
-        # hiredis takes any value for an error reply, although its types ask for an exception.
+        # hiredis accepts any value for an error reply, although its type hints require an exception.
         as_value: Any = _server_error
         self._parser = hiredis.Reader(
             replyError=as_value, encoding="utf-8", errors="surrogateescape", notEnoughData=_INCOMPLETE
@@ -99,7 +99,7 @@ class _Stream:
             await self.writer.drain()
 
     async def line(self) -> bytes:
-        """Return the next line that is not empty. A server sends empty ones while its replica has to wait."""
+        """Return the next non-empty line. A server sends empty lines while its replica has to wait."""
         line = await self._reader.readline()
         while line == b"\n":
             line = await self._reader.readline()
@@ -118,7 +118,7 @@ class _Stream:
         return data
 
     async def receive_many(self, count: int, seconds: float) -> list[Reply]:
-        """Return replies with bytes for text. Those that have arrived are taken without a call for each."""
+        """Return `count` undecoded replies. Buffered replies are read in bulk, without a `receive` call for each."""
         replies: list[Reply] = []
         while len(replies) < count:
             replies.append(await self.receive(seconds, raw=True))
@@ -128,8 +128,8 @@ class _Stream:
 
     async def receive(self, seconds: float | None, *, raw: bool = False) -> Reply:
         decode = not raw
-        # Most replies have arrived already. A time limit for each would take as long as parsing it, which matters when
-        # a million keys move.
+        # Most replies are already buffered. Setting a timeout for each would cost as much as parsing it, which matters
+        # when migrating a million keys.
         reply = self._parser.gets(decode)
         if reply is _INCOMPLETE:
             with anyio.fail_after(seconds):
@@ -168,15 +168,15 @@ class NodeConnection(NodeClient, StreamingClient):
             raise self._no_answer() from error
 
     async def acknowledge(self) -> None:
-        # Servers reply to the first command only if they refuse it. Then the reply to PING is not read, and the
-        # connection is closed.
+        # Servers reply to the first command only if they reject it. That leaves the reply to PING unread, so the
+        # connection must be closed.
         [reply] = await self._exchange([("REPLCONF", "GETACK", "*"), ("PING",)], self._timeout, unanswered=1)
         if isinstance(reply, ServerError):
             await self.aclose()
 
     async def aclose(self) -> None:
         if self._stream is not None:
-            # An orderly end of TLS waits for the server, and the event loop may end before that.
+            # A graceful TLS shutdown waits for the server, and the event loop may close before it completes.
             self._stream.writer.transport.abort()
             self._stream = None
 
@@ -194,8 +194,8 @@ class NodeConnection(NodeClient, StreamingClient):
     ) -> None:
         (info,) = await self.run(("INFO", "server"))
         version = parse_info(str(info)).get("valkey_version", "")
-        # Without `eof` the server would write the file to its own disk. Without its version, it would send an older
-        # format, and break off at a value that this format lacks. Servers that do not know an option refuse it.
+        # Without `eof`, the server would write the file to its own disk. Without `version`, it would send an older RDB
+        # format, and abort at a value that this format cannot represent. Servers reject unknown options.
         await self.run(("REPLCONF", "capa", "eof"), ("REPLCONF", "rdb-only", "1"), ("REPLCONF", "version", version))
         async with self._opened(seconds) as stream:
             header = await self._request_snapshot(stream, begun, seconds)
@@ -203,13 +203,13 @@ class NodeConnection(NodeClient, StreamingClient):
         await self.aclose()
 
     async def _request_snapshot(self, stream: _Stream, begun: Callable[[], None], seconds: float) -> re.Match[bytes]:
-        """Ask for a snapshot, and return the `_SNAPSHOT_HEADER` that announces it."""
+        """Request a snapshot, and return the match of its `_SNAPSHOT_HEADER`."""
         await stream.send([("PSYNC", "?", "-1")], seconds)
         with anyio.fail_after(seconds):
             answer = await stream.line()
         if answer.startswith(b"+"):
             begun()
-            # A server that writes the file to its disk first announces it only afterwards.
+            # With disk-based replication, the header arrives only after the server has written the file.
             with anyio.fail_after(max(seconds, SAVE_SECONDS)):
                 answer = await stream.line()
         header = _SNAPSHOT_HEADER.fullmatch(answer)
@@ -224,7 +224,7 @@ class NodeConnection(NodeClient, StreamingClient):
     async def _exchange(
         self, commands: Sequence[RawCommand], seconds: float | None, *, raw: bool = False, unanswered: int = 0
     ) -> list[Reply]:
-        """Send commands, and return their replies. `seconds` is the time limit for each reply."""
+        """Send commands, and return their replies. `seconds` is the timeout for each reply."""
         if not commands:
             return []
         async with self._opened(seconds) as stream:
@@ -239,16 +239,16 @@ class NodeConnection(NodeClient, StreamingClient):
 
     @asynccontextmanager
     async def _opened(self, seconds: float | None) -> AsyncIterator[_Stream]:
-        """Provide the connection. If the block fails, close it, and raise `Unreachable` for errors of the network."""
+        """Yield the connection. If the block fails, close it, and convert network errors to `Unreachable`."""
         try:
             yield self._stream or await self._connect(seconds)
         except BaseException as error:
-            # Also after a cancellation: the next command must not take the missing replies for its own.
+            # Close on cancellation too, or the next command would read the outstanding replies as its own.
             lost = self._stream
             await self.aclose()
             if isinstance(error, TimeoutError):
                 raise await self._why_late(connected=lost is not None) from error
-            # Host names and ports that cannot exist raise the last two.
+            # Invalid host names and ports raise the last two.
             if isinstance(error, OSError | hiredis.ProtocolError | UnicodeError | OverflowError):
                 last_reply = lost.last_reply if lost else None
                 raise self._why_lost(error, last_reply) from error
@@ -263,7 +263,7 @@ class NodeConnection(NodeClient, StreamingClient):
                 stream = _Stream(*opened)
                 self._stream = stream
         except (ssl.SSLError, ConnectionResetError):
-            # The TLS handshake may have failed because another server has the port.
+            # The TLS handshake may have failed because another server is listening on the port.
             await self._verify_peer()
             raise
         await self._verify_peer()
@@ -276,7 +276,7 @@ class NodeConnection(NodeClient, StreamingClient):
             await self.verify_peer()
 
     async def _log_in(self, stream: _Stream, seconds: float | None) -> None:
-        # Through a tunnel, an announced address may lead to another program, which must not get the password.
+        # Through a tunnel, an announced address may reach another application, which must not get the password.
         await stream.send([("PING",)], seconds)
         answer = await stream.receive(seconds)
         if answer != "PONG" and not isinstance(answer, ServerError):
@@ -305,10 +305,10 @@ class NodeConnection(NodeClient, StreamingClient):
                 await self._verify_peer()
             if plain == "answered":
                 return Unreachable(f"{self.address} answers in plain text, not in TLS", code="tls")
-            # The system accepts connections for a frozen server, which then does not finish the handshake.
+            # The kernel accepts connections for a frozen server, which then never completes the handshake.
             connected = connected or plain == "connected"
         if not connected:
-            # Something drops what is sent there, or the machine is off.
+            # Packets are being dropped, or the host is down.
             return Unreachable(f"{self.address} accepts no connection in time", code="no-connection")
         return self._no_answer()
 
@@ -326,7 +326,7 @@ class NodeConnection(NodeClient, StreamingClient):
         demanded = isinstance(error, ssl.SSLError) and "CERTIFICATE_REQUIRED" in str(error.reason)
         lacking = self._credentials.tls and not self._credentials.certificate
         if demanded or (lacking and isinstance(error, ConnectionResetError)):
-            # The server sends a TLS alert and closes the connection. Chance decides which of the two is noticed first.
+            # The server sends a TLS alert and closes the connection. The client may see either event first.
             text = f"{self.address} closes the connection: it may require a client certificate (--tls-cert, --tls-key)"
             return Unreachable(text)
         if isinstance(error, ssl.SSLError):
@@ -337,7 +337,7 @@ class NodeConnection(NodeClient, StreamingClient):
 async def _receive_snapshot(
     stream: _Stream, header: re.Match[bytes], write: Callable[[bytes], Awaitable[None]], seconds: float
 ) -> None:
-    """Pass a snapshot to `write` piece by piece. Servers before 6.2 send their later writes right behind it."""
+    """Pass a snapshot to `write` in chunks. Servers before 6.2 send the replication stream right after it."""
     end_mark = header["end_mark"]
     if end_mark is None:
         bytes_left = int(header["size"])
@@ -346,7 +346,7 @@ async def _receive_snapshot(
             bytes_left -= len(piece)
             await write(piece)
         return
-    held_back = b""  # the last bytes, which may be the beginning of the end mark
+    held_back = b""  # the last bytes, which may be the start of the EOF marker
     while True:
         data, found, _ = (held_back + await stream.piece(seconds)).partition(end_mark)
         if found:
@@ -357,30 +357,30 @@ async def _receive_snapshot(
 
 
 def _pack(command: RawCommand) -> bytes:
-    # Python decodes command line arguments that are not UTF-8 into surrogates. These become the original bytes again.
+    # Python decodes non-UTF-8 command-line arguments to surrogates. Encode them back to the original bytes.
     words = [word if isinstance(word, bytes) else word.encode(errors="surrogateescape") for word in command]
     return b"*%d\r\n%b" % (len(words), b"".join([b"$%d\r\n%b\r\n" % (len(word), word) for word in words]))
 
 
 def _server_error(text: str) -> ServerError:
-    """Return an error reply with its code ("NOPERM", "MOVED"). The general code "ERR" says nothing, and is left out."""
+    """Build an error reply that keeps a specific code ("NOPERM", "MOVED") but drops the generic "ERR"."""
     return ServerError(harmless(text.removeprefix("ERR ").lstrip()))
 
 
 def _plain(error: Exception) -> str:
-    """Return the text of a connection error without its number and the address."""
+    """Return the message of a connection error without its errno and address."""
     if isinstance(error, OSError) and error.errno:
-        # asyncio has its own text for a refused connection, so the system's text is looked up by number. Errors of
-        # the name resolver have negative numbers, which the system does not know.
+        # asyncio has its own message for a refused connection, so look up the system's message by errno. Resolver
+        # errors have negative numbers, which `os.strerror` does not know.
         if error.errno > 0:
             return os.strerror(error.errno).lower()
         return (error.strerror or str(error)).lower()
-    # The error has no text if the server hangs up during the TLS handshake.
+    # The error has no message if the server disconnects during the TLS handshake.
     return mid_sentence(harmless(str(error))) or "connection reset by peer"
 
 
 async def _try_plain_text(address: Address) -> Literal["not connected", "connected", "answered"]:
-    """Return how far a PING gets. A server without TLS takes a handshake for the beginning of a command, and waits."""
+    """Return how far a plaintext PING gets. A non-TLS server treats a handshake as a partial command, and waits."""
     connected = False
     with anyio.move_on_after(PLAIN_SECONDS), suppress(OSError, anyio.EndOfStream, anyio.BrokenResourceError):
         async with await anyio.connect_tcp(address.host, address.port) as stream:

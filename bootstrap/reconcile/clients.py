@@ -1,4 +1,4 @@
-"""Holds the connections to all nodes of one cluster, and runs commands on many nodes side by side."""
+"""Holds the connections to all nodes of one cluster, and runs commands on many nodes concurrently."""
 
 from __future__ import annotations
 
@@ -24,25 +24,25 @@ from valkey_bootstrap.reconcile.rules.views import LATE, PollFailure, View, View
 from valkey_bootstrap.redaction import shown_command
 
 POLLED_AT_ONCE = 32
-"""How many nodes are polled at the same time.
+"""The maximum number of nodes that are polled concurrently.
 
-The replies of all nodes of a large cluster together take more memory than the rest of this package.
+In a large cluster, the replies of all nodes together use more memory than the rest of this package.
 """
 
 TRIES = 3
-"""How many times a node is asked if it does not answer in time.
+"""The number of attempts for a node that times out.
 
-The kernel repeats a lost connection request after 1 s and after 3 s. So two lost packets already take longer than the
-default timeout of a client, which is 2 s.
+The kernel retransmits a lost SYN after 1 s and after 3 s, so two lost packets are enough to exceed a client's default
+timeout of 2 s.
 """
 
 
 CLOSE_SECONDS = 2.0
-"""Seconds that closing connections may take, also after a cancellation."""
+"""Timeout for closing connections, which also happens after a cancellation."""
 
 
 Poller = Callable[[str, NodeClient], Awaitable[View]]
-"""Asks the node with this name for its state."""
+"""Queries the state of the named node."""
 
 
 async def poll_cluster_node(_name: str, client: NodeClient) -> View:
@@ -50,9 +50,9 @@ async def poll_cluster_node(_name: str, client: NodeClient) -> View:
 
 
 class Clients:
-    """Holds one client for each node, by the node's name. `open_clients` creates it.
+    """Holds one client per node, keyed by node name. Created by `open_clients`.
 
-    A connection carries one call at a time. Further calls to that node wait until the call has ended.
+    A connection handles one call at a time. Other calls to that node wait until it has finished.
     """
 
     def __init__(
@@ -63,14 +63,14 @@ class Clients:
         self._locks = {name: anyio.Lock() for name in clients}
         self.addresses = addresses
         self.round_trip = 0.0
-        """Seconds that nodes took to answer the last poll: the median of all polled nodes."""
+        """The median response time of the nodes in the last poll, in seconds."""
 
     @property
     def names(self) -> tuple[str, ...]:
         return tuple(self._clients)
 
     def only(self, names: Collection[str]) -> Clients:
-        """Return the clients of some of the nodes. They share their connections with this object."""
+        """Return the clients for a subset of the nodes. They share their connections with this object."""
         found = Clients(
             {name: self._clients[name] for name in self.names if name in names}, self.addresses, self._poller
         )
@@ -86,13 +86,13 @@ class Clients:
         await run_concurrently(client.aclose for client in self._clients.values())
 
     async def poll(self) -> Views:
-        """Poll all nodes: ask each one for its state. A node that cannot be asked is `PollFailure` in the result."""
+        """Query the state of every node. A node that cannot be queried maps to a `PollFailure`."""
         return await self._poll(self.names)
 
     async def poll_patiently(self) -> Views:
-        """Poll all nodes. Poll those that do not answer in time again, up to `TRIES` times in all.
+        """Poll all nodes, and retry those that time out, for up to `MAX_ATTEMPTS` attempts in total.
 
-        This is for decisions that depend on a single poll.
+        Use this for decisions that depend on a single poll.
         """
         views = await self._poll(self.names)
         for _ in range(TRIES - 1):
@@ -131,26 +131,26 @@ class Clients:
         """Run commands on one node and return the replies; see `NodeClient.run`.
 
         Raises:
-            Unreachable: the node cannot be asked. The error has the node's name.
+            Unreachable: the node cannot be queried. The error includes the node's name.
         """
         async with self._asking(name) as client:
             return await client.run(*commands)
 
     async def run_raw(self, name: str, *commands: RawCommand, within: float | None = None) -> Sequence[Reply]:
-        """Do what `run` does, with bytes for text. `within` is the time limit for all replies."""
+        """Run commands like `run`, but return strings as bytes. `within` is the total timeout for all replies."""
         async with self._asking(name) as client:
             return await client.run_raw(*commands, within=within)
 
     async def read(self, name: str, *commands: Command, within: float | None = None) -> Sequence[Reply]:
-        """Do what `run_raw` does, but return text exactly as the server sent it, so that it can be sent to other nodes.
+        """Run commands like `run_raw`, but decode strings losslessly, so that they can be sent to other nodes.
 
-        The text may contain control characters, and surrogates for bytes that are not UTF-8.
+        The strings may contain control characters, and surrogates for bytes that are not UTF-8.
         """
         return [_exact(reply) for reply in await self.run_raw(name, *commands, within=within)]
 
     @asynccontextmanager
     async def streaming(self, name: str) -> AsyncIterator[StreamingClient]:
-        """Provide the connection to a real server, for data that does not fit into memory."""
+        """Yield the connection to a real server, for data that does not fit in memory."""
         async with self._asking(name) as client:
             yield client.streaming()
 
@@ -170,17 +170,17 @@ class Clients:
         optional: Collection[Command] = (),
         patient: bool = False,
     ) -> dict[str, Sequence[Reply]]:
-        """Run commands on several nodes side by side, and raise an error if a node refuses one.
+        """Run commands on several nodes concurrently, and raise an error if a node rejects one.
 
         Args:
             commands: node name -> its commands, in order.
-            tolerate: an error reply that contains one of these texts is no failure.
-            optional: an error reply to one of these commands is no failure.
-            patient: a node that does not answer in time is no failure either. It may be busy, and a later poll shows
-                whether it ran the commands.
+            tolerate: error replies that contain one of these strings are ignored.
+            optional: error replies to these commands are ignored.
+            ignore_timeouts: whether to ignore nodes that time out. They may be busy, and a later poll shows whether
+                they ran the commands.
 
         Raises:
-            NodeFailed: nodes refused a command or could not be asked. The error lists all of them with the reason.
+            NodeFailed: nodes rejected a command or were unreachable. The error lists each with its reason.
         """
         replies, errors = await run_per_node(commands, lambda name: self.run(name, *commands[name]))
         errors = {name: error for name, error in errors.items() if not (patient and error.code in LATE)}
@@ -212,7 +212,7 @@ def _refusal_text(command: Command, refusal: ServerError) -> str:
 
 
 def _failure_code(failed: Mapping[str, str], unasked: Mapping[str, BootstrapError]) -> str:
-    """Return one error code for all nodes that `failed`. Those that are not among the `unasked` refused a command."""
+    """Return one error code for all `failed` nodes. Those that are not `unreachable` rejected a command."""
     if failed.keys() != unasked.keys():
         return "refused"
     codes = {error.code for error in unasked.values()}
@@ -228,7 +228,7 @@ def median(values: Sequence[float]) -> float:
 
 
 def _exact(reply: Reply) -> Reply:
-    """Decode all bytes in a reply to text."""
+    """Decode all bytes in a reply losslessly."""
     if isinstance(reply, bytes):
         return reply.decode(errors="surrogateescape")
     if isinstance(reply, list):
@@ -237,12 +237,12 @@ def _exact(reply: Reply) -> Reply:
 
 
 def error_text(name: str, error: BootstrapError) -> str:
-    """Return the text of an error about a node, without the node's name, so that it can follow that name."""
+    """Return the error message for a node without the node's name, which the caller can prepend."""
     return error.nodes.get(name, error.message)
 
 
 def several_failed(failed: Mapping[str, str], code: str) -> NodeFailed:
-    """Return one error for all nodes that refused a command or could not be asked."""
+    """Return one error for all nodes that rejected a command or were unreachable."""
     node, text = next(iter(failed.items()))
     return NodeFailed(
         f"{node} {text}" if len(failed) == 1 else f"{len(failed)} nodes failed",
@@ -256,7 +256,7 @@ def several_failed(failed: Mapping[str, str], code: str) -> NodeFailed:
 async def open_clients(
     connect: Connect, addresses: Mapping[str, Address], poller: Poller = poll_cluster_node
 ) -> AsyncIterator[Clients]:
-    """Make a client for each node, and close all clients when the block ends."""
+    """Create a client for each node, and close all of them on exit."""
     clients: dict[str, NodeClient] = {}
     try:
         for name, address in addresses.items():

@@ -30,7 +30,7 @@ from valkey_bootstrap.runtimes.records import spec_of
 
 
 def as_member(node: Node, ip: str = "") -> PlannedNode:
-    """Return a running node as a member of a `Goal`. `ip` replaces the address at which other nodes meet it."""
+    """Convert a running node to a member of a `Goal`. `ip` overrides its `CLUSTER MEET` address."""
     meet = replace(node.addresses.meet, host=ip or node.addresses.meet.host)
     addresses = replace(node.addresses, meet=meet)
     return PlannedNode(node.name, node.index, node.host, node.zone, addresses, epoch=node.index + 1)
@@ -38,7 +38,7 @@ def as_member(node: Node, ip: str = "") -> PlannedNode:
 
 @dataclass(frozen=True, slots=True)
 class Access:
-    """How to connect to nodes, and with which credentials. Clients that users get from this package use them, too."""
+    """The connector and credentials for connecting to nodes. Clients created for users use the same credentials."""
 
     connector: Connector
     credentials: Credentials = field(default_factory=Credentials, repr=False)
@@ -57,9 +57,9 @@ class Access:
 
 @dataclass(frozen=True, slots=True)
 class Deployment(LegacyCredentialFields):
-    """A cluster that operations can work on. Its servers are external, unless it is `ManagedDeployment`.
+    """A cluster that operations can work on. Its servers are external, unless it is a `ManagedDeployment`.
 
-    `nodes` are in the order of their indexes. `seeds`: address that the user gave -> the node that answered there.
+    `nodes` are ordered by index. `seeds` maps each address that the user passed to the node that responded there.
     """
 
     name: str
@@ -79,7 +79,7 @@ class Deployment(LegacyCredentialFields):
 
     @property
     def saves_nothing(self) -> bool:
-        """Whether its servers lose all keys when they stop. This is not known of external servers."""
+        """Whether persistence is off, so that stopped servers lose all keys. False (unknown) for external servers."""
         return False
 
     @property
@@ -94,12 +94,12 @@ class Deployment(LegacyCredentialFields):
 
     @property
     def watcher(self) -> str:
-        """The user with which this package logs in, if clients may use another one. Otherwise ""; see `only_reads`."""
+        """The user that this package authenticates as if clients may use another, else ""; see `is_read_only_user`."""
         return self.access.credentials.username or ""
 
     @property
     def addresses(self) -> Mapping[str, Address]:
-        """Node name -> the address at which this package connects to it. Sentinels are left out."""
+        """Node name -> the address at which this package connects to it. Excludes Sentinels."""
         return {node.name: node.addresses.control for node in self.nodes if not node.sentinel}
 
     @property
@@ -114,7 +114,7 @@ class Deployment(LegacyCredentialFields):
 
     @property
     def running_nodes(self) -> frozenset[str]:
-        """The nodes that ran when the record was read. External servers all count as running."""
+        """The nodes that were running when the record was read. External servers all count as running."""
         return frozenset(self.names)
 
     @property
@@ -124,7 +124,7 @@ class Deployment(LegacyCredentialFields):
 
     @property
     def sentinel_credentials(self) -> Credentials:
-        """What a client needs to connect to the Sentinels. They have no users, and refuse a needless password."""
+        """The credentials for the Sentinels, which have no users and reject a password unless they require one."""
         login = self.access.credentials
         if self.discovery.sentinel_auth:
             return replace(login, user=DEFAULT_USER)
@@ -149,7 +149,7 @@ class Deployment(LegacyCredentialFields):
         return ReplicationHealthChecker(self.nodes, self.discovery.primary_name)
 
     def command(self, verb: str) -> str:
-        """Return a command line of this program for this cluster, in backticks. External servers need the login."""
+        """Return a command line for this cluster, in backticks. It includes credential flags for external servers."""
         login = () if self.runtime else self.access.credentials.flags
         return f"`{shlex.join(['valkey-bootstrap', verb, self.name, *login])}`"
 
@@ -160,29 +160,29 @@ class Deployment(LegacyCredentialFields):
 
     @asynccontextmanager
     async def clients(self) -> AsyncIterator[Clients]:
-        """Provide connections to the servers that have keys."""
+        """Yield connections to the data servers, excluding Sentinels."""
         async with open_clients(self.access.connect, self.addresses, self.topology.poll) as clients:
             yield clients
 
     @asynccontextmanager
     async def all_clients(self) -> AsyncIterator[Clients]:
-        """Provide connections to all nodes, the Sentinels included."""
+        """Yield connections to all nodes, including Sentinels."""
         addresses = {**self.addresses, **self.sentinels}
         logins = self.logins
-        # Each connector makes a TLS context, which takes milliseconds.
+        # Each connector creates a TLS context, which takes milliseconds.
         by_login = {login: self.access.with_login(login).connect for login in set(logins.values())}
         connectors = {where: by_login[logins[name]] for name, where in addresses.items()}
         async with open_clients(lambda where: connectors[where](where), addresses, self.topology.poll) as clients:
             yield clients
 
     async def refreshed(self) -> Self:
-        """Return the cluster with the nodes that it has now. External servers stay as they are known."""
+        """Return the deployment with its current nodes. An external deployment is returned unchanged."""
         return self
 
 
 @dataclass(frozen=True, slots=True)
 class ManagedDeployment(Deployment):
-    """A cluster that this package created, with its record as it was read last."""
+    """A cluster that this package created, with its most recently read record."""
 
     runtime: Runtime
     record: Record = field(hash=False)
@@ -210,12 +210,12 @@ class ManagedDeployment(Deployment):
 
     @property
     def running_servers(self) -> frozenset[str]:
-        """The nodes that ran when the record was read, without Sentinels."""
+        """The nodes that were running when the record was read, excluding Sentinels."""
         return self.record.running.intersection(self.addresses)
 
     @property
     def default_settings(self) -> Mapping[str, str]:
-        """The settings that its servers get unless its specification has other values for them."""
+        """The server settings that apply unless the spec overrides them."""
         return default_settings(self.discovery.mode)
 
     @property
@@ -245,10 +245,10 @@ class ManagedDeployment(Deployment):
         return f"valkey-bootstrap start {self.name}"
 
     async def refreshed(self) -> Self:
-        """Read the record again: another program may have removed nodes, and another cluster may use their ports.
+        """Reload the record: another process may have removed nodes, and another cluster may be using their ports.
 
         Raises:
-            NodeFailed: the cluster was deleted. Another one may have its name now.
+            NodeFailed: the cluster was deleted. Its name may now belong to another cluster.
         """
         record = await record_of(self.name, self.runtime)
         if record is None or record.created_at != self.created_at:
@@ -257,7 +257,7 @@ class ManagedDeployment(Deployment):
 
 
 def managed(deployment: Deployment, action: str = "stop or start them", *, hint: str = "") -> ManagedDeployment:
-    """Return a managed cluster as it is. For external servers, raise a `UsageError` that refuses the `action`."""
+    """Return the deployment if it is managed. For external servers, raise a `UsageError` that refuses the `action`."""
     if not isinstance(deployment, ManagedDeployment):
         raise UsageError(f"this tool did not start these servers, so it cannot {action}", code="not-ours", hint=hint)
     return deployment
@@ -268,7 +268,7 @@ async def record_of(name: str, runtime: Runtime) -> Record | None:
 
 
 async def existing_record(name: str, runtime: Runtime) -> Record:
-    """Return the record of a cluster that was found before. Raises `NodeFailed` if it was deleted meanwhile."""
+    """Return the record of a previously found cluster. Raises `NodeFailed` if it has since been deleted."""
     record = await record_of(name, runtime)
     if record is None:
         raise _deleted(name)
@@ -281,7 +281,7 @@ def _deleted(cluster: str) -> NodeFailed:
 
 
 def deployment_of_others(name: str, access: Access, nodes: tuple[Node, ...]) -> Deployment:
-    """Return the deployment of external servers. Their login and TLS settings are those that the caller gave."""
+    """Return a deployment of external servers, with the caller's credentials and TLS settings."""
     login = access.credentials
     if login.password is not None and login.user is None:
         access = access.with_login(replace(login, user=DEFAULT_USER))
@@ -290,12 +290,12 @@ def deployment_of_others(name: str, access: Access, nodes: tuple[Node, ...]) -> 
 
 @dataclass(frozen=True, slots=True)
 class InterruptedCommand:
-    """How to repair what an interrupted command may have left.
+    """Describes how to recover from an interrupted command.
 
     Args:
         command: the command that completes the interrupted one, "" if none is known.
         settings: node name -> the original values of the settings that change while a cluster forms.
-        recorded: whether the cluster's record shows that its creation or a change of it is unfinished.
+        recorded: whether the cluster's record shows an unfinished creation or change.
     """
 
     command: str = ""
@@ -304,9 +304,9 @@ class InterruptedCommand:
 
 
 async def interrupted(deployment: Deployment, clients: Clients) -> InterruptedCommand:
-    """Return how to repair what an interrupted command may have left on this cluster.
+    """Return how to recover from a command that may have been interrupted on this cluster.
 
-    For a cluster that this package created, the record says how. For external servers, the journals of this user do.
+    The information comes from the record for a managed cluster, and from this user's journals for external servers.
     """
     if isinstance(deployment, ManagedDeployment):
         unfinished = deployment.record.underway is not None or deployment.record.blank
@@ -320,13 +320,13 @@ async def interrupted(deployment: Deployment, clients: Clients) -> InterruptedCo
         return InterruptedCommand()
     left = left_by(mine)
     settings = {name: left[run] for name, run in runs.items() if run in left}
-    # The journal has no login, but the same command needs one again.
+    # The journal stores no credentials, but rerunning the command needs them.
     login = map(shlex.quote, deployment.access.credentials.flags)
     return InterruptedCommand(" ".join([mine[0].command, *login]), settings)
 
 
 ID_PREFIX = 4
-"""The fewest characters of a node id that are accepted instead of the whole id."""
+"""The minimum length of a prefix that is accepted in place of a full node id."""
 
 INDEX_DIGITS = 4
 """A number of up to this many digits is an index and never an id prefix: "3" is the node with index 3."""
@@ -359,6 +359,6 @@ def _matching_nodes(text: str, nodes: Sequence[Node], ids: Mapping[str, str]) ->
     if text.isdecimal() and len(text) <= INDEX_DIGITS:
         return [node for node in nodes if node.index == int(text)]
     if len(text) < ID_PREFIX:
-        # Shorter texts do not count as an id prefix: a mistyped name must not remove a node whose id begins with it.
+        # Shorter strings are not id prefixes: a mistyped name must not remove a node whose id begins with it.
         return []
     return [node for node in nodes if ids.get(node.name, "").startswith(text.lower())]

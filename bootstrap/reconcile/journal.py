@@ -1,8 +1,8 @@
-"""Saves the original settings of external servers while a command changes them, so that a kill does not lose them.
+"""Saves the original settings of external servers while a command overrides them, in case the command is killed.
 
-External servers are servers that this package did not start: it does not know their configuration. Each command writes
-one file before it changes the first setting, and deletes the file when all settings have their original values again.
-The saved values are valid for one run of a server: after a restart, the server uses its own configuration again.
+This package did not start external servers, so it does not know their configuration. Each command writes one file
+before it changes the first setting, and deletes the file once all settings are restored. The saved values are valid for
+one `run_id`: after a restart, the server uses its own configuration again.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class JournalEntry(NamedTuple):
     path: Path
     command: str  # running this command line again restores the settings
     originals: Mapping[str, Values]  # by the `run_id` of the server
-    working: bool  # whether the command still runs: it holds a lock on the file, which ends with its process
+    working: bool  # whether the command is still running: it holds a file lock, which is released when it exits
 
 
 def read_entries() -> list[JournalEntry]:
@@ -45,7 +45,7 @@ def read_entries() -> list[JournalEntry]:
 
 def _is_locked(file: int) -> bool:
     try:
-        # Several processes may look at the same time, so this lock is a shared one.
+        # Use a shared lock, because several processes may check concurrently.
         fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
     except BlockingIOError:
         return True
@@ -58,10 +58,11 @@ def left_by(entries: Sequence[JournalEntry]) -> dict[str, Values]:
 
 
 class Journal:
-    """Writes the journal file of one command. The file exists until `forget` deletes it.
+    """Writes the journal file of one command. The file exists until `delete` is called.
 
-    `before` has the entries of other commands. The file of a killed command is deleted if `originals` has all of its
-    servers, or if the killed command was the same one. So `originals` must include the settings that it left changed.
+    `previous` holds the entries of other commands. The file of a killed command is deleted if `originals` covers all of
+    its servers, or if it has the same command line. `originals` must therefore include the settings that the killed
+    command did not restore.
     """
 
     def __init__(self, command: str, originals: Mapping[str, Values], before: Sequence[JournalEntry]) -> None:
@@ -81,7 +82,7 @@ class Journal:
         return run in self._originals
 
     def add(self, originals: Mapping[str, Values]) -> None:
-        """Save the original settings of further servers. Raises `RuntimeUnavailable` if they cannot be written."""
+        """Save the original settings of additional servers. Raises `RuntimeUnavailable` if the write fails."""
         # Concurrent calls would share the temporary file, and one would wait forever for its lock.
         with self._writing:
             self._originals |= originals
@@ -94,8 +95,8 @@ class Journal:
         document = {"command": self._command, "originals": self._originals}
         try:
             write_private(temporary, json.dumps(document).encode())
-            # The file is locked before other commands can see it. The file that it replaces stays locked, because
-            # another command may just be reading that one.
+            # Lock the file before other commands can see it. The file that it replaces stays locked, because another
+            # command may still be reading it.
             file = os.open(temporary, os.O_RDWR)
             self._locked.append(file)
             fcntl.flock(file, fcntl.LOCK_EX)
@@ -105,15 +106,15 @@ class Journal:
             raise state_error(self._path.parent, error) from error
 
     def release(self) -> None:
-        """Leave the file to the next command, which restores the settings that this one could not restore."""
+        """Unlock the file but keep it, so that the next command restores the settings that this one could not."""
         while self._locked:
             os.close(self._locked.pop())
 
     def forget(self) -> None:
-        """Delete the file. Call this when all settings have their original values again."""
+        """Delete the file. Call this once all settings are restored."""
         self._path.unlink(missing_ok=True)
         self.release()
         if self._made_root:
-            # This journal created the folder, and deletes it, too. That fails if the folder holds other files.
+            # Remove the directory that this journal created. This fails if it contains other files.
             with suppress(OSError):
                 self._path.parent.rmdir()

@@ -1,4 +1,4 @@
-"""Asks servers what they hold. `rules/keyspace_stats.py` reads the replies."""
+"""Queries the keyspace statistics of servers. `rules/keyspace_stats.py` parses the replies."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from valkey_bootstrap.reconcile.rules.keyspace_stats import CENSUS_COMMANDS, Nod
 
 
 async def take_census(clients: Clients) -> dict[str, NodeStats]:
-    """Return the stock of each node. Those that cannot tell it now are left out: a poll of them says why."""
+    """Return the statistics of each node. Nodes that cannot report them are omitted; polling them shows why."""
 
     async def ask(name: str) -> NodeStats | None:
         info, nodes = await clients.run(name, *CENSUS_COMMANDS)
@@ -25,7 +25,7 @@ async def take_census(clients: Clients) -> dict[str, NodeStats]:
 
 
 async def selected_databases(clients: Clients) -> dict[str, set[int]]:
-    """Return node name -> the databases that its clients have selected. A node that refuses to tell has none."""
+    """Return node name -> the databases that its clients have selected; empty if the node rejects the query."""
 
     async def ask(name: str) -> set[int]:
         (reply,) = await clients.read(name, ("CLIENT", "LIST", "TYPE", "normal"))

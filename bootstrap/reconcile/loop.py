@@ -36,26 +36,26 @@ FAILOVER_SECONDS = 6.0
 """Seconds until a failover is requested again. Servers give up after five seconds (`CLUSTER_MF_TIMEOUT`)."""
 
 RoundCallback = Callable[[HealthReport, NextSteps, Sequence[Step]], None]
-"""Called after a poll with what the nodes agree on, what is still to do, and the steps that run now."""
+"""Called after each poll with the health report, the remaining work, and the steps that are about to run."""
 
 MEETING_SECONDS = 1.0
-"""Seconds until a repeated meeting is repeated once more.
+"""The minimum interval between retries of a `CLUSTER MEET`.
 
-It makes a node open its link anew. If the peer announces another address than the one it is met at, a link that is
-still down looks as if the peer had moved, and they would be introduced again and again.
+A retry makes the node reopen its link. If the peer announces an address other than its MEET address, a link that is
+still down looks as if the peer had moved, and the MEET would be repeated endlessly.
 """
 
 FASTEST_POLL = 0.03
-"""The shortest pause between two polls, in seconds."""
+"""The minimum poll interval."""
 
 
 def poll_seconds(nodes: int) -> float:
-    """Return the pause between two polls. The cost of a poll grows with the square of the number of nodes."""
+    """Return the poll interval. The cost of a poll is quadratic in the number of nodes."""
     return max(FASTEST_POLL, 0.0015 * nodes)
 
 
 def look_seconds(nodes: int) -> float:
-    """Return the usual pause between two diagnoses of a stalled cluster."""
+    """Return the normal interval between diagnoses of a stalled cluster, in seconds."""
     return max(0.8, 0.02 * nodes)
 
 
@@ -67,15 +67,15 @@ class ReconcileLoop:
     reporter: Reporter
     tell: RoundCallback
     announced: Mapping[str, Address] = field(default_factory=dict)  # where clients should connect, if known
-    tempo: PingTuner | None = None  # None leaves the settings as they are
-    may_remain: Collection[HealthIssueKind] = ()  # when the goal is reached
+    tempo: PingTuner | None = None  # None leaves the settings unchanged
+    may_remain: Collection[HealthIssueKind] = ()  # may remain when the goal is reached
     move: Callable[[Sequence[SlotMove]], Awaitable[None]] | None = None  # None if no slot has to move
     remove_servers: Callable[[Sequence[str]], Awaitable[None]] | None = None  # once no member knows them
-    progressed: Callable[[], None] = lambda: None  # called when steps were run that had not been run before
+    progressed: Callable[[], None] = lambda: None  # called when a step has run for the first time
     stalls: StallDetector = field(default_factory=StallDetector)
-    last: Views = field(default_factory=dict)  # what the nodes reported at the last poll
+    last: Views = field(default_factory=dict)  # from the most recent poll
     _failovers: dict[str, float] = field(default_factory=dict)
-    _meetings: dict[tuple[str, str], float] = field(default_factory=dict)  # when a node was told to meet a peer again
+    _meetings: dict[tuple[str, str], float] = field(default_factory=dict)  # time of the last MEET retry
     _done: set[Step] = field(default_factory=set)
 
     async def run(self, goal: Goal) -> Views:
@@ -123,24 +123,24 @@ class ReconcileLoop:
         return self.last
 
     def report(self, views: Views) -> HealthReport:
-        """Report the progress that these views show, for a caller that sends steps itself."""
+        """Report the progress in these views, for a caller that sends steps itself."""
         agreement = check_converged(views, self.announced)
         self.tell(agreement, NextSteps(), ())
         return agreement
 
     def agreement(self, goal: Goal) -> HealthReport:
-        """Return what the nodes agreed on at the last poll. `members_of` says which leaving and absent nodes count."""
+        """Check the last poll for convergence. `member_views` decides which leaving and absent nodes count."""
         return check_converged(members_of((*goal.leaving, *goal.absent), self.last), self.announced)
 
     async def _attach_replicas_early(self, goal: Goal, views: Views, agreement: HealthReport, todo: NextSteps) -> None:
-        """Let replicas follow their primaries while the nodes are still meeting; see `soon`."""
+        """Attach replicas to their primaries while handshakes are still in progress; see `early_replicate_steps`."""
         following = soon(goal, views)
         if following:
             self.tell(agreement, todo, following)
             await self.send_when_known(following)
 
     async def pause(self, goal: Goal, agreement: HealthReport, *, met: bool) -> None:
-        """Adjust the tempo, and wait until the next poll is due."""
+        """Adjust the gossip timing, and wait until the next poll is due."""
         if self.tempo is not None:
             pinged = await self.tempo.keep(self.last, agreement, met=met, round_trip=self.clients.round_trip)
             if pinged:
@@ -148,7 +148,7 @@ class ReconcileLoop:
         await anyio.sleep(poll_seconds(len(goal.members)))
 
     def _due(self, steps: Sequence[Step]) -> list[Step]:
-        """Return the steps without the failovers and the repeated meetings that servers are still working on."""
+        """Filter out the failovers and MEET retries that are still in progress."""
         now = anyio.current_time()
 
         def is_due(step: Step) -> bool:
@@ -176,7 +176,7 @@ class ReconcileLoop:
             self.progressed()
 
     async def send_when_known(self, steps: Sequence[Replicate]) -> None:
-        """Repeat the steps for some time, until each replica knows its primary. The next poll shows which ones do."""
+        """Retry for a limited time until each replica knows its primary. The next poll shows which succeeded."""
         if not steps:
             return
         _report_steps(self.reporter, steps)
@@ -202,16 +202,16 @@ EXPECTED_REFUSALS = (
     "Unknown node",
     # The first request for a failover may have succeeded after all.
     "send CLUSTER FAILOVER to a replica",
-    # A replica may have begun to load its copy.
+    # A replica may have started loading the data of a full sync.
     "LOADING ",
 )
 """Errors of servers whose state has changed between the poll and the command. The next poll shows the new state."""
 
 
 async def run_steps(clients: Clients, reporter: Reporter, steps: Sequence[Step]) -> None:
-    """Run steps. Those of one node run in order and in one round trip, those of different nodes at the same time.
+    """Run steps, pipelined in order on each node and concurrently across nodes.
 
-    A refusal raises `NodeFailed`. A node that does not answer in time is no failure: the next poll shows what it did.
+    A rejected command raises `NodeFailed`. Timeouts are ignored: the next poll shows what the node did.
     """
     _report_steps(reporter, steps)
     commands: dict[str, list[Command]] = {}

@@ -1,6 +1,6 @@
-"""Moves slots between servers of Valkey 9.0 or newer, which move whole ranges by themselves.
+"""Moves slots by atomic slot migration, which Valkey 9.0 and newer support.
 
-Each `CLUSTER MIGRATESLOTS` starts a job at the source. `CLUSTER GETSLOTMIGRATIONS` shows how far it is.
+Each `CLUSTER MIGRATESLOTS` starts a job on the source. `CLUSTER GETSLOTMIGRATIONS` reports its progress.
 """
 
 from __future__ import annotations
@@ -24,31 +24,31 @@ from valkey_bootstrap.reconcile.rules.migrations import Migration, move_failed, 
 from valkey_bootstrap.reconcile.rules.views import LATE, parse_nodes
 
 POLL_SECONDS = 0.005
-"""Seconds until a source is asked again for the progress of its job. See `_longer`."""
+"""The initial interval for polling a job's progress; see `_next_interval`."""
 
 SLOWEST_POLL = 0.25
 
 CANCEL_SECONDS = 5.0
-"""Seconds that servers may take to cancel a job after this command was interrupted."""
+"""Timeout for cancelling a job after this command was interrupted."""
 
 AGREE_SECONDS = 15.0
-"""Seconds after a job's success until the source and the target must both show the target as owner of the slots."""
+"""Timeout for both the source and the target to report the new slot owner after a job has succeeded."""
 
 
 class JobProgressCallback(Protocol):
     def __call__(self, slots: int, text: str, jobs: Sequence[Migration] = (), /) -> None:
-        """Report how many slots have arrived since the last call, and a text about the running `jobs`."""
+        """Report the number of slots migrated since the last call, and a message about the running `jobs`."""
 
 
 def _longer(pause: float) -> float:
-    """Return the next pause between two polls. The end of a job is noticed at most a twentieth of its time late."""
+    """Return the next poll interval. The backoff adds at most 5 % to the time until a job is seen to finish."""
     return min(SLOWEST_POLL, pause * 1.05)
 
 
 async def _ask(clients: Clients, node: str, command: Command, tell: JobProgressCallback) -> Reply:
-    """Return a node's reply to a command that only reads. A node that is late or busy is asked again.
+    """Run a read-only command on a node, and retry while the node times out or is busy.
 
-    The caller sets a deadline. `tell` is called with the reason for the delay.
+    The caller sets a deadline. `on_progress` is called with the reason for the delay.
     """
     while True:
         try:
@@ -77,7 +77,7 @@ async def _jobs_of(clients: Clients, node: str, tell: JobProgressCallback) -> tu
 
 
 async def wait_for_jobs(clients: Clients, ids: Mapping[str, str], tell: JobProgressCallback) -> bool:
-    """Wait until no job runs on these nodes (name -> id). Return whether one ran. The caller sets a deadline."""
+    """Wait for the jobs on these nodes (name -> id), and return whether there were any. The caller sets a deadline."""
     waited = False
     pause = POLL_SECONDS
     texts = JobTexts()
@@ -89,7 +89,7 @@ async def wait_for_jobs(clients: Clients, ids: Mapping[str, str], tell: JobProgr
         if not running:
             return waited
         waited = True
-        # The target of a job and the replicas list it, too. They are only named if the source does not list it.
+        # The target and the replicas list a job too. Report them only if the source does not list it.
         named = [(node, job) for node, job in running if job.source == ids[node]] or running
         tell(0, "; ".join(f"{node}: {texts.of(job)}" for node, job in named), [job for _, job in named])
         await anyio.sleep(pause)
@@ -97,26 +97,26 @@ async def wait_for_jobs(clients: Clients, ids: Mapping[str, str], tell: JobProgr
 
 
 class _Seen(NamedTuple):
-    """When a job was first seen in a state, and the fewest bytes that it had left to send in that state."""
+    """When a job was first seen in a state, and its lowest number of remaining bytes in that state."""
 
     since: float
     least_bytes: int
 
 
 class JobTexts:
-    """Describes jobs. The text about a job changes only if the job makes progress, as far as the server shows that."""
+    """Formats job status messages. A message changes only if the server shows that the job has made progress."""
 
     def __init__(self) -> None:
-        self._seen: dict[tuple[str, str], _Seen] = {}  # by the name and the state of a job
+        self._seen: dict[tuple[str, str], _Seen] = {}  # by job name and state
 
     def of(self, job: Migration) -> str:
-        """Return the state of a job, and the fewest bytes that it had left to send in this state.
+        """Describe a job's state, with its lowest number of remaining bytes in that state.
 
-        Clients that write add to these bytes. So the present number also changes while a job does not get on.
+        Client writes add to the remaining bytes, so the current number changes even while a job is stalled.
 
-        A server does not show how far it is with a snapshot, but gives up by itself if the target does not take it.
-        Until then the text has the seconds since the snapshot began. While another child process of the server runs,
-        the snapshot has to wait, and that may last for ever.
+        A server does not report snapshot progress, but aborts the job if the target stops receiving. Until then the
+        message shows the seconds since the snapshot began. The snapshot has to wait, possibly forever, while the server
+        has another child process.
         """
         now = anyio.current_time()
         before = self._seen.get((job.name, job.state), _Seen(now, job.remaining))
@@ -137,7 +137,7 @@ class JobTexts:
 
 @dataclass(slots=True)
 class JobMoves:
-    """Moves slots away from one source, one job after the other: a source sends only one job's snapshot at a time."""
+    """Migrates slots from one source by sequential jobs, because a source sends only one job's snapshot at a time."""
 
     clients: Clients
     ids: Mapping[str, str]
@@ -148,7 +148,7 @@ class JobMoves:
     async def run(self, moves: Sequence[SlotMove]) -> None:
         """Run one job for each move.
 
-        On an error or a cancellation the servers end the current job. The slots of earlier jobs stay at the target.
+        An error or a cancellation aborts the current job. The slots of earlier jobs stay on the target.
         """
         try:
             for number, move in enumerate(moves, 1):
@@ -167,7 +167,7 @@ class JobMoves:
         known = {job.name for job in await _jobs_of(self.clients, source, self.tell)}
         bounds = [str(bound) for pair in move.slots for bound in pair]
         command = ("CLUSTER", "MIGRATESLOTS", "SLOTSRANGE", *bounds, "NODE", target_id)
-        # If the source answers late, its list shows the new job.
+        # Even if the reply times out, the source's job list shows the new job.
         await self.clients.run_checked({source: [command]}, patient=True)
         pause = POLL_SECONDS
         texts = JobTexts()
@@ -189,7 +189,7 @@ class JobMoves:
         self.tell(move.count, "")
 
     async def _why_failed(self, job: Migration, target: str) -> str:
-        """Return why a job failed. Both servers list it, and the source often knows only that the target gave up."""
+        """Return why a job failed. Both servers list it, and the source often knows only that the target aborted."""
         with suppress(NodeFailed):
             for listed in await _jobs_of(self.clients, target, self.tell):
                 if listed.name == job.name and listed.message:
@@ -224,9 +224,9 @@ class JobMoves:
         return peer is not None and union((*peer.slots, *move.slots)) == union(peer.slots)
 
     async def _give_up(self) -> None:
-        """Cancel the current job unless it is about to succeed, and wait until both servers have ended it.
+        """Cancel the current job unless it is about to succeed, and wait until it has ended on both servers.
 
-        A server can only cancel all of its jobs at once. This command runs one job at a time at each source.
+        A server can only cancel all of its jobs together. This command runs one job at a time on each source.
         """
         move = self._under_way
         assert move is not None
@@ -236,8 +236,8 @@ class JobMoves:
             await run_per_node([move.source, move.target], self._await_end)
 
     async def _cancel(self, node: str) -> None:
-        # At the end of a job the source pauses writes, and the target takes over (`failover-paused`,
-        # `failover-granted`). If the job was cancelled now, the source would accept writes that are lost soon after.
+        # At the end of a job the source pauses writes, and the target takes ownership (`failover-paused`,
+        # `failover-granted`). Cancelling at that point would let the source accept writes that are then lost.
         if not any(job.state.startswith("failover-") for job in await self._running(node)):
             # A server without a running job replies with an error, which does not matter.
             await self.clients.run(node, ("CLUSTER", "CANCELSLOTMIGRATIONS"))

@@ -1,4 +1,4 @@
-"""Moves slots key by key, for servers that cannot move whole ranges by themselves: Valkey before 9.0, and Redis.
+"""Moves slots key by key, for servers without atomic slot migration: Valkey before 9.0, and Redis.
 
 Slots move in chunks, in three steps:
 
@@ -6,8 +6,8 @@ Slots move in chunks, in three steps:
 2. Send their keys from the source to the target (`MIGRATE`).
 3. Close the slots: the target becomes their owner (`SETSLOT NODE`).
 
-Each step can be repeated, so an interrupted chunk can be finished from any point.
-`rules/open_slots.py` decides what is done about slots that a killed command left open.
+Each step is idempotent, so an interrupted chunk can be resumed from any point. `rules/open_slots.py` decides how to
+repair slots that a killed command left open.
 """
 
 from __future__ import annotations
@@ -46,13 +46,13 @@ from valkey_bootstrap.reconcile.rules.migrations import move_failed
 from valkey_bootstrap.reconcile.rules.views import parse_info
 
 CHUNK = 128
-"""How many slots are opened together. A server reads all of their SETSLOTs at once, and writes its nodes.conf once."""
+"""The number of slots opened together. A server reads their SETSLOTs in one batch, and writes nodes.conf once."""
 
 SIDE_BY_SIDE = 2
-"""How many chunks of slots a source moves at once. While one is opened or closed, it sends the keys of the other."""
+"""The number of chunks in flight per source. While one is opened or closed, the source sends the other's keys."""
 
 LOOKAHEAD_KEYS = 4000
-"""About how many keys are listed in one round trip."""
+"""The approximate number of keys listed in one round trip."""
 
 GOSSIP_SECONDS = 10.0
 """How long a source or a target may refuse keys because it does not know the owner of every slot."""
@@ -60,22 +60,22 @@ GOSSIP_SECONDS = 10.0
 _GOSSIP_POLL_SECONDS = 0.1
 
 MIGRATE_SECONDS = 3.0
-"""Seconds that a source waits for a target that does not answer. The source serves no clients while it waits."""
+"""The MIGRATE timeout for an unresponsive target. The source serves no clients while it waits."""
 
 PATIENT_SECONDS = 60.0
-"""Seconds that a source waits for a target that has just answered a PING. Such a target is busy with a large value."""
+"""The MIGRATE timeout for a target that has just replied to PING, and so is only busy with a large value."""
 
 FINISH_SECONDS = 5.0
-"""Seconds that may be spent on finishing the current chunk after this command was interrupted."""
+"""The grace period for finishing the current chunk after this command was interrupted."""
 
 STRAY_KEYS_AT_ONCE = 100
-"""How many keys `bring_home` sends in one MIGRATE."""
+"""The number of keys that `move_keys_to_owner` sends in one MIGRATE."""
 
 _TIMEOUT_WORD = 5
 """The position of the timeout in ``MIGRATE host port key database timeout``. The options follow it."""
 
 KeyProgressCallback = Callable[[int, int], None]
-"""Called with the numbers of slots and of keys that have arrived since the last call."""
+"""Called with the numbers of slots and keys migrated since the last call."""
 
 
 async def move_keys(
@@ -87,7 +87,7 @@ async def move_keys(
     *,
     at_once: int | None = None,
 ) -> None:
-    """Move slots from one primary to another. At most `at_once` of them are open at the same time."""
+    """Move slots from one primary to another, with at most `max_slots` of them open at a time."""
     most = at_once or SIDE_BY_SIDE * CHUNK
     number = min(SIDE_BY_SIDE, most)
     chunks = batched(slots, min(CHUNK, most // number))
@@ -108,7 +108,7 @@ def batched(items: Iterable[int], size: int) -> Iterator[tuple[int, ...]]:
 
 
 async def count_keys(link: MigrationConnection, slots: Sequence[int]) -> dict[int, int]:
-    """Return how many keys a node has in each slot. Slots without keys are left out."""
+    """Return a node's key count for each slot, omitting empty slots."""
     replies = await link.tell([("CLUSTER", "COUNTKEYSINSLOT", str(slot)) for slot in slots])
     return {slot: int(count) for slot, count in zip(slots, replies, strict=True) if count}
 
@@ -117,15 +117,15 @@ def _size(reply: Reply) -> int:
     """Return the size of a key from the reply to MEMORY USAGE."""
     if not isinstance(reply, ServerError):
         return int(reply or 0)
-    # A key that has expired may be at the target, as far as the source knows. Other errors leave the size unknown.
+    # The source redirects an expired key to the target. Other errors leave the size unknown.
     return 0 if reply.text.startswith("ASK ") else MOST_BYTES
 
 
 def migrate(address: Address, credentials: Credentials, keys: Sequence[bytes]) -> Sequence[bytes]:
-    """Return the words of a MIGRATE without its timeout, which `timed` adds. They contain the password.
+    """Build a MIGRATE command without its timeout, which `with_timeout` adds. The arguments contain the password.
 
-    The target refuses a key that it already has (BUSYKEY). The command is repeated with REPLACE only after an error
-    (`replacing`): REPLACE for all keys costs both servers an eighth of their time.
+    The target rejects a key that it already has (BUSYKEY). REPLACE is added only when retrying after an error
+    (`with_replace`), because using it for all keys costs both servers an eighth of their time.
     """
     login: tuple[str, ...] = ()
     if credentials.password is not None:
@@ -137,7 +137,7 @@ def migrate(address: Address, credentials: Credentials, keys: Sequence[bytes]) -
 
 
 def timed(command: Sequence[bytes], seconds: float) -> RawCommand:
-    """Return a MIGRATE that fails if the target does not answer within these seconds."""
+    """Return a MIGRATE that fails if the target does not respond within `seconds`."""
     words = list(command)
     words[_TIMEOUT_WORD] = b"%d" % (seconds * 1000)
     return words
@@ -158,10 +158,10 @@ class _Bundle:
     slots: list[int] = field(default_factory=list)
     keys: int = 0
     share: float = 0.0
-    """How full the bundle is: at 1 it has as many keys as one round trip may have."""
+    """How full the batch is. At 1, it has reached the key limit for one round trip."""
 
     def add(self, slot: int, command: Sequence[bytes], keys: int, most: int) -> None:
-        """Add a command that sends keys of a slot. One round trip may have `most` keys of their size."""
+        """Add a command that sends keys of a slot. `max_keys` is the limit per round trip for keys of this size."""
         self.commands.append(command)
         self.slots.append(slot)
         self.keys += keys
@@ -187,15 +187,15 @@ class KeyMove:
     ends: MigrationEndpoints
     tell: KeyProgressCallback
     side_by_side: int
-    """How many `KeyMove` objects work on the source at once, this one included."""
+    """The number of `KeyMigrator` objects that share the source, including this one."""
     _batch_size: BatchSize = field(default_factory=BatchSize)
     _chunk: _Chunk | None = None
 
     async def run(self, chunks: Iterator[Sequence[int]]) -> None:
-        """Move chunks of slots until none is left. Several `KeyMove` objects can take chunks from one iterator.
+        """Move chunks of slots until none is left. Several `KeyMigrator` objects can share one iterator.
 
-        After a cancellation the current chunk gets `FINISH_SECONDS` more. Slots that are still open then stay open, and
-        clients can use them, until `settle` in `move_slots.py` finishes them.
+        After a cancellation, the current chunk gets `FINISH_SECONDS` to complete. Unfinished slots stay open, and
+        usable by clients, until `finish_pending_moves` in `move_slots.py` completes them.
         """
         try:
             for chunk in chunks:
@@ -224,20 +224,20 @@ class KeyMove:
         self.tell(len(chunk.slots), 0)
 
     async def _open(self, slots: Sequence[int]) -> None:
-        # The target comes first: until it imports the slots, it sends back the clients that the source redirects to it.
+        # Target first: until it imports the slots, it bounces redirected clients back to the source.
         ends = self.ends
         await tell_dealt(ends.taking, setslot(slots, "IMPORTING", ends.ids[ends.source.name]))
         await tell_dealt(ends.giving, setslot(slots, "MIGRATING", ends.ids[ends.target.name]))
 
     async def _close(self, slots: Sequence[int]) -> None:
-        # The target comes first. If this command is killed after that, the target owns the slots and tells all nodes.
-        # In the other order no node would own them.
+        # Target first: if this command is then killed, the target owns the slots and broadcasts that. In the reverse
+        # order, no node would own them.
         ends = self.ends
         commands = setslot(slots, "NODE", ends.ids[ends.target.name])
         await tell_dealt(ends.taking, commands)
-        # The target tells all other nodes at once that it is the new owner (`clusterCommandSetSlot`). If the source has
-        # lost its last slot, it becomes a replica of the target by itself. From then on it refuses SETSLOTs. It answers
-        # UNBLOCKED to those that still wait for its replicas, and closes their connections
+        # The target immediately broadcasts that it is the new owner (`clusterCommandSetSlot`). A source that has lost
+        # its last slot automatically becomes a replica of the target, and rejects further SETSLOTs. It replies
+        # UNBLOCKED to those still waiting for its replicas, and closes their connections
         # (`disconnectAllBlockedClients`). In both cases it knows the new owner, and has no open slot.
         try:
             await tell_dealt(ends.giving, commands)
@@ -261,7 +261,7 @@ class KeyMove:
                 )
 
     async def _sweep(self, counts: Mapping[int, int]) -> None:
-        """Send the keys that the source has now in each slot, at most `MOST_KEYS` of them."""
+        """Send up to `MAX_BATCH_KEYS` of the keys that the source currently has in each slot."""
         bundles, ready = anyio.create_memory_object_stream[_Bundle](1)
         await run_concurrently([partial(self._list, counts, bundles), partial(self._send, ready)])
 
@@ -283,7 +283,7 @@ class KeyMove:
                 await bundles.send(bundle)
 
     async def _listed(self, group: Mapping[int, int]) -> AsyncIterator[tuple[int, list[bytes], list[int]]]:
-        """Yield each slot with its keys, and with the bytes of memory that some of these keys take."""
+        """Yield each slot with its keys, and the memory usage in bytes of a sample of these keys."""
         source = self.ends.source
         lists = await source.tell(
             [("CLUSTER", "GETKEYSINSLOT", str(slot), str(min(count, MOST_KEYS))) for slot, count in group.items()]
@@ -300,7 +300,7 @@ class KeyMove:
                 began = anyio.current_time()
                 commands = [timed(command, MIGRATE_SECONDS) for command in bundle.commands]
                 replies = await self.ends.sender.ask(*commands)
-                # The source runs the commands of all its moves one after the other, so this time includes theirs.
+                # The source runs the commands of all its migrators serially, so the elapsed time includes theirs.
                 taken = (anyio.current_time() - began) / self.side_by_side
                 for slot, command, reply in zip(bundle.slots, bundle.commands, replies, strict=True):
                     if isinstance(reply, ServerError):
@@ -309,10 +309,10 @@ class KeyMove:
                 self.tell(0, bundle.keys)
 
     async def _send_again(self, slot: int, command: Sequence[bytes], error: ServerError) -> None:
-        """Repeat a MIGRATE that failed, if that can help. Otherwise raise `NodeFailed`."""
+        """Retry a failed MIGRATE if the error is recoverable. Otherwise raise `NodeFailed`."""
         sender = self.ends.sender
         target = self.ends.target
-        # A node may hear that another source has become a replica before it hears who has its last slots.
+        # A node may learn that another source has become a replica before it learns who owns its last slots.
         deadline = anyio.current_time() + GOSSIP_SECONDS
         while "CLUSTERDOWN" in error.text and anyio.current_time() < deadline:
             await anyio.sleep(_GOSSIP_POLL_SECONDS)
@@ -321,9 +321,9 @@ class KeyMove:
                 return
             error = reply
         if error.text.startswith("IOERR") or "BUSYKEY" in error.text:
-            # IOERR: the target is gone, or needs long for a large value. BUSYKEY: the target already has the key, but
-            # its reply to an earlier MIGRATE did not reach the source. As long as the source has a key, clients change
-            # it only there, so the copy at the target may be overwritten.
+            # IOERR: the target is down, or slow because of a large value. BUSYKEY: the target already has the key, but
+            # its reply to an earlier MIGRATE did not reach the source. As long as the source has a key, clients modify
+            # it only there, so overwriting the target's copy is safe.
             await target.ask(("PING",), within=MIGRATE_SECONDS)
             (reply,) = await sender.ask(timed(replacing(command), PATIENT_SECONDS))
             if not isinstance(reply, ServerError):
@@ -347,9 +347,9 @@ def _groups(counts: Mapping[int, int]) -> Iterator[dict[int, int]]:
 
 
 async def bring_home(ends: MigrationEndpoints, slots: Sequence[int], tell: KeyProgressCallback) -> None:
-    """Move keys of slots from a node that does not own the slots, `ends.source`, to their owner, `ends.target`.
+    """Move stray keys from `endpoints.source`, which does not own their slots, to the owner, `endpoints.target`.
 
-    If both nodes have a key, the owner's value stays.
+    If both nodes have a key, the owner's value wins.
     """
     # A node can only send and delete keys of a slot that it does not own while it imports the slot.
     await tell_dealt(ends.giving, setslot(slots, "IMPORTING", ends.ids[ends.target.name]))
@@ -358,7 +358,7 @@ async def bring_home(ends: MigrationEndpoints, slots: Sequence[int], tell: KeyPr
 
 
 async def _bring_slot_home(ends: MigrationEndpoints, slot: int, tell: KeyProgressCallback) -> None:
-    """Send keys of a slot until none is left. Raise `NodeFailed` if a round does not change their number."""
+    """Send keys of a slot until none is left. Raise `NodeFailed` if a round does not change the key count."""
     node = ends.source
     before = None
     while True:
@@ -375,7 +375,7 @@ async def _bring_slot_home(ends: MigrationEndpoints, slot: int, tell: KeyProgres
 
 
 async def _send_stray_keys(ends: MigrationEndpoints, slot: int) -> int:
-    """Send some keys of a slot to its owner. Return their number."""
+    """Send one batch of a slot's keys to its owner, and return the number of keys."""
     node = ends.source
     owner = ends.target
     (keys,) = await node.tell([("CLUSTER", "GETKEYSINSLOT", str(slot), str(STRAY_KEYS_AT_ONCE))])

@@ -1,4 +1,4 @@
-"""Opens the connections over which slots move key by key, and sends the SETSLOTs of such a move."""
+"""Opens the connections for key-by-key slot migration, and sends its SETSLOT commands."""
 
 from __future__ import annotations
 
@@ -19,22 +19,21 @@ from valkey_bootstrap.reconcile.rules.migrations import lost_keys, move_failed
 from valkey_bootstrap.reconcile.rules.views import NodeView
 
 LANES = 32
-"""How many connections share the SETSLOTs for a primary that answers them only when its replicas have them.
+"""The number of connections that share the SETSLOTs for a primary that replicates them before it replies.
 
-For any other primary one connection is best: the primary writes its nodes.conf once for all commands that it reads at
-once.
+For any other primary one connection is best, because it writes nodes.conf once per batch of commands that it reads.
 """
 
 ANSWER_SECONDS = 90.0
-"""Seconds that a server may take to answer while it is busy with large values."""
+"""The reply timeout, which allows for a server that is busy with large values."""
 
 REPLICA_SECONDS = 20.0
-"""Seconds that the replicas of a primary may take to acknowledge a SETSLOT."""
+"""Timeout for the replicas of a primary to acknowledge a SETSLOT."""
 
 
 @dataclass(slots=True)
 class MigrationConnection:
-    """A connection that only one slot move uses. On a shared connection other commands would wait for its replies."""
+    """A connection dedicated to one slot migration, which would block other commands on a shared connection."""
 
     name: str
     client: NodeClient
@@ -63,16 +62,15 @@ class MigrationConnection:
 
 @dataclass(frozen=True, slots=True)
 class MigrationEndpoints:
-    """The connections to the source and the target of a move, and how the source reaches the target.
+    """The connections to the source and the target of a migration, and how the source reaches the target.
 
     Args:
-        source, target: one connection to each server for general use.
+        source, target: one general-purpose connection to each server.
         sender: a second connection to the source, for MIGRATE. While it is busy, the first one lists the next keys.
-        giving, taking: the connections over which SETSLOTs are spread: `giving` to the source, `taking` to the target;
-            see `tell_dealt`.
+        source_pool, target_pool: the connections over which SETSLOTs are spread; see `run_setslots`.
         ids: node name -> node id.
-        meet: the address at which the source reaches the target.
-        credentials: the login that the source uses at the target.
+        target_address: the address at which the source reaches the target.
+        credentials: the credentials with which the source authenticates to the target.
     """
 
     source: MigrationConnection
@@ -95,7 +93,7 @@ class MigrationConnector:
 
     @asynccontextmanager
     async def between(self, source: str, target: str, side_by_side: int = 1) -> AsyncIterator[MigrationEndpoints]:
-        """Open the connections for one of the `side_by_side` moves between two nodes. All of them share `LANES`."""
+        """Open the connections for one of `concurrency` migrations between two nodes, which share `POOL_SIZE`."""
         error = lost_keys(source, target, self._nodes)
         if error:
             raise error
@@ -133,22 +131,22 @@ def setslot(slots: Iterable[int], *words: str) -> list[RawCommand]:
 
 
 async def tell_dealt(links: Sequence[MigrationConnection], commands: Sequence[RawCommand]) -> None:
-    """Run SETSLOTs on one server, in equal parts over several connections.
+    """Run SETSLOTs on one server, spread evenly over several connections.
 
-    A primary of Valkey 8.0 or newer answers a SETSLOT only when its replicas have acknowledged it. Until then it runs
-    no other command of that connection (`clusterCommandSetSlot`). On one connection 128 SETSLOTs would take 128 round
-    trips to the replicas.
+    Since Valkey 8.0, a primary replies to a SETSLOT only after its replicas have acknowledged it, and blocks the
+    connection until then (`clusterCommandSetSlot`). On a single connection, 128 SETSLOTs would take 128 round trips to
+    the replicas.
     """
     parts = [commands[at :: len(links)] for at in range(min(len(links), len(commands)))]
     await run_concurrently(partial(_tell_patiently, link, part) for link, part in zip(links, parts, strict=False))
 
 
 async def _tell_patiently(link: MigrationConnection, commands: Sequence[RawCommand]) -> None:
-    """Run SETSLOTs, and repeat those that the replicas did not acknowledge in time.
+    """Run SETSLOTs, and retry those that the replicas did not acknowledge in time.
 
-    The server answers these with NOREPLICAS after 2 s (`CLUSTER_OPERATION_TIMEOUT`). The replicas may have run them by
-    then, or run them later. That does no harm, since a SETSLOT can be repeated. A repeated SETSLOT does not wait for
-    replicas that have disconnected meanwhile.
+    These fail with NOREPLICAS after 2 s (`CLUSTER_OPERATION_TIMEOUT`). The replicas may have run them by then, or run
+    them later, which is harmless because SETSLOT is idempotent. A retry does not wait for replicas that have since
+    disconnected.
     """
     end = anyio.current_time() + REPLICA_SECONDS
     while commands:

@@ -1,6 +1,6 @@
 """Moves slots between primaries of a running cluster, and finishes moves that a killed command left incomplete.
 
-The modules that move single keys are imported where they are needed: servers that move whole ranges do without them.
+The modules for key-by-key migration are imported lazily, because atomic slot migration does not need them.
 """
 
 from __future__ import annotations
@@ -32,9 +32,9 @@ from valkey_bootstrap.reconcile.rules.topology import without
 from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure, View, Views, parse_info, responding_servers
 
 ROUNDS = 5
-"""How many times open slots are searched for and repaired.
+"""The maximum number of rounds of finding and repairing open slots.
 
-One repair may make the next one possible, as soon as gossip has told the other nodes about it.
+One repair may enable the next, once gossip has propagated it to the other nodes.
 """
 
 ROUND_SECONDS = 0.3
@@ -58,18 +58,18 @@ async def move_slots(  # noqa: PLR0913 - the last five are optional
     again: str = AGAIN,
     on_progress: Callable[[], None] = lambda: None,
 ) -> None:
-    """Move slots: different sources side by side, the moves of one source one after the other.
+    """Move slots, concurrently across sources and sequentially for each source.
 
-    Slots that have arrived stay, however this ends. After a cancellation, servers that move whole ranges cancel their
-    current job. Slots that move key by key get some seconds to finish. Slots that are still open then stay open until
-    `settle` finishes them, and clients can use them meanwhile.
+    Migrated slots are never rolled back. On cancellation, atomic migrations cancel their current job, and key-by-key
+    migrations get a few seconds to finish. Unfinished slots stay open, and usable by clients, until
+    `finish_pending_moves` completes them.
 
     Args:
         moves: each source must own its slots.
-        views: what the nodes have just reported. None asks them.
-        at_once: the most slots of one source that move at once. None chooses by the size of its data.
-        timeout: seconds without progress after which the moves are given up.
-        again: the words with which a hint asks the user to go on.
+        views: the result of a recent poll. If None, the nodes are polled.
+        max_slots: the maximum number of slots in flight per source. If None, it depends on the source's data size.
+        timeout: seconds without progress after which the moves are aborted.
+        retry_hint: the phrase that tells the user how to resume.
         on_progress: called whenever slots or keys have moved.
     """
     views = views or await clients.poll_patiently()
@@ -100,15 +100,16 @@ async def move_slots(  # noqa: PLR0913 - the last five are optional
                 tell = partial(progress.keys, source, move.target)
                 await move_keys(links, source, move.target, sorted(expand(move.slots)), tell, at_once=at_once)
 
-        # A server refuses jobs while it has open slots, and the other way round. So the two kinds take turns.
+        # A server rejects jobs while it has open slots, and vice versa, so the two methods run in sequence.
         await run_concurrently(partial(move_by_jobs, source) for source in dict.fromkeys(move.source for move in moves))
         await run_concurrently(partial(move_by_key, source) for source in dict.fromkeys(move.source for move in by_key))
 
 
 async def _evicting_targets(clients: Clients, moves: Sequence[SlotMove]) -> set[str]:
-    """Return the targets that may have to evict keys. They get theirs one by one.
+    """Return the targets that may have to evict keys, and therefore need key-by-key migration.
 
-    A server cannot evict what a job is importing. It would evict all of its own keys instead, and then give up the job.
+    A server cannot evict keys that a job is importing. It would evict all of its own keys instead, and then abort the
+    job.
     """
     census = await take_census(clients)
     found = set()
@@ -122,14 +123,14 @@ async def _evicting_targets(clients: Clients, moves: Sequence[SlotMove]) -> set[
 async def _move_by_jobs(
     clients: Clients, move: SlotMove, nodes: Mapping[str, NodeView], progress: _Progress, at_once: int | None
 ) -> tuple[SlotRange, ...]:
-    """Let the servers move whole ranges. Return the slots that are left to move key by key."""
+    """Move slots by atomic migration. Return the slots that remain to be moved key by key."""
     parts = split(move, at_once or await _slots_in_job(clients, move, nodes[move.source]))
     ids = {name: view.id for name, view in nodes.items()}
     try:
         await JobMoves(clients, ids, partial(progress.tell, (move.source, move.target))).run(parts)
     except NodeFailed as error:
-        # With I/O threads, jobs fail while clients write much (valkey-io/valkey issue 4545). Other reasons, such as a
-        # missing permission, are only in a log. A move by keys works, or says why not.
+        # With I/O threads, jobs fail under heavy write load (valkey-io/valkey issue 4545). Other causes, such as a
+        # missing permission, appear only in a log. Key-by-key migration either succeeds or reports the cause.
         if "Failed to process command" not in error.nodes.get(move.source, ""):
             raise
         source = _answers(await clients.poll_patiently(), [move.source])[move.source]
@@ -146,7 +147,7 @@ async def _slots_in_job(clients: Clients, move: SlotMove, source: NodeView) -> i
 
 
 async def refuse_moves(clients: Clients, views: Views, moves: Sequence[SlotMove], cluster: Deployment) -> None:
-    """Raise `Conflict` if keys could not follow their slots. New servers may be missing in `views`."""
+    """Raise `Conflict` if keys could not be migrated with their slots. New servers may be missing from `views`."""
     if not moves:
         return
     nodes = await with_formats(responding_servers(views), clients)
@@ -165,20 +166,20 @@ async def refuse_moves(clients: Clients, views: Views, moves: Sequence[SlotMove]
 
 
 def same_server_hint(cluster: Deployment) -> str:
-    """Return how all nodes of a cluster get the same server, "" if this tool does not start them."""
+    """Return a hint on how to run the same server version on all nodes, or "" for external servers."""
     if cluster.runtime is None:
         return ""
     return f"first give all nodes the same server: `valkey-bootstrap restart {cluster.name}`"
 
 
 async def _able(clients: Clients, nodes: Mapping[str, NodeView]) -> set[str]:
-    """Return the nodes that can move whole ranges by themselves."""
+    """Return the nodes whose server and modules support atomic slot migration."""
     replies = await clients.run_checked({name: [("INFO", "modules")] for name in await moving_ranges(nodes, clients)})
     return {name for name, (info,) in replies.items() if modules_allow_jobs(str(info))}
 
 
 def _answers(views: Views, names: Collection[str]) -> dict[str, NodeView]:
-    """Return what the named nodes reported. Raise `Unreachable` if one of them did not answer."""
+    """Return the views of the named nodes. Raise `Unreachable` if one of them did not respond."""
     found = responding_servers(views)
     absent = [name for name in names if name not in found]
     missing = {name: _why_absent(views.get(name)) for name in absent}
@@ -206,11 +207,11 @@ async def settle(
 ) -> bool:
     """Finish slot moves that another command left incomplete. Return whether there were any.
 
-    Running jobs are waited for, and open slots are finished or closed. If a slot cannot be repaired without risk to its
-    keys, all others are repaired, and `NodeFailed` is raised.
+    Wait for running jobs, then finish or close open slots. If a slot cannot be repaired without risking its keys,
+    repair all others and raise `NodeFailed`.
 
     Args:
-        given_up: nodes that do not answer, and whose data the user gave up. Their moves end without them.
+        abandoned: unresponsive nodes whose data the user agreed to lose. Their moves are resolved without them.
     """
     nodes = responding_servers(views)
     with_jobs = await moving_ranges(nodes, clients)
@@ -237,14 +238,14 @@ async def settle(
 
 
 class _Report(NamedTuple):
-    """The last text about a move, and its running jobs."""
+    """The latest progress message of a move, and its running jobs."""
 
     text: str
     jobs: Sequence[Migration]
 
 
 class _Progress:
-    """Reports the progress of all moves as that of one phase, and cancels `scope` after some seconds without news."""
+    """Reports the progress of all moves as one phase, and cancels `scope` after `seconds` without progress."""
 
     def __init__(self, phase: PhaseReporter, seconds: float) -> None:
         self._phase = phase
@@ -266,7 +267,7 @@ class _Progress:
         return any(job.state == "waiting-to-pause" for report in self.reports.values() for job in report.jobs)
 
     def keys(self, source: str, target: str, slots: int, keys: int) -> None:
-        """Report slots and keys that have arrived since the last report."""
+        """Report the slots and keys migrated since the last report."""
         total = self._keys.get((source, target), 0) + keys
         self._keys[source, target] = total
         self.tell((source, target), slots, f"{source} to {target}: {total:,} keys")
@@ -274,7 +275,7 @@ class _Progress:
     def tell(self, pair: tuple[str, ...], slots: int, text: str, jobs: Sequence[Migration] = ()) -> None:
         self._slots += slots
         self.reports[pair] = _Report(text, jobs)
-        # Several nodes report in turn, so the last report is not enough.
+        # Reports from several nodes interleave, so comparing with the last one is not enough.
         if (self._slots, self.text) not in self._told:
             self._told.add((self._slots, self.text))
             self.scope.deadline = anyio.current_time() + self._seconds
@@ -284,7 +285,7 @@ class _Progress:
 
 @contextmanager
 def _supervised(phase: PhaseReporter, seconds: float, again: str) -> Iterator[_Progress]:
-    """Raise `NotConverged` if the block reports nothing new for some seconds. Let its errors say how to go on."""
+    """Raise `NotConverged` if the block makes no progress for `seconds`. Add a resume hint to its errors."""
     progress = _Progress(phase, seconds)
     finish = f"{again}: it finishes the move; `valkey-bootstrap doctor` says what is wrong"
     try:

@@ -1,4 +1,4 @@
-"""Defines the interface to a node. `client.py` implements it for real servers, the tests for servers in memory."""
+"""Defines the interface to a node. `client.py` implements it for real servers, and the fakes for in-memory ones."""
 
 from __future__ import annotations
 
@@ -30,12 +30,12 @@ if TYPE_CHECKING:
     import ssl
 
 RawCommand = Sequence[str | bytes]
-"""A command whose words may be bytes, since keys can be binary."""
+"""A command whose arguments may be bytes, since keys can be binary."""
 
 
 @dataclass(frozen=True, slots=True)
 class ServerError:
-    """An error reply, as a value: a server's refusal is an answer, not an exception."""
+    """An error reply from a server, which is returned as a value instead of being raised."""
 
     text: str
 
@@ -44,11 +44,11 @@ class ServerError:
 
 
 Reply = Any
-"""A decoded reply: text, number, None, a list of replies, or a `ServerError`."""
+"""A decoded reply: a string, a number, None, a list of replies, or a `ServerError`."""
 
 
 def harmless_reply(reply: Reply) -> Reply:
-    """Return a reply with its control characters escaped, so that they cannot control the terminal that shows it."""
+    """Return a reply with its control characters escaped, so that it is safe to print to a terminal."""
     if isinstance(reply, str):
         return harmless(reply)
     if isinstance(reply, list):
@@ -57,15 +57,16 @@ def harmless_reply(reply: Reply) -> Reply:
 
 
 class Unreachable(NodeFailed):
-    """A node could not be asked: no connection, a lost one, a refused login, no answer in time.
+    """A node could not be queried: the connection failed or was lost, authentication failed, or a reply timed out.
 
-    Clients write the message as "ADDRESS REASON". The code is a `PollFailureCode`, but ``login-failed`` for ``login``.
+    Clients format the message as "ADDRESS REASON". The code is a `PollFailureCode`, except that ``login-failed``
+    replaces ``login``.
     """
 
     default_code = "unreachable"
 
     def of(self, name: str) -> Unreachable:
-        """Return this error with the name of the node. Until then it names only the address."""
+        """Return a copy of this error that includes the node's name as well as its address."""
         message = self.message if self.message.startswith(name) else f"{name} at {self.message}"
         return type(self)(message, code=self.code, hint=self.hint, nodes={name: self.message.removeprefix(f"{name} ")})
 
@@ -75,29 +76,29 @@ class ForeignServer(Unreachable):
 
 
 class SnapshotRefused(Unreachable):
-    """A server does not let this user replicate, or lacks the command, as those of managed services do."""
+    """A server does not allow this user to replicate, or lacks the command, as is usual on managed services."""
 
     default_code = "refused"
 
 
 @dataclass(frozen=True, slots=True)
 class Credentials:
-    """What a client needs to connect to nodes: the login and the TLS settings.
+    """The authentication and TLS settings that a client needs to connect to nodes.
 
-    Connections use `password` and `ca`. Printed commands and example programs name the files instead, since the
+    Connections use `password` and `ca`. Printed commands and code snippets refer to the files instead, since the
     password never appears in a plan, an event, a record or a message.
 
     Args:
-        password: the user's password. None if there is no login, or if the password is not known.
-        user: the user that logs in. None if there is no login, or for the default user.
-        password_file: the file that has the password on its first line, "" if there is none.
+        password: the user's password. None without authentication, or if the password is unknown.
+        user: the user to authenticate as. None without authentication, or for the default user.
+        password_file: the file whose first line is the password, "" if there is none.
         tls: whether connections are encrypted.
-        ca: the certificates of the trusted authorities as PEM text. "" trusts those of the system.
+        ca: the trusted CA certificates in PEM format. "" uses the system's trust store.
         ca_file: the file that contains `ca`, "" if there is none.
         certificate: the path of the client certificate, "" for none.
         key: the path of the client certificate's key.
         key_password: the passphrase of this key, if it has one.
-        key_password_file: the file that has this passphrase on its first line, "" if there is none.
+        key_password_file: the file whose first line is this passphrase, "" if there is none.
     """
 
     password: str | None = field(default=None, repr=False)
@@ -113,12 +114,12 @@ class Credentials:
 
     @property
     def username(self) -> str | None:
-        """The user name to pass to clients. None without a login, and for the default user."""
+        """The user name to pass to clients. None without authentication, and for the default user."""
         return None if self.user == DEFAULT_USER else self.user
 
     @property
     def flags(self) -> tuple[str, ...]:
-        """The flags that give a command this login. A password that no file holds is in the environment."""
+        """The command-line flags for these credentials. A password without a file comes from the environment."""
         given = {
             "--user": self.username,
             "--password-file": self.password_file,
@@ -137,14 +138,14 @@ class Credentials:
 
     @property
     def cli_variable(self) -> str:
-        """The variable with the password, as it is written before a command. ``valkey-cli`` reads this variable."""
+        """The environment variable assignment that passes the password to ``valkey-cli``, as a command prefix."""
         if not self.user:
             return ""
         return f"REDISCLI_AUTH={self.password_in_shell} "
 
     @property
     def password_in_shell(self) -> str:
-        """A word for which a shell puts the password: from its file, or from its variable."""
+        """A shell expression that expands to the password, read from its file or its environment variable."""
         if self.password_file:
             return f'"$(head -n 1 {shlex.quote(self.password_file)})"'
         return f'"${PASSWORD_VARIABLE}"'
@@ -178,20 +179,20 @@ class Credentials:
             return None
         import ssl
 
-        # `ssl` takes only ASCII, but comments between the certificates may have other letters, and the text may begin
-        # with a byte order mark.
+        # `ssl` accepts only ASCII, but comments between the certificates may contain other characters, and the file may
+        # begin with a byte order mark.
         trusted = self.ca.encode("ascii", "ignore").decode()
         try:
             made = ssl.create_default_context(cadata=trusted or None)
         except ssl.SSLError as error:
             raise not_pem("CA certificate") from error
-        # From Python 3.13 on, the default refuses authorities that servers and other clients accept.
+        # Since Python 3.13, the default flags reject CAs that servers and other clients accept.
         made.verify_flags &= ~ssl.VERIFY_X509_STRICT
         if self.certificate:
             try:
-                # Without a password, OpenSSL would ask for one on the terminal.
+                # Without a password, OpenSSL would prompt for one on the terminal.
                 made.load_cert_chain(self.certificate, self.key or None, self.key_password or "")
-            except OSError as error:  # an `ssl.SSLError`, too
+            except OSError as error:  # includes `ssl.SSLError`
                 raise UsageError(
                     f"the client certificate `{self.certificate}` cannot be used: {error.strerror or error}",
                     code="bad-certificates",
@@ -202,21 +203,21 @@ class Credentials:
 
 
 def not_pem(what: str) -> UsageError:
-    """Return the error for a certificate that was given in another format, or as the path of its file."""
+    """Return the error for a certificate that was passed in a non-PEM format, or as a file path."""
     hint = "give the content of a PEM file, which contains `-----BEGIN CERTIFICATE-----`"
     return UsageError(f"the {what} is not PEM text", code="bad-certificates", hint=hint)
 
 
 class StreamingClient(Protocol):
-    """A connection that sends and receives data piece by piece; see `NodeClient.streaming`."""
+    """A connection that sends and receives data in chunks; see `NodeClient.streaming`."""
 
     async def run_packed(self, pieces: Iterable[bytes], count: int, *, within: float) -> Sequence[Reply]:
-        """Do what `run_raw` does for `count` commands that are encoded already, and need not be in memory at once."""
+        """Run `count` pre-encoded commands like `run_raw`, without holding all of them in memory."""
 
     async def snapshot(
         self, write: Callable[[bytes], Awaitable[None]], begun: Callable[[], None], seconds: float
     ) -> None:
-        """Receive the server's data as an RDB file, as a replica would. `begun` is called at the moment it shows."""
+        """Receive an RDB snapshot, as a replica would. `on_start` is called at the point in time that it captures."""
 
 
 class NodeClient(Protocol):
@@ -229,9 +230,9 @@ class NodeClient(Protocol):
         """Send commands in one round trip, and return their replies in order. Raises `Unreachable`."""
 
     async def run_raw(self, *commands: RawCommand, within: float | None = None) -> Sequence[Reply]:
-        """Do what `run` does, but return text in replies as the bytes that the server sent, except for error replies.
+        """Run commands like `run`, but return strings as raw bytes, except in error replies.
 
-        All replies together may take `within` seconds. None means the client's usual timeout.
+        `within` is the total timeout for all replies, in seconds. None uses the client's default timeout.
         """
 
     def streaming(self) -> StreamingClient:
@@ -239,14 +240,14 @@ class NodeClient(Protocol):
         raise TypeError(f"{type(self).__name__} cannot stream data: that needs a connection to a real server")
 
     async def acknowledge(self) -> None:
-        """Make a replica acknowledge to its primary at once how much data it has. On a primary, this has no effect.
+        """Make a replica acknowledge its replication offset immediately. This has no effect on a primary.
 
-        After a full copy, a primary sends no further writes until the replica has acknowledged the copy. That can take
-        a second, and the writes of this second are lost if the primary fails.
+        After a full sync, a primary sends no further writes until the replica has acknowledged the sync. That can take
+        a second, and writes during that second are lost if the primary fails.
         """
 
     async def poll(self) -> View:
-        """Query the node for everything that a `NodeView` holds. Return `PollFailure`, not an error, if that fails."""
+        """Query the node for a `NodeView`. On failure, return a `PollFailure` instead of raising."""
         try:
             return read_poll(await self.run(*POLL_COMMANDS))
         except Unreachable as error:
@@ -257,7 +258,7 @@ class NodeClient(Protocol):
 
 
 def silence(error: Unreachable) -> PollFailure:
-    """Return the view of a node that could not be asked."""
+    """Return the view of a node that could not be queried."""
     _address, _, reason = error.message.partition(" ")
     if isinstance(error, ForeignServer):
         return PollFailure(f"stopped, and {error.message}", stopped=True, port_taken=True)
@@ -273,8 +274,8 @@ Connector = Callable[[Credentials], Connect]
 """Returns the function that connects to nodes with these credentials."""
 
 POLL_COMMANDS: tuple[Command, ...] = (
-    # Each INFO asks for one section, because servers before 7.0 do not take several. Their version must be read, too,
-    # since it is the reason to refuse them.
+    # Each INFO requests one section, because servers before 7.0 accept only one. Their version must still be read, in
+    # order to report it as unsupported.
     ("INFO", "server"),
     ("INFO", "replication"),
     ("INFO", "keyspace"),
@@ -294,7 +295,7 @@ def _readable_key_counts(info: Mapping[str, str]) -> dict[str, int]:
 
 
 def read_poll(replies: Sequence[Reply]) -> View:
-    """Turn the replies to `POLL_COMMANDS` into a view. An invalid reply gives a `PollFailure` that quotes it."""
+    """Parse the replies to `POLL_COMMANDS` into a view. An invalid reply results in a `PollFailure` that quotes it."""
     *sections, cluster, nodes, slots, functions = replies
     for reply in sections:
         if isinstance(reply, ServerError):
@@ -316,7 +317,7 @@ def read_poll(replies: Sequence[Reply]) -> View:
         if isinstance(reply, ServerError):
             return refused_poll(reply)
     if isinstance(functions, ServerError) and functions.text.startswith("LOADING"):
-        # Since Valkey 8, a server answers all other commands while it loads its data, but does not know all keys yet.
+        # Since Valkey 8, a loading server accepts the other poll commands, but does not know all its keys yet.
         return refused_poll(functions)
     cluster_info = {"cluster_state": HIDDEN} if hidden else parse_info(str(cluster))
     state = cluster_info.get("cluster_state", "fail")
@@ -327,7 +328,7 @@ def read_poll(replies: Sequence[Reply]) -> View:
 
 
 def refused_poll(error: ServerError) -> PollFailure:
-    """Return the view of a node that has answered a poll with an error."""
+    """Return the view of a node that replied to a poll with an error."""
     if error.text.startswith(("NOAUTH", "WRONGPASS")):
         return PollFailure(f"refuses the login: {error.text}", "login")
     if error.text.startswith("NOPERM"):

@@ -1,8 +1,8 @@
 """Verifies that a connection to the address of a managed node has reached that node.
 
-While a node is stopped, another server may take its port: after a reboot, the system's Redis often has port 6379. So
-the runtime is asked after every new connection whether the node runs, before a password or a command is sent. A node
-that refuses connections costs no such query.
+While a node is stopped, another server may take its port: after a reboot, the system's Redis often holds port 6379.
+Every new connection therefore checks with the runtime that the node is running, before it sends a password or a
+command. A refused connection needs no such query.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ def verifying_connect(record: Record, runtime: Runtime, connect: Connect) -> Con
 
 @dataclass(slots=True)
 class _Query:
-    """One call of `Runtime.are_running`, for all nodes that were connected to before it began."""
+    """One call to `Runtime.are_running`, shared by all connections that were opened before it began."""
 
     nodes: set[str] = field(default_factory=set)
     answers: Mapping[str, bool | None] | None = None
@@ -60,7 +60,7 @@ class _Verifier:
             raise await self._refusal(address)
 
     async def _is_running(self, node: str) -> bool | None:
-        """Concurrent connections share one query. An answer is never kept for a later connection."""
+        """Query the runtime. Concurrent connections share one query, but results are never cached for later ones."""
         query = self._next_query
         query.nodes.add(node)
         async with self._querying:
@@ -74,7 +74,7 @@ class _Verifier:
         try:
             return await self._runtime.are_running(self._record.name, nodes)
         except RuntimeUnavailable:
-            # The servers of an engine that does not answer may still run. Commands that need the engine report it.
+            # The servers may be running even if the engine is unresponsive. Commands that need the engine report it.
             return dict.fromkeys(nodes, True)
 
     async def _has_config_of(self, node: str, address: Address) -> bool:
@@ -92,7 +92,7 @@ class _Verifier:
         this_machine, *_ = self._runtime.vantages(self._record)
         contact = await this_machine.dial(address.host, address.port, timeout=_DIAL_SECONDS)
         if contact.outcome != "open":
-            # The node itself accepted the connection, and has ended since.
+            # The node itself accepted the connection, and has since exited.
             return Unreachable(f"{address} cannot be reached: connection refused")
         holder = "another process"
         with suppress(RuntimeUnavailable):

@@ -1,4 +1,4 @@
-"""Checks the health of nodes: polls them, and finds refused writes and keys without an owner. Nothing is changed."""
+"""Checks the health of nodes without modifying them: polls them, probes writes, and finds keys in unowned slots."""
 
 from __future__ import annotations
 
@@ -15,25 +15,25 @@ from valkey_bootstrap.reconcile.rules.views import LATE, Views, responding_serve
 from valkey_bootstrap.reconcile.rules.writes import NO_ANSWER, only_reads, refusals, write_probes
 
 PROBE_SECONDS = 1.0
-"""The least time that a primary has for answering a write."""
+"""The minimum timeout for a write probe."""
 
 ROUND_TRIPS = 10
-"""How many times as long as a poll a write may take. On an overloaded machine, that is more than `PROBE_SECONDS`."""
+"""The write probe timeout as a multiple of the poll round trip. On an overloaded host it exceeds `PROBE_SECONDS`."""
 
 
 class HealthCheck(NamedTuple):
-    """What the nodes reported in one health check. `HealthChecker.judge` decides whether that is healthy."""
+    """What the nodes reported in one health check; the input to `HealthChecker.evaluate_health`."""
 
     views: Views
-    refusals: Mapping[str, str]  # see `refused_writes`
+    refusals: Mapping[str, str]  # see `probe_writes`
     probed: bool = True  # whether writes were tested
-    read_only: bool = False  # whether the user may not write at all, so that the probe showed nothing
+    read_only: bool = False  # whether the user has no write permission, which makes the probe inconclusive
 
 
 async def check_health(
     clients: Clients, watcher: str = "", *, probe_if: Callable[[Views], bool] | None = None
 ) -> HealthCheck:
-    """Poll all nodes, and test whether the primaries take writes. `probe_if` can skip that test for some views."""
+    """Poll all nodes, and probe whether the primaries accept writes. `probe_if` can skip the probe for some views."""
     views = await clients.poll()
     if probe_if is not None and not probe_if(views):
         return HealthCheck(views, {}, probed=False)
@@ -44,16 +44,16 @@ async def check_health(
 
 
 async def refused_writes(clients: Clients, views: Views, watcher: str = "") -> dict[str, str]:
-    """Return the primaries that refuse writes, each with the reason in the server's own words.
+    """Return the primaries that reject writes, each with the server's error message.
 
-    A server may refuse writes of the user of these connections, and accept those of other users. `watcher` names that
-    user if it is no fault that it may not write; see `only_reads`.
+    A server may reject writes from the user of these connections but accept them from others. Pass that user as
+    `monitor_user` if it is allowed to be read-only; see `is_read_only_user`.
     """
     probes = write_probes(views)
     seconds = max(PROBE_SECONDS, ROUND_TRIPS * clients.round_trip)
 
     async def probe(name: str) -> str:
-        # The connection is closed when the time is up. The next command opens another one, and does not wait.
+        # A timeout closes the connection. The next command opens a new one, so it is not blocked.
         with anyio.move_on_after(seconds):
             [reply] = await clients.run(name, probes[name])
             return reply.text if isinstance(reply, ServerError) else ""

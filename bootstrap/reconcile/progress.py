@@ -53,7 +53,7 @@ class PhaseSequence(ExitStack):
 
 @contextmanager
 def formation_phases(plan: Plan, reporter: Reporter) -> Iterator[RoundCallback]:
-    """Provide `ReconcileLoop.tell` for a cluster that forms. Each phase lasts until some kinds of doubts are gone."""
+    """Yield `ReconcileLoop.on_round` for cluster formation. Each phase lasts until its kinds of issues are gone."""
     total = len(plan.nodes)
     planned = {node.name for node in plan.replicas}
     nodes = plural(total, "node")
@@ -69,13 +69,13 @@ def formation_phases(plan: Plan, reporter: Reporter) -> Iterator[RoundCallback]:
     left = [phase for phase in clears if planned or phase.name != "replicas"]
 
     def tell(agreement: HealthReport, _todo: NextSteps, _steps: Sequence[Step]) -> None:
-        # All nodes may agree that the planned replicas are still primaries without slots. Then there is no doubt, but
-        # the replicas are not attached yet.
+        # All nodes may agree that the planned replicas are still primaries without slots. The report then has no
+        # issues, although the replicas are not attached yet.
         shards = agreement.layout.shards if agreement.layout else ()
         unattached = any(not shard.slots and shard.primary in planned for shard in shards)
         while left:
             phase = left[0]
-            # A node that does not answer leaves every phase open: its state is not known.
+            # An unresponsive node blocks every phase, because its state is unknown.
             doubts = agreement.of("silent", "mode", *clears[phase])
             if doubts or (unattached and phase.name == "replicas"):
                 ready = max(0, total - len({doubt.node for doubt in doubts}))
@@ -90,7 +90,7 @@ def formation_phases(plan: Plan, reporter: Reporter) -> Iterator[RoundCallback]:
 
 
 def change_phases(goal: Goal, phases: PhaseSequence) -> RoundCallback:
-    """Return `ReconcileLoop.tell` for a cluster that changes its shape. Each phase begins with some kinds of steps."""
+    """Return `ReconcileLoop.on_round` for a topology change. Each phase is started by certain kinds of steps."""
     stepped: list[Step] = []  # in the running phase
 
     def tell(agreement: HealthReport, todo: NextSteps, steps: Sequence[Step]) -> None:

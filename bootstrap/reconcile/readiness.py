@@ -1,4 +1,4 @@
-"""Has the readiness checks that need more than a poll: test writes, connections between containers, and modules."""
+"""Runs the readiness checks that need more than a poll: test writes, container connectivity, and modules."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ from valkey_bootstrap.reconcile.rules.views import LATE, NodeView
 PROOF_KEY = "valkey-bootstrap:proof"
 
 DIAL_MILLISECONDS = 1000
-"""Milliseconds that a node may take to connect to another node."""
+"""Timeout for a node to connect to another node."""
 
 
 async def check_modules(plan: Plan, clients: Clients) -> None:
-    """Check that every node has loaded its planned modules. Nodes that need none are not asked."""
+    """Check that every node has loaded its planned modules. Nodes without planned modules are skipped."""
     wanted = {node.name: [path for path, *_ in node.modules] for node in plan.nodes if node.modules}
     replies = await clients.run_checked({name: [("MODULE", "LIST")] for name in wanted})
     missing = {name: sorted(set(wanted[name]) - module_paths(reply)) for name, (reply,) in replies.items()}
@@ -56,7 +56,7 @@ async def write_everywhere(
     proofs = {shard.primary: proof_commands(shard.slots) for shard in layout.shards if shard.slots}
 
     async def write_to(name: str) -> None:
-        # A node learns its own address from other nodes. In a cluster of one node no node knows the announced address.
+        # A node learns its own address from other nodes, so a single-node cluster has no announced address.
         announced = announced_address(name, nodes) or clients.addresses[name]
         try:
             await _write(proofs[name], announced, connect)
@@ -79,15 +79,15 @@ async def write_everywhere(
 
 
 async def dial_inside(plan: Plan, layout: Layout, clients: Clients) -> None:
-    """Check that the announced address of every node can be reached from inside the containers' network.
+    """Check that the announced address of every node is reachable from inside the container network.
 
-    `write_everywhere` uses the announced addresses from this machine only. Inside the network a server has to connect
-    to them, since the image may have no other program that can. MIGRATE makes it connect (`migrateGetSocket`). The
-    target refuses the key with a redirection, which proves that it was reached. The key stays at the source.
+    `verify_writes` tests the announced addresses from this machine only. Inside the network a server has to make the
+    connection, since the image may contain no other binary that can. MIGRATE makes it connect (`migrateGetSocket`). The
+    target rejects the key with a redirection, which shows that it was reached. The key stays on the source.
     """
     failed: dict[str, str] = {}
-    # One connection at a time: a server answers no client while it waits for another server, so two servers that
-    # connect to each other would both wait.
+    # One probe at a time: a server blocks while it waits for another, so two servers that probe each other would
+    # deadlock.
     for source, targets in inside_dials(plan, layout).items():
         shard = layout.shard_of(source)
         assert shard is not None
@@ -108,9 +108,9 @@ async def dial_inside(plan: Plan, layout: Layout, clients: Clients) -> None:
 
 
 def inside_dials(plan: Plan, layout: Layout) -> dict[str, list[tuple[str, Address]]]:
-    """Return which primary connects to which nodes.
+    """Return which primary probes which nodes.
 
-    Each node is tried once, by another node. Nodes that clients inside the network cannot use are left out.
+    Each node is probed once, by another node. Nodes that clients inside the network cannot use are skipped.
     """
     sources = [shard.primary for shard in layout.shards if shard.slots]
     found: dict[str, list[tuple[str, Address]]] = {source: [] for source in sources}
@@ -133,7 +133,7 @@ def proof_commands(slots: Sequence[SlotRange]) -> tuple[Command, ...]:
 
 
 async def run_patiently(commands: Sequence[Command], address: Address, connect: Connect) -> Sequence[Reply]:
-    """Run commands on the node at an address, up to `TRIES` times if it does not answer in time."""
+    """Run commands on the node at an address, with up to `MAX_ATTEMPTS` attempts if it times out."""
     for _ in range(TRIES - 1):
         try:
             return await _run_once(commands, address, connect)

@@ -1,4 +1,4 @@
-"""Repairs the slots that an interrupted move left open. `rules/open_slots.py` decides what is done about each."""
+"""Repairs the slots that an interrupted migration left open. `rules/open_slots.py` chooses the repair for each."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ async def repair_slots(
 ) -> tuple[bool, list[StuckSlot]]:
     """Run one round of repairs. Return whether anything was repaired, and the slots that cannot be.
 
-    `tell` gets a source, a target, and the numbers of slots and of keys that have arrived there.
+    `on_progress` receives a source, a target, and the numbers of slots and keys migrated between them.
     """
     try:
         todo = repair(views, await _count_keys(clients, views))
@@ -79,9 +79,10 @@ async def _count_keys(clients: Clients, views: Views) -> dict[tuple[str, int], i
 
 
 async def _close(links: MigrationConnector, node: str, by_owner: Mapping[str, Sequence[int]]) -> None:
-    """Take the importing or migrating flag off slots of a node.
+    """Clear the importing or migrating state of slots on a node.
 
-    A node that does not own the slot is told the owner first. Without the flag it might claim the slot.
+    On a node that does not own a slot, set the owner first. Otherwise it might claim the slot once the state is
+    cleared.
     """
     async with links.lanes(node) as lanes:
         for owner, slots in by_owner.items():

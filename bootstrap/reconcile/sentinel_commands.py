@@ -1,4 +1,4 @@
-"""Lists the commands that Sentinels send to servers, and asks a server whether their user may run them."""
+"""Lists the commands that Sentinels send to servers, and checks whether their user may run them on a server."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from valkey_bootstrap.reconcile.rules.commands import Command
 HELLO_CHANNEL = "__sentinel__:hello"
 
 DROP_CLIENTS: tuple[Command, ...] = (("CLIENT", "KILL", "TYPE", "normal"), ("CLIENT", "KILL", "TYPE", "pubsub"))
-"""Makes the clients of a deposed primary connect again. They ask the Sentinels first."""
+"""Forces the clients of a demoted primary to reconnect, which makes them query the Sentinels again."""
 
 
 SENTINEL_COMMANDS: tuple[Command, ...] = (
@@ -27,9 +27,9 @@ MANAGED_SENTINEL_COMMANDS: tuple[Command, ...] = (*SENTINEL_COMMANDS, ("REPLICAO
 async def forbidden_commands(
     clients: Clients, server: str, user: str, commands: Sequence[Command]
 ) -> dict[Command, str] | None:
-    """Return the commands that a user may not run, each with the server's reason. None if the server does not tell."""
+    """Return the commands that a user may not run, each with the server's reason, or None if the check fails."""
     replies = await clients.run(server, *(("ACL", "DRYRUN", user, *command) for command in commands))
-    # A refusal is a text. An error says that the command is unknown, or that this connection may not ask.
+    # A denial is a string reply. An error means an unknown command, or that this connection may not run the check.
     answers = {command: reply for command, reply in zip(commands, replies, strict=True) if isinstance(reply, str)}
     if not answers:
         return None

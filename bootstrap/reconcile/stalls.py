@@ -1,6 +1,6 @@
 """Detects that a wait has stopped making progress. Only then is the cluster diagnosed.
 
-The work of a diagnosis grows with the square of the nodes, and competes with the servers for the processor.
+The cost of a diagnosis is quadratic in the number of nodes, and it competes with the servers for CPU time.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
-"""Changes server settings while a cluster forms, so that it forms faster, and restores and verifies them afterwards.
+"""Overrides server settings to speed up cluster formation, and restores and verifies them afterwards.
 
-With default settings a server tells its slots to one random node a second, and a replica starts to synchronise after
-five seconds. Low values for a second or two remove these delays (`clusterCron`, `replicationCron`). The time for which
-the settings are changed is called the window.
+With default settings a server announces its slots to one random node per second, and a replica starts to sync after
+five seconds. Lowering the values for a second or two removes these delays (`clusterCron`, `replicationCron`).
 """
 
 from __future__ import annotations
@@ -46,19 +45,19 @@ from valkey_bootstrap.reconcile.rules.views import LATE, Views, parse_info, resp
 RESTORE_SECONDS = 10.0
 
 RESTORE_PAUSE_SECONDS = 0.1
-"""Seconds until the settings of a busy node are restored again."""
+"""The interval between attempts to restore the settings of a busy node."""
 
 ROUND_TRIPS_IN_TIMEOUT = 10
-"""How many times as long as a poll a lowered node timeout is at least."""
+"""The minimum for a lowered node timeout, as a multiple of the poll round trip."""
 
 SPEAK_SECONDS = 0.15
-"""Seconds for which a node gets the low ping interval. The timer for its pings runs every 0.1 s (`clusterCron`)."""
+"""How long a node keeps the low ping interval. Its ping timer fires every 0.1 s (`clusterCron`)."""
 
 NODE_TIMEOUT = "cluster-node-timeout"
 PING_INTERVAL = "cluster-ping-interval"
 
 _UNKNOWN_SETTING = "Unknown option"
-"""The answer of a node that runs an older server than the plan's, and lacks a setting. It keeps its usual pace."""
+"""The error from a server that is older than planned and lacks a setting. It keeps its normal timing."""
 
 DEFAULTS: Mapping[str, str] = {
     # The values of settings that a server's configuration does not mention. A ping interval of 0 means half the node
@@ -83,28 +82,28 @@ def while_forming(pace: GossipTiming) -> Mapping[str, str]:
 
 
 def in_use(pace: GossipTiming) -> Mapping[str, str]:
-    """Return the settings for a cluster that clients use while it changes.
+    """Return the settings for a cluster that serves clients during a change.
 
-    Nodes ping more often. The node timeout stays as it is, so that no node is flagged as failing any sooner.
+    Nodes ping more often. The node timeout is unchanged, so that no node is flagged as failing any sooner.
     """
     return {PING_INTERVAL: str(pace.ping), "repl-diskless-sync-delay": "0"}
 
 
 OverrideFactory = Callable[[GossipTiming], Mapping[str, str]]
-"""Returns the settings for a window: `while_forming` or `in_use`."""
+"""Returns the settings for a config override: `formation_settings` or `live_change_settings`."""
 
 
 @dataclass(frozen=True, slots=True)
 class ConfigOverride:
-    """The settings that are changed for some time.
+    """A temporary change of server settings.
 
-    `originals` alone decides which settings of a node are touched: each of them has its original value at the end. One
-    that is not `temporary` has it from the beginning, which undoes what an interrupted command left.
+    `originals` alone determines which settings of a node are touched, and all of them are restored at the end. Those
+    not in `temporary` are restored at the start, which undoes what an interrupted command left behind.
     """
 
     temporary: Mapping[str, str]
     originals: dict[str, dict[str, str]]  # by node
-    pace: GossipTiming  # at the beginning
+    pace: GossipTiming  # the initial timing
     journal: Journal | None = None  # None if the configuration of the servers is known
 
     def changes(self, name: str, key: str) -> bool:
@@ -113,7 +112,7 @@ class ConfigOverride:
 
 
 def own_window(plan: Plan, opening: OverrideFactory = while_forming) -> ConfigOverride:
-    """Return the window for servers that this package started. The plan has the configured values of all settings."""
+    """Return the config override for managed servers. The original values come from the plan."""
     pings = plan.server.has(PING_INTERVAL)
     pace = pace_for(len(plan.nodes), pings=pings, containers=plan.network is not None)
     keys = [key for key in DEFAULTS if plan.server.has(key)]
@@ -123,9 +122,9 @@ def own_window(plan: Plan, opening: OverrideFactory = while_forming) -> ConfigOv
 
 
 def sync_window(plan: Plan) -> ConfigOverride | None:
-    """Return the window in which servers without cluster mode sync at once. None if their settings have no delay.
+    """Return the override that makes servers without cluster mode sync immediately, or None if they already do.
 
-    By default they have none. But users may pass a configuration file with the servers' own defaults.
+    By default they sync without delay, but users may pass a configuration file with the servers' own defaults.
     """
     configured = as_servers_read(dict(plan.servers[0].settings))
     values = {key: configured.get(key, default) for key, default in DEFAULTS.items()}
@@ -143,9 +142,9 @@ def sync_window(plan: Plan) -> ConfigOverride | None:
 async def foreign_window(
     clients: Clients, reporter: Reporter, command: str, opening: OverrideFactory = while_forming
 ) -> ConfigOverride:
-    """Return the window for external servers, after saving their original settings in a journal.
+    """Return the config override for external servers, after saving their original settings in a journal.
 
-    `command` is the command line that restores the settings if it is run again after a kill.
+    `command` is the command line to rerun in order to restore the settings if this process is killed.
     """
     runs, entries = await read_journals(clients)
     values = await _read(clients, DEFAULTS)
@@ -160,19 +159,19 @@ async def foreign_window(
         now = found or {}
         left = left_open(now, before.get(runs.get(name, ""), {}))
         originals[name] = {key: value for key, value in now.items() if key in temporary} | left
-    # Entries of killed commands are only replaced if every server has answered: they may have settings of missing ones.
+    # Replace the entries of killed commands only if every server responded: they may hold a missing server's settings.
     replaced = entries if len(runs) == len(clients.names) else []
     try:
         journal = await in_thread(Journal, command, {run: originals[name] for name, run in runs.items()}, replaced)
     except RuntimeUnavailable as error:
-        # Without a journal a kill would lose the original settings, so none is changed.
+        # Without a journal, killing this process would lose the original settings, so change none.
         reporter.emit("note.made", message=f"{error.message}: this takes longer than usual")
         return ConfigOverride({}, {name: {} for name in clients.names}, pace)
     return ConfigOverride(temporary, originals, pace, journal)
 
 
 async def read_journals(clients: Clients) -> tuple[dict[str, str], list[JournalEntry]]:
-    """Return the `run_id` of each node that answers, and the journals of all commands of this user.
+    """Return the `run_id` of each responding node, and the journals of all commands of this user.
 
     Raises `Conflict` if another command of this user is working on one of these servers.
     """
@@ -192,7 +191,7 @@ def _warn_refused(names: Sequence[str], reporter: Reporter) -> None:
 
 
 async def run_ids(clients: Clients) -> dict[str, str]:
-    """Return the `run_id` of each node that answers. A server has a new one after each start."""
+    """Return the `run_id` of each responding node. It changes on every server start."""
     results, _ = await run_per_node(clients.names, lambda name: clients.run(name, ("INFO", "server")))
     found = {name: parse_info(str(reply)).get("run_id", "") for name, (reply,) in results.items()}
     return {name: run for name, run in found.items() if run}
@@ -200,14 +199,14 @@ async def run_ids(clients: Clients) -> dict[str, str]:
 
 @asynccontextmanager
 async def fast_window(window: ConfigOverride, clients: Clients, reporter: Reporter) -> AsyncIterator[PingTuner]:
-    """Change the settings for the block. Restore and verify the original ones afterwards, also after an error."""
+    """Override the settings within the block. Restore and verify the originals on exit, even after an error."""
     if window.journal is None:
         window = await _with_leftovers(window, clients)
     try:
         await _open(window, clients, reporter)
         yield PingTuner(window, clients, reporter)
     except BaseException:
-        # Try only once: a node that does not answer had enough time before, and will most likely be removed.
+        # Try only once: an unresponsive node has already had enough time, and will most likely be removed.
         faults = await run_shielded(partial(_restore, window, clients, reporter, patient=False))
         for node, fault in faults.items():
             reporter.mention("warning.raised", message=f"{node} still has temporary settings: {fault}")
@@ -219,15 +218,15 @@ async def fast_window(window: ConfigOverride, clients: Clients, reporter: Report
 async def patient_window(
     window: ConfigOverride, clients: Clients, reporter: Reporter, views: Views
 ) -> AsyncIterator[None]:
-    """Like `fast_window`, for a block that finishes interrupted moves: see `PingTuner.patient`."""
+    """Combine `apply_override` and `PingTuner.extended_timeout`, for a block that finishes interrupted migrations."""
     async with fast_window(window, clients, reporter) as tempo, tempo.patient(views):
         yield
 
 
 class PingTuner:
-    """Adjusts ping interval and node timeout while a cluster forms.
+    """Adjusts the ping interval and the node timeout while a cluster forms.
 
-    They become lower on nodes that others wait for, and higher on all nodes if the machine is overloaded.
+    It lowers them on nodes that others are waiting for, and raises them on all nodes if the machine is overloaded.
     """
 
     def __init__(self, window: ConfigOverride, clients: Clients, reporter: Reporter) -> None:
@@ -239,9 +238,9 @@ class PingTuner:
         self._round_trip = 0.0
 
     async def keep(self, views: Views, agreement: HealthReport, *, met: bool, round_trip: float) -> bool:
-        """Adjust the settings after a poll. Return whether nodes sent extra pings: then the next poll is due at once.
+        """Adjust the settings after a poll. Return whether nodes sent extra pings, which makes the next poll due.
 
-        Nodes that `met` since that poll need no extra pings. `round_trip` is how many seconds the poll took them.
+        No extra pings are needed if nodes have `met` since that poll. `round_trip` is the poll's latency in seconds.
         """
         self._round_trip = round_trip
         if self._pace != CALM and strained(agreement, round_trip):
@@ -262,9 +261,9 @@ class PingTuner:
 
     @asynccontextmanager
     async def patient(self, views: Views) -> AsyncIterator[None]:
-        """Let no node be flagged as failing during a block in which keys move one by one.
+        """Raise the node timeout within the block, so that key-by-key migration gets no node flagged as failing.
 
-        If the block fails, the end of the window restores the node timeouts.
+        If the block fails, the node timeouts are restored when the config override ends.
         """
         if all(moves_ranges(view.flavor, view.version) for view in responding_servers(views).values()):
             yield
@@ -301,26 +300,26 @@ class PingTuner:
             await self._set([name for name in self._clients.names if self._window.changes(name, key)], key, value)
 
     async def _settle(self, ready: Sequence[str]) -> None:
-        """Lower the node timeout of nodes that are `ready_to_settle`, and raise it again on those that were."""
+        """Lower the node timeout on the `nodes_awaiting_timeout`, and raise it again on nodes that no longer wait."""
         names = {name for name in ready if self._window.changes(name, NODE_TIMEOUT)}
         await self._set(self._settling - names, NODE_TIMEOUT, CALM.timeout)
         await self._set(names, NODE_TIMEOUT, self._lowest_timeout())
         self._settling = names
 
     def _lowest_timeout(self) -> int:
-        """Return the lowest node timeout at which servers that answer this fast do not flag each other as failing."""
+        """Return the lowest node timeout at which nodes do not flag each other as failing at the current latency."""
         needed_ms = min(ROUND_TRIPS_IN_TIMEOUT * 1000 * self._round_trip, CALM.timeout)
         return next(timeout for timeout in TIMEOUTS if timeout >= needed_ms)
 
     async def _set(self, names: Iterable[str], key: str, value: int) -> None:
         known = await _in_journal(list(names), self._window, self._clients)
         if known:
-            # Errors do not matter here: the node only keeps its present value.
+            # Errors are harmless here: the node just keeps its current value.
             await run_per_node(known, lambda name: self._clients.run(name, ("CONFIG", "SET", key, str(value))))
 
 
 async def restore(window: ConfigOverride, clients: Clients, reporter: Reporter) -> None:
-    """Restore the original settings where they differ, and read them again. Raises `NodeFailed` if some still do."""
+    """Restore the original settings where they differ, and verify them. Raises `NodeFailed` if some still differ."""
     faults = await run_shielded(partial(_restore, window, clients, reporter, patient=True))
     if faults:
         raise NodeFailed(
@@ -334,7 +333,7 @@ async def restore(window: ConfigOverride, clients: Clients, reporter: Reporter) 
 async def _in_journal(names: Sequence[str], window: ConfigOverride, clients: Clients) -> Sequence[str]:
     """Return the nodes whose original settings are safe: known from the plan, or saved in the journal.
 
-    The journal knows a server by its `run_id`. A server that has restarted has another one, and is added here.
+    The journal identifies a server by its `run_id`. A restarted server has a new one, and is added here.
     """
     if window.journal is None or not names:
         return names
@@ -346,9 +345,9 @@ async def _in_journal(names: Sequence[str], window: ConfigOverride, clients: Cli
 
 
 async def _with_leftovers(window: ConfigOverride, clients: Clients) -> ConfigOverride:
-    """Return the window for servers of this package, without settings that neither it nor a killed command changes.
+    """Narrow the override of managed servers to the settings that it changes or that a killed command left behind.
 
-    The user may have changed these since the servers were started.
+    The user may have changed the other settings since the servers were started.
     """
     if all(originals.keys() <= window.temporary.keys() for originals in window.originals.values()):
         return window
@@ -376,14 +375,14 @@ def _is_forbidden(answer: Reply) -> bool:
 
 
 async def _restore(window: ConfigOverride, clients: Clients, reporter: Reporter, *, patient: bool) -> dict[str, str]:
-    """Restore the settings, and return what is still wrong, by node. With `patient`, busy nodes are asked again."""
-    # After an error, an observer that raises must not stop the restoring: `mention` ignores its exceptions.
+    """Restore the settings, and return the remaining failures by node. With `retry`, busy nodes are retried."""
+    # After an error, an observer that raises must not abort the restore, so its exceptions are ignored.
     report = reporter.emit if patient else reporter.mention
     faults = dict.fromkeys(clients.names, f"no answer within {RESTORE_SECONDS:g} s")
     with anyio.move_on_after(RESTORE_SECONDS):
         while True:
             faults, busy = await _restore_once(window, clients, report)
-            # Servers that have just formed a large cluster may answer late.
+            # Servers that have just formed a large cluster may respond slowly.
             if not (busy and patient):
                 break
             await anyio.sleep(RESTORE_PAUSE_SECONDS)
@@ -399,7 +398,7 @@ class _Attempt(NamedTuple):
     """The result of one attempt to restore the settings."""
 
     faults: dict[str, str]  # what is still wrong, by node
-    busy: bool  # whether a node was too busy to answer
+    busy: bool  # whether a node was too busy to respond
 
 
 async def _restore_once(window: ConfigOverride, clients: Clients, report: Callable[..., None]) -> _Attempt:
@@ -418,13 +417,13 @@ async def _restore_once(window: ConfigOverride, clients: Clients, report: Callab
 
 
 def _opening_commands(values: Mapping[str, str]) -> list[tuple[str, ...]]:
-    """Set the ping interval first: `left_by_command` recognises the values of a killed command by it."""
+    """Set the ping interval first: `confirmed_leftovers` uses it to recognise the values of a killed command."""
     keys = sorted(values, key=lambda key: key != PING_INTERVAL)
     return [("CONFIG", "SET", key, values[key]) for key in keys]
 
 
 def _restoring_commands(values: Mapping[str, str]) -> list[tuple[str, ...]]:
-    """Set the ping interval last, for the same reason."""
+    """Restore the ping interval last; see `_override_commands`."""
     keys = sorted(values, key=lambda key: key == PING_INTERVAL)
     return [("CONFIG", "SET", key, values[key]) for key in keys]
 
@@ -432,7 +431,7 @@ def _restoring_commands(values: Mapping[str, str]) -> list[tuple[str, ...]]:
 async def _unrestored(
     window: ConfigOverride, clients: Clients
 ) -> tuple[dict[str, Values], Mapping[str, BootstrapError]]:
-    """Return the original settings that nodes do not have now, and the errors of nodes that cannot be asked."""
+    """Return the original settings that are not restored yet, and the errors of unreachable nodes."""
     results, errors = await run_per_node(
         clients.names, lambda name: read_settings(name, clients, window.originals[name])
     )
@@ -444,7 +443,7 @@ async def _unrestored(
 
 
 async def _read(clients: Clients, keys: Iterable[str]) -> dict[str, dict[str, str] | None]:
-    """Return `read_settings` of each node. A late node has no settings; an unreachable one raises `NodeFailed`."""
+    """Run `read_settings` on each node. A timeout yields no settings; an unreachable node raises `NodeFailed`."""
     results, errors = await run_per_node(clients.names, lambda name: read_settings(name, clients, keys))
     gone = {name: error for name, error in errors.items() if error.code not in LATE}
     if gone:
@@ -454,9 +453,9 @@ async def _read(clients: Clients, keys: Iterable[str]) -> dict[str, dict[str, st
 
 
 async def read_settings(name: str, clients: Clients, keys: Iterable[str]) -> dict[str, str] | None:
-    """Return a node's values of these settings, without those that it does not know. None if it refuses CONFIG.
+    """Return a node's values for these settings, omitting unknown ones. Return None if it rejects CONFIG.
 
-    Raises `Unreachable` if the node cannot be asked. It counts as late (``no-answer``) while it runs a script.
+    Raises `Unreachable` if the node cannot be queried. Being busy with a script counts as a timeout (``no-answer``).
     """
     answers = await clients.run(name, *(("CONFIG", "GET", key) for key in keys))
     refusals = [str(answer) for answer in answers if isinstance(answer, ServerError)]
@@ -464,5 +463,5 @@ async def read_settings(name: str, clients: Clients, keys: Iterable[str]) -> dic
         raise Unreachable(f"{name} answers {refusals[0]}", code="no-answer")
     if refusals:
         return None
-    # A setting that the server does not know gives an empty list.
+    # The reply for an unknown setting is an empty list.
     return {answer[0]: answer[1] for answer in answers if answer}

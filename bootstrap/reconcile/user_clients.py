@@ -1,7 +1,7 @@
-"""Makes the clients of redis-py that users get for servers without cluster mode.
+"""Creates redis-py clients for users of servers without cluster mode.
 
-Such a client finds the present primary whenever it connects: from the Sentinels, or else by asking the servers. It does
-that over connections that it closes at once, so that closing the client leaves none open.
+Such a client discovers the current primary whenever it connects, from the Sentinels or else by querying the servers.
+The discovery connections are closed immediately, so that closing the client leaves none open.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.modes import ModeInfo
 
 ASK_SECONDS = 1.0
-"""How long a node may take to say who the primary is. Then the next one is asked."""
+"""Timeout for a node to report the primary, after which the next node is queried."""
 
 _HostAndPort = tuple[str, int]
 
@@ -87,7 +87,7 @@ def blocking_primary_client(
 
 
 def primary_client(name: str, discovery: ModeInfo, contacts: Sequence[Address], options: Mapping[str, Any]) -> Any:
-    """Do what `blocking_primary_client` does, with a `redis.asyncio.Redis`."""
+    """Return a `redis.asyncio.Redis` for the primary; see `blocking_primary_client`."""
     quiet = {}
     if "driver_info" in inspect.signature(redis.asyncio.Redis.__init__).parameters:
         # Otherwise these versions of redis-py read their own version from disk, which blocks the event loop.
@@ -101,7 +101,7 @@ def primary_client(name: str, discovery: ModeInfo, contacts: Sequence[Address], 
 
 
 def _finder_options(contacts: Sequence[Address], options: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the arguments of redis-py's `Sentinel`. Without Sentinels, the servers are asked with their own login."""
+    """Return the arguments for redis-py's `Sentinel`. Without Sentinels, discovery uses the servers' credentials."""
     arguments = {key: value for key, value in options.items() if key not in ("host", "port")}
     login = {key: value for key, value in arguments.items() if key.startswith(("ssl", "username", "password"))}
     patience = {"socket_timeout": ASK_SECONDS, "socket_connect_timeout": ASK_SECONDS, "retry": None}

@@ -1,4 +1,4 @@
-"""Asks servers for their users, and changes them."""
+"""Reads, validates and updates the ACL users of servers."""
 
 from __future__ import annotations
 
@@ -14,18 +14,18 @@ from valkey_bootstrap.reconcile.rules.commands import Command
 from valkey_bootstrap.reconcile.rules.users import AclRules, Users, commands_towards, listed_users
 
 _TRIAL_PREFIX = "valkey-bootstrap:trial:"
-"""How the names of the users begin with which rules are tried. They are switched off, and exist for one round trip."""
+"""The name prefix of the temporary users that validate rules. They are disabled, and exist for one round trip."""
 
 
 async def users_of(node: str, clients: Clients) -> dict[str, AclRules]:
-    """Return the users of a node. Raises `NodeFailed` if it does not tell them."""
+    """Return the users of a node. Raises `NodeFailed` if they cannot be listed."""
     (reply,) = await clients.read(node, ("ACL", "LIST"))
     users = _listed(node, reply)
     return {name: rules for name, rules in users.items() if not name.startswith(_TRIAL_PREFIX)}
 
 
 async def read_users(clients: Clients) -> dict[str, dict[str, AclRules]]:
-    """Return node name -> its users, in the order of the nodes. Nodes that do not tell them are left out."""
+    """Return node name -> its users, in node order. Nodes whose users cannot be listed are omitted."""
     found, _ = await run_per_node(clients.names, partial(users_of, clients=clients))
     return {name: found[name] for name in clients.names if name in found}
 
@@ -40,19 +40,19 @@ def _listed(node: str, reply: Reply) -> dict[str, AclRules]:
 
 
 async def give_users(clients: Clients, wanted: Users) -> None:
-    """Give all nodes these users, and delete their other ones."""
+    """Set these users on all nodes, and delete any others."""
     commands = {name: list(commands_towards(await users_of(name, clients), wanted)) for name in clients.names}
     await clients.run_checked(commands)
 
 
 @dataclass(slots=True)
 class AclValidation:
-    """What a server makes of some rules.
+    """The result of validating ACL rules on a server.
 
     Args:
-        users: the users whose rules it takes, as it would list them.
-        refused: user -> why it refuses the rules.
-        forbidden: user -> those of the commands in question that the user could not run.
+        users: the users whose rules the server accepts, as it would list them.
+        refused: user -> why the server rejects the rules.
+        forbidden: user -> the checked commands that the user could not run.
     """
 
     users: dict[str, AclRules] = field(default_factory=dict)
@@ -63,7 +63,7 @@ class AclValidation:
 async def try_rules(
     node: str, clients: Clients, users: Users, commands: Mapping[str, Sequence[Command]] | None = None
 ) -> AclValidation:
-    """Let a server read rules without giving them to its users. Only a server knows which rules mean the same.
+    """Validate rules on a server without applying them to real users. Only a server knows which are equivalent.
 
     `commands`: user -> commands that are checked against the rules, but not run.
     """
@@ -90,5 +90,5 @@ async def try_rules(
 
 
 def _switched(words: Iterable[str], *, on: bool) -> AclRules:
-    """Return the rules of a stand-in as those of the user that it stands for."""
+    """Return the rules of a temporary user with the on/off flag of the real user."""
     return AclRules(tuple("on" if on and word == "off" else word for word in words))

@@ -1,1 +1,1 @@
-"""Has one `HealthChecker` for each way in which servers work together. It asks nodes, and judges their answers."""
+"""Provides one `HealthChecker` per topology, which polls the nodes and evaluates their replies."""

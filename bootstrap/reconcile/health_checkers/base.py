@@ -1,4 +1,4 @@
-"""Defines `HealthChecker`, the interface to the way in which the nodes of a deployment work together."""
+"""Defines `HealthChecker`, the interface for topology-specific polling and health checks."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from valkey_bootstrap.reconcile.rules.views import View, Views
 
 
 class RoleInfo(NamedTuple):
-    """What a node does in its deployment, as it or the other nodes report it; see `NodeStatus`."""
+    """A node's role in its deployment, as reported by itself or by other nodes; see `NodeStatus`."""
 
     id: str = ""
     role: Role | None = None
@@ -23,26 +23,26 @@ class RoleInfo(NamedTuple):
 
 
 class HealthChecker(Protocol):
-    """Asks the nodes of one deployment for their state, and judges it. Only the asking is not pure.
+    """Polls the nodes of one deployment, and evaluates their state. All methods except `poll` are pure.
 
-    The views may be those of some nodes only. `operations.drivers` has what differs between topologies when servers
-    start, stop and change their roles.
+    The views may cover a subset of the nodes. Topology-specific logic for starting and stopping servers and for
+    changing their roles is in `operations.drivers`.
     """
 
     async def poll(self, name: str, client: NodeClient) -> View:
-        """Ask a node for its state. Return `PollFailure`, not an error, if that fails."""
+        """Query the state of a node. On failure, return a `PollFailure` instead of raising."""
 
     def agree(self, views: Views) -> HealthReport:
-        """Judge whether everything is as it should be. Commands that change something wait for that."""
+        """Check whether the deployment has fully converged. Commands that modify it wait for convergence."""
 
     def judge(self, views: Views, refusals: Mapping[str, str], before: Views | None) -> HealthReport:
-        """Judge the health for users. Unlike in `agree`, what ends by itself is no fault.
+        """Evaluate the health that is shown to users. Unlike `check_converged`, ignore transient conditions.
 
-        `refusals` are those of `refused_writes`, and `before` is an earlier poll.
+        `refusals` is the result of `probe_writes`, and `before` is an earlier poll.
         """
 
     def summarize(self, agreement: HealthReport, total: int) -> str:
-        """Describe what `total` nodes still lack, in one short line."""
+        """Summarize the remaining issues of `total` nodes in one short line."""
 
     def gaps(self, views: Views, agreement: HealthReport) -> tuple[RedundancyGap, ...]:
         """Return where redundancy is lost."""
@@ -51,7 +51,7 @@ class HealthChecker(Protocol):
         """Return why clients cannot write every key, "" if they can."""
 
     def parts(self, views: Views) -> Mapping[str, RoleInfo]:
-        """Return the part of each node. Those of which nothing is known are left out."""
+        """Return the role of each node, omitting nodes about which nothing is known."""
 
     def is_changing(self, views: Views) -> bool:
-        """Return whether the views only disagree in a way that another poll, a moment later, may not show."""
+        """Return whether all inconsistencies between the views may be gone by the next poll."""

@@ -1,4 +1,4 @@
-"""The topology of servers in cluster mode, which share the slots and tell each other by gossip."""
+"""Checks the health of servers in cluster mode, which divide the slots among them and communicate by gossip."""
 
 from __future__ import annotations
 
@@ -71,6 +71,6 @@ def _part(peer: Peer, names_by_id: Mapping[str, str]) -> RoleInfo:
 
 
 def _known_by_others(node: Node, nodes: dict[str, NodeView]) -> Peer | None:
-    """Return what another node reports about a node that does not answer."""
+    """Return what another node reports about an unresponsive node."""
     lines = (peer for view in nodes.values() for peer in view.peers.values())
     return next((peer for peer in lines if is_at(peer, node.addresses)), None)

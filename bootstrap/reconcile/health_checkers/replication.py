@@ -1,4 +1,4 @@
-"""The topology of one primary with its replicas, and of the Sentinels that watch them."""
+"""Checks the health of a primary, its replicas, and the Sentinels that monitor them."""
 
 from __future__ import annotations
 
@@ -35,9 +35,9 @@ _ASK_A_SERVER: tuple[Command, ...] = (
 
 @dataclass(frozen=True, slots=True)
 class ReplicationHealthChecker:
-    """See `HealthChecker`. `primary_name` is the name by which the Sentinels among the nodes know the primary.
+    """See `HealthChecker`. `primary_name` is the name under which the Sentinels monitor the primary.
 
-    `aliases` are further addresses by which external nodes know each other, each with the name of its node.
+    `aliases` maps additional addresses by which external nodes know each other to node names.
     """
 
     nodes: Sequence[Node]
@@ -51,7 +51,7 @@ class ReplicationHealthChecker:
     async def poll(self, name: str, client: NodeClient) -> View:
         view = await self._poll_once(name, client)
         if isinstance(view, PollFailure) and view.code == "unreachable" and not view.stopped:
-            # With every change of a server's role, its connections are closed. A new one shows whether it is gone.
+            # A server's connections are closed on every role change. Reconnect to see whether it is really down.
             return await self._poll_once(name, client)
         return view
 
@@ -87,7 +87,7 @@ class ReplicationHealthChecker:
         return make_sentinel_view(name, info, watched, self.identify)
 
     def identify(self, address: Address) -> str:
-        """Return the name of the node at an address, or else that address as text."""
+        """Return the name of the node at an address, or the address as a string if it is unknown."""
         for node in self.nodes:
             known = node.addresses
             if address in (known.announced, known.meet) or str(address) in known.spellings:
@@ -118,13 +118,13 @@ class ReplicationHealthChecker:
 
     def parts(self, views: Views) -> Mapping[str, RoleInfo]:
         servers = servers_of(views)
-        # A primary that does not answer is known from those that still wait for it.
+        # An unresponsive primary is identified through the replicas and Sentinels that still point to it.
         awaited = {view.follows for view in servers.values()} | {view.named for view in sentinels_of(views).values()}
         parts = {node.name: RoleInfo(role="primary") for node in self.nodes if node.name in awaited}
         parts |= {name: RoleInfo(role=view.role, primary=view.follows) for name, view in servers.items()}
         return parts | dict.fromkeys(self._sentinels, RoleInfo(role="sentinel"))
 
     def is_changing(self, views: Views) -> bool:
-        """Sentinels learn of a new link or a restart up to a second later."""
+        """Return whether only Sentinels have issues: they notice a new link or a restart up to a second late."""
         judged = self.judge(views, {}, None)
         return not judged.healthy and judged.only("sentinel")

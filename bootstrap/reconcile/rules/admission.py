@@ -1,4 +1,4 @@
-"""Decides whether servers may be formed into a cluster, or may join one. It reports all faults of all nodes at once."""
+"""Decides whether servers may form or join a cluster, and reports the problems of all nodes together."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ RejectionKind = Literal[
     "unreachable", "login", "protected", "mode", "version", "copy", "twice", "loopback", "port", "keys", "functions",
     "slots", "peers", "shard", "clash",
 ]  # fmt: skip
-"""The first three are `PollFailureCode`s. The other ones of those count as one of these three."""
+"""The first three are `PollFailureCode`s. Every other poll failure maps to one of them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,14 +41,15 @@ class Rejection:
 
 
 def admit(plan: Plan, views: Views, *, managed: bool, by_shards: bool = False) -> tuple[Rejection, ...]:
-    """Find every reason against forming the planned cluster on these servers. The result is empty if it may be formed.
+    """Return every reason why these servers cannot form the planned cluster. An empty result admits them.
 
-    The servers are also admitted if they already form a cluster with the planned numbers or a damaged one, or if an
-    earlier command was interrupted while it formed this plan on them.
+    The servers are also admitted if they already form a cluster of the planned size or a degraded cluster, or if an
+    earlier attempt to form this plan on them was interrupted.
 
-    On `managed` servers, which this tool started, keys of a server that already belongs to the cluster are its own.
+    On `managed` servers, which this tool started, keys on an existing member count as the cluster's own data.
 
-    `by_shards` says that the user named the shards. Then a cluster must have these, and empty servers may join it.
+    `by_shards` means that the user specified the shards. An existing cluster must then match them, and empty servers
+    may join it.
     """
     faults = [*_unusable(views), *_twice(views)]
     if by_shards:
@@ -88,7 +89,7 @@ def _is_whole(agreement: HealthReport) -> bool:
 
 
 def one_cluster(views: Views, *, growing: bool = False) -> bool:
-    """Return whether these servers were in one cluster. Unless that is `growing`, an empty one replaces a lost node."""
+    """Return whether these servers were in one cluster. Unless `growing`, each empty one must replace a lost node."""
     ids = {view.id for view in responding_servers(views).values()}
     used = {view.id: view for view in responding_servers(views).values() if not view.blank or view.keys}
     known = {peer.id for view in used.values() for peer in view.peers.values() if not peer.handshake}
@@ -99,9 +100,9 @@ def one_cluster(views: Views, *, growing: bool = False) -> bool:
 
 
 def at_loopback(servers: Sequence[PlannedNode], nodes: Sequence[PlannedNode]) -> Iterator[Rejection]:
-    """Find servers whose address leads other machines to themselves, although the cluster has nodes there.
+    """Find servers with a loopback address in a cluster that has nodes on other machines.
 
-    Such a node would meet itself, tell clients that it is at 127.0.0.1, and send keys to itself.
+    A node on another machine would meet itself, tell clients that it is at 127.0.0.1, and send keys to itself.
     """
     if any(node.addresses.meet.host and not node.addresses.meet.loopback for node in nodes):
         for server in servers:
@@ -111,10 +112,10 @@ def at_loopback(servers: Sequence[PlannedNode], nodes: Sequence[PlannedNode]) ->
 
 
 def behind_other_ports(servers: Sequence[PlannedNode], views: Views) -> Iterator[Rejection]:
-    """Find servers that announce another port than the given one, such as containers with published ports.
+    """Find servers that announce a port other than the specified one, such as containers with published ports.
 
-    Other nodes and clients look for them at that port. It may be forwarded to them, which `leads_elsewhere` decides. A
-    single node has no others.
+    Other nodes and clients connect to the announced port. `is_misrouted` checks whether it is forwarded to the server.
+    A single-node cluster is exempt.
     """
     nodes = responding_servers(views)
     if len(views) <= 1:
@@ -130,22 +131,22 @@ def behind_other_ports(servers: Sequence[PlannedNode], views: Views) -> Iterator
 
 
 def announced_places(server: PlannedNode, view: NodeView) -> set[Address]:
-    """Return the addresses at which other nodes and clients will look for a server."""
+    """Return the addresses that other nodes and clients will use to reach a server."""
     own = view.myself
     hosts = {own.address.host or server.addresses.meet.host, own.hostname} - {""}
     return {Address(host, own.address.port) for host in hosts}
 
 
 def leads_elsewhere(server: PlannedNode, view: NodeView, answers: Views) -> bool:
-    """Return whether a server's announced port does not lead to it. `answers` are from its `announced_places`."""
+    """Return whether a server's announced port fails to reach it. `probes` are polls of its `announced_endpoints`."""
     places = announced_places(server, view)
     ids = {answer.id for answer in responding_servers({str(place): answers[str(place)] for place in places}).values()}
 
-    # Case 1: a server answers. It has to be this one.
+    # Case 1: a server responds. It has to be this one.
     if ids:
         return view.id not in ids
 
-    # Case 2: nothing answers. That counts only on the given host: another host may be meant for other machines.
+    # Case 2: nothing responds. That counts only on the specified host: another host may be meant for other machines.
     given = (server.addresses.meet, server.addresses.control)
     return any(place.host == own.host or (place.loopback and own.loopback) for place in places for own in given)
 
@@ -153,10 +154,10 @@ def leads_elsewhere(server: PlannedNode, view: NodeView, answers: Views) -> bool
 def unfit(
     newcomers: Sequence[PlannedNode], views: Views, *, functions: Collection[str], members: Collection[str]
 ) -> tuple[Rejection, ...]:
-    """Find every reason against adding these servers to a running cluster. The result is empty if they may join.
+    """Return every reason why these servers cannot join a running cluster. An empty result admits them.
 
-    A server may already have the `functions` of the cluster, and know the ids of its `members`: an earlier command may
-    have been interrupted while it added the server.
+    A server may already have the cluster's `functions` and know the ids of its `members`, because an earlier attempt to
+    add it may have been interrupted.
     """
     names = {node.name for node in newcomers}
     new_views = {name: view for name, view in views.items() if name in names}
@@ -165,7 +166,7 @@ def unfit(
     faults = [*_unusable(new_views), *_twice(views), *_clashing(new_nodes, views)]
     for name, view in new_nodes.items():
         if view.id in members:
-            # This server is a member that was given by another address: `_twice` reports it.
+            # This is an existing member under another address, which `_check_duplicates` reports.
             continue
         if view.keys:
             faults.append(_holds_keys(name, view))
@@ -199,7 +200,7 @@ def _unusable(views: Views) -> Iterator[Rejection]:
 
 
 def _clashing(names: Collection[str], views: Views) -> Iterator[Rejection]:
-    """Find those of the named servers that must not meet one of the other servers."""
+    """Find the named servers whose cluster bus is incompatible with that of another server."""
     nodes = responding_servers(views)
     kinds = {view.server: view for view in nodes.values()}
     for name in names:
@@ -240,7 +241,7 @@ def _foreign_peers(
     nodes = responding_servers(views)
     expected_ids = {view.id for view in nodes.values()} | {PLACEHOLDER}
     ports = {each.addresses.meet.port for each in target}
-    # A peer at one of these ports is most likely a planned node that did not answer. That is a fault of its own.
+    # A peer at one of these ports is most likely a planned node that did not respond, which is reported separately.
     unseen = {each.addresses.meet.port for each in target if each.name not in nodes}
 
     def lost(peer: Peer) -> bool:

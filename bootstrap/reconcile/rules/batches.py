@@ -1,4 +1,4 @@
-"""Decides how much a source node sends at once while slots move: keys in one round trip, or slots in one job."""
+"""Chooses batch sizes for slot migration: keys per round trip, and slots per job."""
 
 from __future__ import annotations
 
@@ -7,26 +7,26 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 MOST_KEYS = 1000
-"""The most keys in one MIGRATE. A source packs, sends and deletes that many within some milliseconds."""
+"""The maximum number of keys per MIGRATE. A source serializes, sends and deletes that many in a few milliseconds."""
 
 MOST_BYTES = 1 << 20
-"""About the most bytes in one MIGRATE, by the sizes that `MEMORY USAGE` reports. This limit is for large values."""
+"""The approximate maximum size of one MIGRATE, based on `MEMORY USAGE`. This limit matters for large values."""
 
 MOST_COMMANDS = 16
-"""The most MIGRATE commands in one round trip. If the target hangs, each one blocks the source until it times out."""
+"""The maximum number of MIGRATEs per round trip. If the target hangs, each blocks the source until it times out."""
 
 AIM_SECONDS = 0.004
-"""Seconds for which one round trip should keep a source busy."""
+"""How long one round trip should keep a source busy."""
 
 JOB_BYTES = 64 << 20
-"""About how much data moves in one job.
+"""The approximate amount of data per job.
 
 At the end of a job the source pauses writes until the target has caught up. The larger the job, the longer this pause.
-If a job is cancelled, all that it has sent must be sent again. But smaller jobs mean more pauses (docs/benchmarks.md).
+If a job is cancelled, all its data must be sent again. But smaller jobs mean more pauses (docs/benchmarks.md).
 """
 
 MOST_JOBS = 256
-"""The most jobs for all slots of a source. Each job begins with a fork of the source: the more data, the slower."""
+"""The maximum number of jobs for all slots of a source. Each job forks the source, which is slower with more data."""
 
 LEAST_KEYS = 10
 SAMPLES = 3
@@ -34,12 +34,12 @@ SAMPLES = 3
 
 @dataclass(frozen=True, slots=True)
 class BatchSize:
-    """The most keys that move in one round trip. `after` adapts it to the time that round trips take."""
+    """The maximum number of keys per round trip. `adjusted` adapts it to the measured round-trip time."""
 
     keys: int = 100
 
     def after(self, keys: int, seconds: float) -> BatchSize:
-        """Return the size after a round trip that moved these keys, and kept the source busy for these seconds."""
+        """Return the size after a round trip that moved `keys` keys and kept the source busy for `seconds`."""
         if seconds > 2 * AIM_SECONDS:
             return replace(self, keys=max(LEAST_KEYS, min(self.keys, keys) // 2))
         if seconds < AIM_SECONDS and 2 * keys > self.keys:
@@ -66,7 +66,7 @@ def slots_in_job(slots: int, owned: int, data: int) -> int:
     Args:
         slots: how many slots move.
         owned: how many slots the source owns. Its data is assumed to be spread over them evenly.
-        data: the bytes of memory that the source uses; 0 if that is not known.
+        used_bytes: the memory usage of the source; 0 if unknown.
     """
     by_size = JOB_BYTES * owned // max(1, data)
     by_number_of_jobs = math.ceil(owned / MOST_JOBS)

@@ -10,14 +10,14 @@ from valkey_bootstrap.planning.slots import SlotRange, common, count, expand
 from valkey_bootstrap.reconcile.rules.keyspace_stats import KeyspaceStats, NodeStats, leaders
 
 _CLEARLY = 1.05
-"""The factor by which an estimate has to exceed a limit. It takes all keys of a primary to be of the same size."""
+"""The factor by which an estimate must exceed a limit. Estimates assume that a primary's keys are equal in size."""
 
 KeyCounts = Mapping[int, int]
 """Slot -> how many keys it has."""
 
 
 class Overflow(NamedTuple):
-    """A primary that would need more bytes than its limit for its keys."""
+    """A primary whose keys would exceed its memory limit."""
 
     node: str
     keys: int
@@ -31,8 +31,8 @@ def overflows(
     """Yield the primaries of a new layout whose keys clearly will not fit.
 
     Args:
-        limits: the bytes that each primary may use, for those that get slots and have a limit.
-        key_counts: of all slots of the present primaries that give slots away.
+        limits: the memory limit in bytes of each primary that receives slots and has a limit.
+        key_counts: the counts for all slots of the current primaries that lose slots.
     """
     for shard in goal.shards:
         sources = {name: stock for name, stock in leaders(census).items() if common(stock.slots, shard.slots)}
@@ -48,11 +48,11 @@ def overflows(
         arriving = key_bytes - (present.usage.key_bytes if present else 0)
         if arriving <= 0:
             continue
-        # A new primary is like the others, but has no backlog yet.
+        # Assume that a new primary resembles the others, but has no backlog yet.
         like = present or next(iter(sources.values()))
         backlog = float(present.usage.backlog_bytes if present else 0)
         if shard.replicas or backlog:
-            # The keys pass through it on their way to the replicas.
+            # The keys pass through the backlog on their way to the replicas.
             backlog = min(like.most_backlog, backlog + arriving)
         needed = round(like.usage.bytes_without_keys(most_backlog=0) + backlog + key_bytes)
         if needed > limits[shard.primary] * _CLEARLY:
@@ -66,7 +66,7 @@ def may_evict(target: NodeStats, sources: Iterable[NodeStats]) -> bool:
 
 
 def _share_of_keys(stock: NodeStats, slots: tuple[SlotRange, ...], key_counts: KeyCounts) -> float:
-    """Return the share of a primary's keys that is in some of its slots."""
+    """Return the fraction of a primary's keys that are in `slots`."""
     counted = sum(key_counts.get(slot, 0) for slot in expand(stock.slots))
     if not counted:
         # Only database 0 is counted.

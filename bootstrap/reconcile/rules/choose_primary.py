@@ -1,7 +1,7 @@
 """Decides which server of a shard is the primary after a stop or a crash, in every mode.
 
-A primary that starts with fewer keys than its replicas deletes the other keys from them, too. Each mode supplies the
-last known primary (`returning.cluster_shards`, `lead.last_primary`), and promotes the chosen server in its own way.
+If a primary starts with fewer keys than its replicas, they lose the missing keys too. Each mode supplies the last known
+primary (`slot_claims.cluster_shards`, `sentinel_state.last_primary`), and promotes the chosen server in its own way.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ class DataFiles:
 
     Args:
         paths: the files, relative to the node's directory. Empty if the AOF manifest or the snapshot is missing.
-        corruption: what is visibly wrong with the AOF, "" for nothing. Other damage only shows when a server loads it.
+        corruption: the detectable AOF corruption, "" for none. Other corruption only shows when a server loads it.
         has_data: whether the files hold any key, function or command.
         rdb_version: the format of the snapshot, or of the AOF's base file. 0 if there is none.
-        head: the replication id and offset of the snapshot. An AOF has neither.
-        written_at: when the files were last written, in seconds since 1970.
+        header: the replication id and offset of the snapshot. An AOF has neither.
+        written_at: when the files were last written, as a Unix timestamp.
     """
 
     paths: tuple[str, ...] = ()
@@ -46,14 +46,14 @@ class DataFiles:
 
 @dataclass(frozen=True, slots=True)
 class ShardState:
-    """Holds what is known of the servers of one shard.
+    """Holds what is known about the servers of one shard.
 
     Args:
-        last_primary: the server that was the primary last.
-        settings: the recorded server settings, which say how keys are persisted.
-        answering: what the servers that answer report.
-        unresponsive: the servers that run and do not answer. They have their keys in memory.
-        files: the data files of those servers that were inspected.
+        last_primary: the last known primary.
+        settings: the recorded server settings, which determine how keys are persisted.
+        responding: the views of the servers that respond.
+        unresponsive: the servers that are running but do not respond. They have their keys in memory.
+        files: the data files of the servers that were inspected.
         ineligible: the servers that the mode cannot promote.
     """
 
@@ -72,7 +72,7 @@ class ShardState:
         return self.files.get(name, DataFiles())
 
     def is_up_to_date(self, name: str) -> bool:
-        """Return whether a server answers as a primary, or as a replica that has been in sync since its start."""
+        """Return whether a server responds as a primary, or as a replica that has synced since it started."""
         return name in self.answering and self.answering[name].synced
 
 
@@ -81,7 +81,7 @@ def choose_primary(shard: ShardState) -> str:
     last = shard.last_primary
     own_files = shard.files_of(last)
 
-    # Case 1: the last primary has its keys in memory. It works, or is frozen, or a switchover to it was interrupted.
+    # Case 1: the last primary has its keys in memory. It is up or frozen, or a switchover to it was interrupted.
     if shard.is_up_to_date(last) or last in shard.unresponsive:
         return last
 
@@ -89,7 +89,7 @@ def choose_primary(shard: ShardState) -> str:
     if shard.aof_enabled and own_files.usable:
         return last
 
-    # Case 3: replicas were in sync with it until it ended. After a clean stop, its snapshot has all that they have.
+    # Case 3: replicas were in sync with it until it exited. After a clean shutdown, its snapshot has all their data.
     in_sync = {name: view for name, view in shard.answering.items() if view.role == "replica" and view.synced}
     if in_sync:
         has_all = all(_contains(own_files.head, view.repl_id, view.offset) for view in in_sync.values())
@@ -122,10 +122,10 @@ def _is_later(head: RdbHeader, other: RdbHeader | None) -> bool:
     # Case 1: the other server has never saved, or its file was deleted. Had it been emptied, it would have saved that.
     if other is None:
         return head.has_data
-    # Case 2: both have the same history, so the offsets prove the order.
+    # Case 2: both have the same replication id, so the offsets determine the order.
     if head.repl_id and head.repl_id == other.repl_id:
         return head.offset > other.offset
-    # Case 3: a primary has started or changed in between. This is no proof, so the other snapshot is kept.
+    # Case 3: a primary restarted or changed in between. The order is only a guess, so the other snapshot is kept.
     is_known = other != UNKNOWN_MOMENT
     return is_known and head.has_data and head.offset > other.offset and head.saved_at > other.saved_at
 
@@ -147,7 +147,7 @@ def files_to_keep(shard: ShardState, primary: str, starting: Collection[str]) ->
         offset = shard.answering[primary].offset
         return [name for name, head in heads.items() if name in starting and head.offset > offset]
 
-    # Case 2: the primary stays stopped, or has its keys in memory and cannot be asked.
+    # Case 2: the primary stays stopped, or has its keys in memory but is unresponsive.
     if primary in shard.unresponsive or not (primary in starting or primary in shard.answering):
         return []
 

@@ -1,6 +1,6 @@
-"""Judges a running cluster for its users: whether it serves its clients, and where it has lost redundancy.
+"""Evaluates a running cluster for its users: whether it serves its clients, and where it has lost redundancy.
 
-`agree` is stricter. Commands that change a cluster use that one: they wait until everything is as it should be.
+`check_converged` is stricter. Commands that modify a cluster use it to wait for full convergence.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from valkey_bootstrap.reconcile.rules.convergence import (
 from valkey_bootstrap.reconcile.rules.views import NodeView, Views, responding_servers
 
 SLOTS_MOVE: tuple[HealthIssueKind, ...] = ("belief", "coverage", "open")
-"""What nodes show while slots move from one primary to another. It is only wrong if it lasts."""
+"""The issues that appear while slots migrate between primaries. They are only a problem if they persist."""
 
 
 def judge(
@@ -31,13 +31,13 @@ def judge(
     refusals: Mapping[str, str] | None = None,
     before: Views | None = None,
 ) -> HealthReport:
-    """Judge whether all nodes describe the same cluster, and whether it serves its clients.
+    """Check whether all nodes describe the same cluster, and whether it serves its clients.
 
-    Two things that end by themselves are no faults. Nodes list a replica in CLUSTER SLOTS only when they know its
-    replication offset, up to 15 seconds after it was attached. And a new replica first copies the data of its primary.
+    Two transient conditions are ignored: the initial sync of a new replica, and a replica missing from CLUSTER SLOTS.
+    Nodes list a replica there only once they know its replication offset, up to 15 seconds after it was attached.
 
-    `refusals` are those of `refused_writes`. If there was a poll `before`, doubts about slots only count if that poll
-    shows them, too: otherwise the slots are moving.
+    `refusals` is the result of `probe_writes`. If `before` holds an earlier poll, slot issues count only if both polls
+    show them; otherwise the slots are migrating.
     """
     agreement = check_converged(views, announced)
     new_replicas = copying(views)
@@ -56,7 +56,7 @@ def judge(
 
 
 def _lasts(doubt: HealthIssue, nodes: Mapping[str, NodeView], before: Mapping[str, NodeView]) -> bool:
-    """Return whether an earlier poll shows the same, if the doubt is about slots that may be moving."""
+    """Return whether an issue counts: one that slot migration can cause must also appear in the earlier poll."""
     if doubt.kind not in SLOTS_MOVE:
         return True
     if not {doubt.node, doubt.about or doubt.node} <= before.keys():
@@ -67,7 +67,7 @@ def _lasts(doubt: HealthIssue, nodes: Mapping[str, NodeView], before: Mapping[st
 
 
 def _denied(doubt: HealthIssue, nodes: Mapping[str, NodeView]) -> frozenset[int | str]:
-    """Return the slots on which the two nodes of a doubt disagree, and "role" if they disagree on the role."""
+    """Return the slots on which the two nodes of an issue disagree, and "role" if they disagree on the role."""
     own = nodes[doubt.about].myself
     peer = nodes[doubt.node].peers.get(own.id)
     if peer is None:
@@ -79,11 +79,11 @@ def _denied(doubt: HealthIssue, nodes: Mapping[str, NodeView]) -> frozenset[int 
 
 
 def copying(views: Views) -> dict[str, str]:
-    """Return the replicas that are connected to their primary and still copy its data: replica -> primary."""
+    """Return the replicas that are connected to their primary but still syncing: replica -> primary."""
     nodes = responding_servers(views)
     names = {view.id: name for name, view in nodes.items()}
-    # A primary reports its replicas by their addresses, which NAT may change. Their ports are not unique. So the ports
-    # of the replicas that are in sync are left out.
+    # A primary lists its replicas by address, which NAT may rewrite, and ports alone are not unique. Subtract the ports
+    # of the replicas that are already in sync.
     synced = Counter((view.myself.primary, view.myself.address.port) for view in nodes.values() if view.link == "up")
     found = {}
     for name, view in nodes.items():
@@ -98,7 +98,7 @@ def copying(views: Views) -> dict[str, str]:
 
 @dataclass(frozen=True, slots=True)
 class RedundancyGap:
-    """A shard that has lost redundancy, or a node without a task."""
+    """A shard that has lost redundancy, or an idle node."""
 
     node: str
     text: str  # without the node's name
@@ -110,16 +110,16 @@ class RedundancyGap:
 
 
 def lost_redundancy(views: Views, agreement: HealthReport) -> tuple[RedundancyGap, ...]:
-    """Find primaries without a replica where others have one, primaries without slots, and replicas that copy data."""
+    """Find primaries without a replica where others have one, primaries without slots, and syncing replicas."""
     gaps = [RedundancyGap(name, f"still copies the data of {primary}") for name, primary in copying(views).items()]
-    # Nodes that do not answer may be the missing replicas.
+    # Unresponsive nodes may be the missing replicas.
     if agreement.layout is None or agreement.of("silent", "mode", "unknown", "belief"):
         return tuple(gaps)
     return (*gaps, *missing_replicas(agreement.layout))
 
 
 def missing_replicas(layout: Layout) -> Iterator[RedundancyGap]:
-    """Find primaries without a replica where others have one, and primaries without slots, which can replace it."""
+    """Find primaries without a replica where others have one, and primaries without slots, which can fill the gap."""
     replicas = {shard.primary: list(shard.replicas) for shard in layout.shards if shard.slots}
     if not replicas:
         return

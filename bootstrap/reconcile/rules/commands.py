@@ -1,4 +1,4 @@
-"""The commands that change a cluster, each as a small object with the reason why it exists."""
+"""Defines the commands that modify a cluster, each as a small class that documents why it is needed."""
 
 from __future__ import annotations
 
@@ -16,18 +16,18 @@ COVERAGE = "cluster-require-full-coverage"
 
 
 def config_set(settings: Mapping[str, str]) -> Command:
-    """Return the command that sets all of these values, or none."""
+    """Return the command that sets all of these values atomically."""
     return ("CONFIG", "SET", *(word for pair in settings.items() for word in pair))
 
 
 class Step:
-    """One command for one node: the `words` of its class, and then the arguments. Steps are compared by value.
+    """One command for one node: the `prefix` of its class, followed by the arguments. Steps are compared by value.
 
-    A step with `again` is sent only if two polls in a row ask for it; see `confirmed`.
+    A step with `confirm` is sent only if two consecutive polls call for it; see `confirm_steps`.
     """
 
     words: ClassVar[str] = ""
-    optional: ClassVar[bool] = False  # whether it only saves time, so that a server may refuse it
+    optional: ClassVar[bool] = False  # whether it is only an optimization, which a server may reject
 
     def __init__(self, node: str, *arguments: str | int, again: bool = False) -> None:
         self.node = node
@@ -45,13 +45,13 @@ class Step:
 
 
 class SetEpoch(Step):
-    """Gives a node its config epoch. A node that knows another node refuses it."""
+    """Sets a node's config epoch. A node that knows another node rejects it."""
 
     words = "CLUSTER SET-CONFIG-EPOCH"
 
 
 class AddSlots(Step):
-    """Gives a primary slots that no node owns, all of them or none. `again`: other nodes still show an owner."""
+    """Assigns unowned slots to a primary atomically. `confirm` is set if other nodes still show an owner."""
 
     words = "CLUSTER ADDSLOTSRANGE"
 
@@ -61,7 +61,7 @@ class AddSlots(Step):
 
 
 class TakeSlot(Step):
-    """Gives a primary a slot that it shows as another node's, which has given it up."""
+    """Assigns a slot to a primary that still attributes it to a node that has released it."""
 
     words = "CLUSTER SETSLOT"
 
@@ -70,7 +70,7 @@ class TakeSlot(Step):
 
 
 class SetSlotOwner(Step):
-    """Tells a node who owns a slot that it imports. It goes on importing the slot."""
+    """Tells a node who owns a slot that it is importing. The slot stays in the importing state."""
 
     words = "CLUSTER SETSLOT"
 
@@ -79,7 +79,10 @@ class SetSlotOwner(Step):
 
 
 class Meet(Step):
-    """Introduces `peer` to `node`, by an IP address: servers take no host names here. `again`: `peer` knows `node`."""
+    """Introduces `peer` to `node` by IP address, because the command does not accept host names.
+
+    `confirm` is set if `peer` already knows `node`.
+    """
 
     words = "CLUSTER MEET"
 
@@ -102,7 +105,7 @@ class Replicate(Step):
 class Failover(Step):
     """Promotes a replica. Its primary pauses writes until the replica has all data, so that nothing is lost.
 
-    With `forced`, the primary is not asked, because it is dead. The other primaries still have to elect the replica.
+    `forced` skips the coordination with a primary that is down. The other primaries still have to elect the replica.
     """
 
     words = "CLUSTER FAILOVER"
@@ -113,9 +116,9 @@ class Failover(Step):
 
 
 class TakeOver(Step):
-    """Promotes a replica without asking its primary or the other nodes.
+    """Promotes a replica without the consent of its primary or the other nodes.
 
-    This is for a primary whose data is gone, and for a dead one where too few primaries are left for an election.
+    This is for a primary that has lost its data, or that is down when too few primaries remain for an election.
     """
 
     words = "CLUSTER FAILOVER TAKEOVER"
@@ -148,12 +151,12 @@ class Forget(Step):
 
 
 class FirstWrite(Step):
-    """Makes a new primary write something that changes nothing, so that its replication offset is not 0.
+    """Sends a no-op write to a new primary, so that its replication offset is not 0.
 
-    `CLUSTER SLOTS` leaves out replicas whose offset is 0 (`isReplicaAvailable`), and no key can be written before the
-    cluster is ok. So this command flushes the functions of a server that has none. The offset moves only where the
-    append-only file is on, and the server may refuse the command (`min-replicas-to-write`). Then a `AdvanceOffset`
-    follows, and replicas are listed up to a second later.
+    `CLUSTER SLOTS` omits replicas whose offset is 0 (`isReplicaAvailable`), and no key can be written before the
+    cluster is ok. This command therefore flushes the functions of a server that has none. The offset advances only if
+    AOF is enabled, and the server may reject the command (`min-replicas-to-write`). `AdvanceOffset` is the fallback,
+    with which replicas are listed up to a second later.
     """
 
     words = "FUNCTION FLUSH"
@@ -177,7 +180,7 @@ class ChangeUser(Step):
 
 
 class DropSlot(Step):
-    """Makes a node forget the owner of a slot, and evaluate the state of the cluster at once."""
+    """Makes a node forget the owner of a slot, and re-evaluate the cluster state immediately."""
 
     words = "CLUSTER DELSLOTS"
     optional = True
@@ -196,4 +199,4 @@ class AdvanceOffset(Step):
 
 CLEAR_ANY_SERVER: tuple[Command, ...] = (("CLIENT", "UNPAUSE"), ("SCRIPT", "FLUSH", "SYNC"))
 CLEAR_PRIMARY: tuple[Command, ...] = (*CLEAR_ANY_SERVER, ("FUNCTION", "FLUSH", "SYNC"))
-"""These remove what clients have left on a server, except for keys."""
+"""These commands clear the state that clients have left on a server, except for keys."""

@@ -1,9 +1,10 @@
-"""Judges whether all nodes describe the same healthy cluster, and whether it is the cluster that was asked for.
+"""Checks whether all nodes describe the same healthy cluster, and whether that cluster matches the plan.
 
-`agree` needs no plan: it compares what every node reports about itself with what every other node reports about it.
+`check_converged` needs no plan: it compares what every node reports about itself with what every other node reports
+about it.
 
-`conforms` compares the layout that the nodes describe with the planned one. That is only right for a new cluster: later
-replicas move to other primaries, which `rearranged` describes.
+`layout_mismatches` compares the reported layout with the planned one. That is only valid for a new cluster: replicas
+may later move to other primaries, which `describe_replica_drift` reports.
 """
 
 from __future__ import annotations
@@ -36,17 +37,17 @@ HealthIssueKind = Literal[
 FORBIDDEN_STATE = "does not allow the user to run `CLUSTER INFO`"
 
 SUMMARY_PARTS = 3
-"""The most reasons that `summarize` puts into its line."""
+"""The maximum number of issues in the line that `summarize` returns."""
 
 
 @dataclass(frozen=True, slots=True)
 class HealthIssue:
     """One reason why the nodes do not describe the same healthy cluster."""
 
-    node: str  # whose view shows the reason, "" for the cluster as a whole
+    node: str  # the node whose view shows the issue, "" for the cluster as a whole
     kind: HealthIssueKind
     text: str  # without the node's name
-    about: str = ""  # the other node that the reason is about, "" if there is none
+    about: str = ""  # the other node that the issue concerns, "" if there is none
     peer: Peer | None = field(default=None, compare=False, repr=False)  # the line that shows a flag or a handshake
     stopped: bool = field(default=False, compare=False, repr=False)  # see `PollFailure`, also for the next fields
     loading: bool = field(default=False, compare=False, repr=False)
@@ -62,7 +63,7 @@ class HealthIssue:
 
 @dataclass(frozen=True, slots=True)
 class HealthReport:
-    """What the nodes agree on, and where they do not."""
+    """The layout that the nodes report, and the health issues found in their views."""
 
     layout: Layout | None  # from what every node reports about itself; None if it is incomplete (see `_layout`)
     doubts: tuple[HealthIssue, ...]
@@ -73,11 +74,11 @@ class HealthReport:
 
     @property
     def told(self) -> tuple[HealthIssue, ...]:
-        """The doubts to show. "X reports Y as failing" is left out if Y itself did not answer."""
+        """The issues to display. "X reports Y as failing" is omitted if Y itself did not respond."""
         return tuple(doubt for doubt in self.doubts if doubt.kind != "flag" or doubt.about)
 
     def by_node(self) -> dict[str, str]:
-        """Node name -> its doubts in one line. The key "cluster" has the doubts about the cluster as a whole."""
+        """Return node name -> its issues in one line. Cluster-wide issues are under the key "cluster"."""
         texts: dict[str, list[str]] = {}
         for doubt in self.told:
             texts.setdefault(doubt.node or "cluster", []).append(doubt.text)
@@ -91,9 +92,9 @@ class HealthReport:
 
 
 def check_converged(views: Views, announced: Mapping[str, Address] | None = None) -> HealthReport:
-    """Judge whether all nodes describe the same healthy cluster.
+    """Check whether all nodes describe the same healthy cluster.
 
-    `announced` has the address to which nodes should send clients for each node, where that is known.
+    `announced` maps each node to the address that clients should be redirected to, if known.
     """
     nodes = responding_servers(views)
     doubts = [*_absent(views), *_identity(nodes)]
@@ -101,8 +102,8 @@ def check_converged(views: Views, announced: Mapping[str, Address] | None = None
     # CLUSTER SLOTS lists the primaries that own slots, and their replicas.
     serving = {view.id for view in nodes.values() if view.myself.slots}
     replicas = [view.id for view in nodes.values() if view.myself.primary in serving]
-    # Equal lines about a node are one object in all views (see `parse_nodes`). A line that was found right is not
-    # compared again.
+    # Identical lines about a node share one object across all views (see `parse_nodes`), so a correct line is compared
+    # only once.
     right: set[int] = set()
     for name, view in nodes.items():
         doubts += _membership(name, view, names, complete=len(nodes) == len(views))
@@ -123,11 +124,11 @@ def announced_address(name: str, nodes: Mapping[str, NodeView]) -> Address | Non
 
 
 def met_at_loopback(nodes: Mapping[str, NodeView]) -> dict[str, Address]:
-    """Find nodes that send clients to a loopback address for themselves, with the better one that other nodes know.
+    """Find nodes that announce a loopback address to clients, each with the address that other nodes know for it.
 
-    A server without `cluster-announce-ip` takes the address at which it is met for its own (`clusterProcessPacket`).
-    ``CLUSTER MEET 127.0.0.1 PORT`` with its own port is enough. `agree` does not object: the nodes work together, and
-    only clients on other machines are misled.
+    A server without `cluster-announce-ip` adopts the address at which it receives a MEET (`clusterProcessPacket`).
+    ``CLUSTER MEET 127.0.0.1 PORT`` with its own port is enough. `check_converged` accepts this: the cluster works, and
+    only clients on other machines are misdirected.
     """
     found = {}
     for name, view in nodes.items():
@@ -141,7 +142,7 @@ def met_at_loopback(nodes: Mapping[str, NodeView]) -> dict[str, Address]:
 
 
 def conforms(layout: Layout, target: Layout) -> tuple[str, ...]:
-    """Describe the shards that do not consist of their planned nodes and slots, whichever node leads them."""
+    """Describe the shards whose nodes or slots differ from the plan, regardless of which node is the primary."""
     planned = {frozenset(shard.nodes): shard.slots for shard in target.shards}
     wanted = {shard.primary: shard for shard in target.shards}
     return tuple(
@@ -152,7 +153,7 @@ def conforms(layout: Layout, target: Layout) -> tuple[str, ...]:
 
 
 def same_numbers(layout: Layout, target: Layout) -> bool:
-    """Return whether two layouts have equally many slots, primaries with slots, and replicas of these."""
+    """Return whether two layouts have the same numbers of slots, slot-owning primaries, and their replicas."""
     return _numbers(layout) == _numbers(target)
 
 
@@ -168,11 +169,11 @@ def _numbers(layout: Layout) -> _Numbers:
 
 
 def rearranged(layout: Layout, target: Layout) -> str:
-    """Describe what changed if the primaries have other numbers of replicas than planned, otherwise return "".
+    """Describe how the replica counts of the primaries differ from the plan, or return "" if they match.
 
-    Valkey does this itself: it gives a primary that lost all replicas one of another primary
-    (`cluster-migration-barrier`), and makes a primary that lost all slots a replica. Users do it with
-    `CLUSTER REPLICATE`.
+    Valkey causes such drift itself: it migrates a replica to a primary that has lost all of its own
+    (`cluster-migration-barrier`), and demotes a primary that has lost all slots. Users cause it with `CLUSTER
+    REPLICATE`.
     """
     now, planned = _shape(layout), _shape(target)
     if now == planned:
@@ -185,20 +186,20 @@ def rearranged(layout: Layout, target: Layout) -> str:
 
 
 def taken_over(layout: Layout, target: Layout) -> dict[str, str]:
-    """Planned primary -> the replica that took over from it. Primaries that still lead their shard are left out."""
+    """Return planned primary -> the replica that was promoted in its place, for each shard that has failed over."""
     leaders = {node: shard.primary for shard in layout.shards for node in shard.nodes}
     found = {shard.primary: leaders.get(shard.primary, shard.primary) for shard in target.shards}
     return {planned: leader for planned, leader in found.items() if leader != planned}
 
 
 def summarize(agreement: HealthReport, total: int) -> str:
-    """Describe what is still missing, in one short line for users."""
+    """Summarize the remaining issues in one short line for users."""
     parts = [*_membership_summary(agreement, total), *_readiness_summary(agreement, total)]
     return "; ".join(parts[:SUMMARY_PARTS])
 
 
 def _membership_summary(agreement: HealthReport, total: int) -> Iterator[str]:
-    """Describe the nodes that do not answer, or that are wrong about other nodes."""
+    """Describe the nodes that are unresponsive, or that have an incorrect view of other nodes."""
     silent = [doubt.node for doubt in agreement.of("silent", "mode")]
     if silent:
         yield f"{listing(silent, 3)} not answering"
@@ -274,7 +275,7 @@ def _membership(name: str, view: NodeView, names: Mapping[str, str], *, complete
             if complete:
                 yield HealthIssue(name, "stranger", f"knows a node that is not part of this cluster: {what}")
             elif peer.faults:
-                # The unknown id most likely belongs to a node that did not answer.
+                # The unknown id most likely belongs to a node that did not respond.
                 yield HealthIssue(
                     name, "flag", f"reports {peer.address} as failing ({','.join(peer.faults)})", peer=peer
                 )
@@ -328,14 +329,14 @@ def _misled(
         wanted = announced.get(other)
         if other and listed.host == NO_NAME:
             yield HealthIssue(name, "address", f"knows no host name of {other}, and sends clients to {listed}", other)
-        # No host means that clients stay at the address that they are connected to. A node reports this about itself
-        # until another node has told it its address.
+        # An empty host tells clients to reuse the address that they are connected to. A node reports this about itself
+        # until it learns its address from another node.
         elif wanted is not None and listed != wanted and (listed.host or listed.port != wanted.port):
             yield HealthIssue(name, "address", f"sends clients for {other} to {listed} instead of {wanted}", other)
 
 
 def coverage(nodes: Mapping[str, NodeView], before: Mapping[str, NodeView] | None = None) -> Iterator[HealthIssue]:
-    """Find slots that no node has, or more than one. See `unowned` for the arguments."""
+    """Find slots that are claimed by no node, or by several. See `uncovered_slots` for the arguments."""
     if is_partition(sorted(pair for view in nodes.values() for pair in view.myself.slots)):
         return
     for (one, other), slots in claimed_twice(nodes, before).items():
@@ -346,9 +347,9 @@ def coverage(nodes: Mapping[str, NodeView], before: Mapping[str, NodeView] | Non
 
 
 def unowned(nodes: Mapping[str, NodeView], before: Mapping[str, NodeView] | None = None) -> frozenset[int]:
-    """Return the slots that no node claims for itself. If no node answered, none are known.
+    """Return the slots that no node claims for itself. The result is empty if no node responded.
 
-    If there was a poll `before`, slots count only if both polls show them: others are moving.
+    If `before` holds an earlier poll, a slot must be unclaimed in both polls; otherwise it is migrating.
     """
     if not nodes:
         return frozenset()
@@ -362,7 +363,7 @@ def unowned(nodes: Mapping[str, NodeView], before: Mapping[str, NodeView] | None
 def claimed_twice(
     nodes: Mapping[str, NodeView], before: Mapping[str, NodeView] | None = None
 ) -> dict[tuple[str, str], frozenset[int]]:
-    """Return the slots that two nodes claim, by the names of both. See `unowned` for the arguments."""
+    """Return the slots that two nodes claim, keyed by both names. See `uncovered_slots` for the arguments."""
     owners: dict[int, str] = {}
     found: dict[tuple[str, str], set[int]] = {}
     for name, view in nodes.items():
@@ -377,7 +378,7 @@ def claimed_twice(
 
 
 def _layout(nodes: Mapping[str, NodeView], names: Mapping[str, str]) -> Layout | None:
-    """Return None if no node answered, if two have the same id, or if a replica follows no known primary."""
+    """Return the layout, or None if no node responded, two share an id, or a replica's primary is unknown."""
     if not nodes or len(names) != len(nodes):
         return None
     found = current_layout(nodes)

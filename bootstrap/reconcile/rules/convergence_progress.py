@@ -1,4 +1,4 @@
-"""Measures how far a cluster has converged, so that slow progress can be told from a stall."""
+"""Measures how far a cluster has converged, to distinguish slow progress from a stall."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class ConvergenceProgress(NamedTuple):
     state_ok: int = 0
 
     def best_of(self, other: ConvergenceProgress) -> ConvergenceProgress:
-        """Return the higher value of each sum. A link that breaks and comes back raises none of these."""
+        """Return the maximum of each field, so that a flapping link does not count as progress."""
         return ConvergenceProgress(*map(max, self, other))
 
 

@@ -1,4 +1,4 @@
-"""Tells in words what has happened to a cluster between one poll and the next."""
+"""Describes what has happened to a cluster between consecutive polls."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ KEPT = 100
 """How many incidents a history keeps."""
 
 ONE_MOVE_SECONDS = 5.0
-"""Slots that move between the same nodes with shorter pauses count as one move."""
+"""Slot moves between the same two nodes count as one move unless they are further apart than this."""
 
 
 @dataclass(slots=True)
 class Incident:
-    """Something that happened. Its text grows with what follows from it. `at` is in seconds since 1970."""
+    """An event in a cluster's history. Its consequences are appended to `text`. `at` is a Unix timestamp."""
 
     at: float
     text: str
@@ -48,7 +48,7 @@ class History:
     _unserved_since: float | None = None
 
     def add(self, at: float, views: Views, *, serving: bool) -> None:
-        """Note what has changed since the last poll, which began at `at`."""
+        """Record the changes since the previous poll. `at` is when the current poll began."""
         nodes = responding_nodes(views)
         if self._members is not None:
             self._note_members(at, views, self._members)
@@ -92,7 +92,7 @@ class History:
         before = self._last.get(name)
         slots = expand(nodes[name].slots)
         if before is not None:
-            # Only new ones count: the source of a move still claims slots for a moment that the target has already.
+            # Count only new slots: a source briefly keeps claiming slots that the target already owns.
             slots -= expand(before.slots)
         sources = Counter(self._owners.get(slot, name) for slot in slots)
         self._owners |= dict.fromkeys(slots, name)

@@ -1,4 +1,4 @@
-"""Reads what a server says about its keys, and compares two moments: were keys evicted, or is a shard empty?"""
+"""Parses a server's keyspace statistics, and compares two samples to detect evictions and emptied shards."""
 
 from __future__ import annotations
 
@@ -22,21 +22,21 @@ _FULL_CACHE = 1.02
 EXPIRY = "expiry of keys"
 
 _DELETE_NO_KEY = ("setrange", "function|", "restore", "migrate")
-"""The beginnings of the writing commands with which this tool tests and fills servers."""
+"""Prefixes of the write commands that this tool uses to probe servers and load data into them."""
 
 
 @dataclass(frozen=True, slots=True)
 class NodeStats:
-    """What one server holds, and what has happened to its keys since its start.
+    """The keyspace and memory statistics of one server, with counters since its start.
 
     Args:
-        run: its `run_id`. The counters of another run cannot be compared.
-        slots: the slots of its shard. Empty for a replica whose keys are old, since it was never in sync.
-        lasting_keys: how many of its keys cannot expire, neither as a whole nor field by field.
+        run_id: counters are only comparable within the same `run_id`.
+        slots: the slots of its shard. Empty for a replica that has never synced, whose keys are stale.
+        persistent_keys: the number of keys without an expiry on either the key or its fields.
         limit: `maxmemory` in bytes, 0 for none.
         policy: `maxmemory-policy`.
-        most_backlog: `repl-backlog-size` in bytes.
-        calls: command -> how often it has run.
+        max_backlog: `repl-backlog-size` in bytes.
+        calls: command -> call count.
     """
 
     run: str
@@ -57,16 +57,16 @@ class NodeStats:
 
 
 KeyspaceStats = Mapping[str, NodeStats]
-"""Node name -> its stock."""
+"""Node name -> its statistics."""
 
 
 def read_stock(info_text: str, nodes_text: str | None) -> NodeStats | None:
-    """Parse the replies to `CENSUS_COMMANDS`. Return None while the server loads its keys, or hides its slots.
+    """Parse the replies to `STATS_COMMANDS`. Return None if the server is loading, or does not report its slots.
 
-    `nodes_text` is None if the server has refused `CLUSTER NODES`, as one without cluster mode does.
+    `nodes_text` is None if the server rejected `CLUSTER NODES`, as it does without cluster mode.
 
     Raises:
-        ValueError: a reply is not in the documented form.
+        ValueError: a reply is not in the documented format.
     """
     info = parse_info(info_text)
     is_plain = mode_of(info) == "standalone"
@@ -92,7 +92,7 @@ def read_stock(info_text: str, nodes_text: str | None) -> NodeStats | None:
         backlog_bytes=number("mem_replication_backlog"),
         connections=number("connected_clients") - 1 + number("connected_slaves") + number("cluster_connections"),
     )
-    # Valkey and Redis have their own names for the hashes whose fields expire.
+    # Valkey and Redis use different names for the count of hashes with expiring fields.
     may_expire = usage.expiring_keys + total("keys_with_volatile_items") + total("subexpiry")
     synced = info.get("master_link_down_since_seconds") != "-1"
     calls = {
@@ -120,7 +120,7 @@ def read_selected(client_list: str) -> set[int]:
 
 
 def _counts(text: str) -> dict[str, str]:
-    """Parse text such as ``keys=3,expires=0``."""
+    """Parse a string such as ``keys=3,expires=0``."""
     pairs = (pair.partition("=") for pair in text.split(","))
     return {name: value for name, _, value in pairs}
 
@@ -140,7 +140,7 @@ def leaders(census: KeyspaceStats) -> dict[str, NodeStats]:
 
 
 def evictions(before: KeyspaceStats, after: KeyspaceStats) -> dict[str, int]:
-    """Return primary -> how many keys it has evicted between two moments. Those that evicted none are left out."""
+    """Return primary -> the number of keys evicted between two samples, omitting primaries without evictions."""
     found = {}
     for name, stock in _leading_at_some_time(before, after).items():
         earlier = _same_run(before, name, stock)
@@ -151,7 +151,7 @@ def evictions(before: KeyspaceStats, after: KeyspaceStats) -> dict[str, int]:
 
 
 def _leading_at_some_time(before: KeyspaceStats, after: KeyspaceStats) -> dict[str, NodeStats]:
-    """Return the later stock of the nodes that lead at either moment. Replicas only repeat what these do."""
+    """Return the later statistics of the nodes that are primaries in either sample. Replicas only mirror them."""
     names = leaders(before).keys() | leaders(after).keys()
     return {name: stock for name, stock in after.items() if name in names}
 
@@ -164,9 +164,10 @@ def _same_run(before: KeyspaceStats, name: str, stock: NodeStats) -> NodeStats |
 
 
 def emptied_shards(before: KeyspaceStats, after: KeyspaceStats) -> dict[str, list[str]]:
-    """Return each node that had lasting keys -> the primaries that have its slots now, if all of these are empty.
+    """Return each node that had persistent keys -> the primaries that now own its slots, if all of these are empty.
 
-    A replica stands in for a primary that did not answer. Slots whose primary does not answer now may still have keys.
+    A replica substitutes for a primary that did not respond. Slots whose primary is now unresponsive may still have
+    keys.
     """
     led = [pair for stock in leaders(before).values() for pair in stock.slots]
     found = {}
@@ -182,7 +183,7 @@ def emptied_shards(before: KeyspaceStats, after: KeyspaceStats) -> dict[str, lis
 
 
 def activity(before: KeyspaceStats, after: KeyspaceStats) -> dict[str, set[str]]:
-    """Return primary -> the commands that it has run between two moments, and `EXPIRY` if keys have expired."""
+    """Return primary -> the commands that it ran between two samples, plus `EXPIRY` if keys expired."""
     found = {}
     for name, stock in _leading_at_some_time(before, after).items():
         earlier = _same_run(before, name, stock)
@@ -194,5 +195,5 @@ def activity(before: KeyspaceStats, after: KeyspaceStats) -> dict[str, set[str]]
 
 
 def may_have_deleted(ran: Collection[str], writing: Collection[str]) -> bool:
-    """Return whether the `activity` of a primary explains that keys are gone. `writing` are all commands that write."""
+    """Return whether a primary's activity (see `activity_between`) can explain missing keys."""
     return EXPIRY in ran or any(command in writing and not command.startswith(_DELETE_NO_KEY) for command in ran)

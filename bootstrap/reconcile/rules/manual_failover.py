@@ -1,4 +1,4 @@
-"""Chooses the replica that takes over from its primary, and says what the layout is then."""
+"""Chooses the replica to promote in a manual failover, and computes the resulting layout."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def best_replica(node: str, views: Views, dead: Mapping[str, LostNode] | None = 
 
 
 def promoted(layout: Layout, replica: str, *, absent: Collection[str] = ()) -> Layout:
-    """Return the layout in which this replica and its primary have changed roles, without the absent nodes."""
+    """Return the layout in which this replica and its primary have swapped roles, without the absent nodes."""
     shards = []
     for shard in layout.shards:
         if replica in shard.replicas:
@@ -39,7 +39,7 @@ def promoted(layout: Layout, replica: str, *, absent: Collection[str] = ()) -> L
 
 
 def owner_of(slot: int, nodes: Mapping[str, NodeView]) -> str:
-    """Return the primary that has a slot. Raises `Conflict` if it is not among these nodes."""
+    """Return the primary that owns a slot. Raises `Conflict` if it is not among these nodes."""
     for name, view in nodes.items():
         if common(view.slots, [(slot, slot)]):
             return name

@@ -1,4 +1,4 @@
-"""Says how slots can move between two servers, and reads the migration jobs of Valkey 9.0 and newer."""
+"""Decides how slots can migrate between two servers, and parses the migration jobs of Valkey 9.0 and newer."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class Migration:
 
 
 def read_migrations(reply: Any) -> tuple[Migration, ...]:
-    """Parse the reply to `CLUSTER GETSLOTMIGRATIONS`. Raises `ValueError` if it has another form."""
+    """Parse the reply to `CLUSTER GETSLOTMIGRATIONS`. Raises `ValueError` if it is malformed."""
     if not isinstance(reply, list):
         raise ValueError(f"not a list of slot migrations: {reply!r}")
     return tuple(_migration(each) for each in reply)
@@ -72,9 +72,9 @@ def modules_allow_jobs(info: str) -> bool:
 
 
 def lost_keys(source: str, target: str, nodes: Mapping[str, NodeView]) -> Conflict | None:
-    """Return the error if some keys of a server could not move one by one to another server.
+    """Return an error if key-by-key migration could not move all keys from the source to the target.
 
-    A target that is not among the `nodes` is taken to be like the source.
+    A target that is not among the `nodes` is assumed to run the same server as the source.
     """
     others = listing(sorted(nodes[source].keys.keys() - {"db0"}))
     if others:
@@ -100,5 +100,5 @@ def newest(jobs: Sequence[Migration], known: Collection[str], target: str) -> Mi
 
 
 def move_failed(message: str, node: str, words: str) -> NodeFailed:
-    """Return the error for a slot move that a node refused or could not make. `words` are the server's own."""
+    """Return the error for a slot move that a node rejected or failed. `reason` is the server's error message."""
     return NodeFailed(message, code="migration-failed", nodes={node: words})

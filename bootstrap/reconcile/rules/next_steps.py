@@ -1,16 +1,16 @@
 """Decides the next commands for a cluster, from its goal and from what every node reports now.
 
-New servers get their commands straight from the plan (`operations/drivers/cluster/bootstrap.py`). This module decides
-for any other state. `start`, `failover`, `reset` and the commands that change a cluster's shape differ in their goal.
+New servers get their commands straight from the plan (`operations/drivers/cluster/bootstrap.py`). This module handles
+every other state. `start`, `failover`, `reset` and the commands that change the topology differ in their goal.
 
-Nothing is stored between two polls. So if a command is killed at any point, the same command can continue. For every
-goal, these rules hold after every step (tests/property/test_goals.py):
+No state is kept between polls, so a command that is killed at any point can be resumed by running it again. For every
+goal, these invariants hold after every step (tests/property/test_goals.py):
 
 - Every slot keeps an owner.
-- No node forgets a node that owns slots, or that a member follows.
-- Slots of a node that does not answer go to a replica of it only if the goal names the node as absent, and to any other
-  node only if the user gave up their data.
-- A replica whose primary does not answer is never emptied: it may have the last copy of its keys.
+- No node forgets a node that owns slots, or that a member replicates.
+- The slots of an unresponsive node go to its replica only if the goal lists the node as absent, and to any other node
+  only if the user accepted the loss of their data.
+- A replica of an unresponsive primary is never emptied: it may have the last copy of the keys.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ from valkey_bootstrap.reconcile.rules.views import NodeView, Views, responding_s
 MESH_UP_TO = 48
 """Up to this many nodes, every node meets every other one, so that none has to learn of another node from gossip.
 
-In larger clusters, gossip is faster than most of these meetings.
+In larger clusters, gossip is faster than most of these handshakes.
 """
 
 HUBS = 3
@@ -76,20 +76,20 @@ class Goal:
 
     members: Sequence[PlannedNode]
     layout: Layout | None = None
-    """None means the topology at each poll, completed as planned (`kept_layout`). A fixed one would undo failovers."""
+    """None uses each poll's topology, completed as planned (`complete_layout`). A fixed one would undo failovers."""
     leaving: Sequence[PlannedNode] = ()
     given_up: frozenset[str] = frozenset()
-    """Leaving nodes whose data the user gave up. If they do not answer, other nodes get their slots, empty."""
+    """Leaving nodes whose data the user agreed to lose. If they are unresponsive, their slots are reassigned empty."""
     absent: Sequence[PlannedNode] = ()
-    """Dead nodes that come back later. Replicas take over from them by force, and no node forgets them."""
-    holders: Mapping[int, str] = field(default_factory=dict)  # see `kept_layout`
+    """Dead nodes that will return. Their replicas are promoted by forced failover, and no node forgets them."""
+    holders: Mapping[int, str] = field(default_factory=dict)  # see `complete_layout`
 
 
 @dataclass(frozen=True, slots=True)
 class NextSteps:
     """What can be done now. All fields are empty when the goal is reached."""
 
-    steps: tuple[Step, ...] = ()  # those of one node run in order, those of different nodes side by side
+    steps: tuple[Step, ...] = ()  # run in order on each node, and concurrently across nodes
     moves: tuple[SlotMove, ...] = ()  # once all nodes agree
     forgets: tuple[Forget, ...] = ()  # the last commands, once all nodes agree; they run at the same time
     waiting_for: str = ""  # why there is nothing to do yet
@@ -105,7 +105,7 @@ def next_steps(goal: Goal, views: Views) -> NextSteps:  # noqa: PLR0911 - one fo
     nodes = without_placeholder(answers)
     members = {node.name: nodes[node.name] for node in goal.members if node.name in nodes}
 
-    # Case 1: a member does not answer. It may already have the epoch or the slots that another node would get.
+    # Case 1: a member does not respond. It may already have the epoch or the slots that another node would get.
     silent = [node.name for node in goal.members if node.name not in members]
     if silent:
         return NextSteps(waiting_for=f"{silent[0]} does not answer")
@@ -120,7 +120,7 @@ def next_steps(goal: Goal, views: Views) -> NextSteps:  # noqa: PLR0911 - one fo
     epochs = tuple(_epochs(connected, nodes))
     if epochs:
         started = [name for name, view in answers.items() if follows_placeholder(view)]
-        # Only to new servers of this tool: other ones may have functions that this user is not allowed to list.
+        # Only on new managed servers: others may have functions that this user is not allowed to list.
         writes = (FirstWrite(step.node) for step in slots if step.node in started)
         return NextSteps(tuple(in_transactions((*epochs, *writes, *slots), started)))
 
@@ -141,7 +141,7 @@ def next_steps(goal: Goal, views: Views) -> NextSteps:  # noqa: PLR0911 - one fo
         waiting_for = "" if meetings or additions else "nodes are being introduced"
         return NextSteps((*meetings, *additions), waiting_for=waiting_for)
 
-    # Case 4: a replica should be a primary. Its primary hands over to it, or is dead. No slot has to move for that.
+    # Case 4: a replica should be a primary. Fail over to it, by force if its primary is dead. No slot has to move.
     promotions = _promotions(layout, nodes, absent_ids)
     if additions or promotions.steps:
         return NextSteps((*additions, *promotions.steps))
@@ -153,13 +153,13 @@ def next_steps(goal: Goal, views: Views) -> NextSteps:  # noqa: PLR0911 - one fo
     if promotions.waiting_for:
         return promotions
 
-    # Case 6: slots belong to other primaries than in the goal.
+    # Case 6: slot ownership differs from the goal.
     if goal.layout is not None:
         moves = moves_between(current_layout(nodes), layout)
         if moves:
             return NextSteps(moves=_first_moves(moves))
 
-    # Case 7: a replica follows another primary than in the goal.
+    # Case 7: a replica's primary differs from the goal.
     changes = _replications(layout, nodes)
     if changes:
         return NextSteps(changes)
@@ -168,7 +168,7 @@ def next_steps(goal: Goal, views: Views) -> NextSteps:  # noqa: PLR0911 - one fo
     if current_layout(members) != layout:
         return NextSteps(waiting_for="not every node has its new role yet")
 
-    # Case 9: a node shows a replica as a primary, and will never learn better.
+    # Case 9: a node shows a replica as a primary, and gossip will never correct that.
     leaders = dict.fromkeys(trapped.leader for trapped in trapped_replicas(members))
     if leaders:
         return NextSteps(tuple(map(BumpEpoch, leaders)))
@@ -184,7 +184,7 @@ def next_steps(goal: Goal, views: Views) -> NextSteps:  # noqa: PLR0911 - one fo
 
 
 def successors(empty: Sequence[PlannedNode], views: Views) -> dict[str, TakeOver]:
-    """Return the replica that must take over from each stopped node that lost its data, before that starts again.
+    """Return the takeover that must run before each stopped node that lost its data is restarted.
 
     Otherwise such a node would start empty at its old address. Its replicas would become empty, too, and the last copy
     of the keys would be lost.
@@ -199,14 +199,14 @@ def successors(empty: Sequence[PlannedNode], views: Views) -> dict[str, TakeOver
 
 
 def silent_copies(empty: Sequence[PlannedNode], others: Sequence[PlannedNode], views: Views) -> tuple[str, ...]:
-    """Return the nodes that do not answer, but may have the last copy of the keys of nodes that lost their data.
+    """Return the unresponsive nodes that may have the last copy of the keys of nodes that lost their data.
 
-    `views` are from after all `successors` have taken over.
+    `views` must be polled after all `required_takeovers` have run.
     """
     nodes = responding_servers(views)
     silent = [node for node in others if node.name not in nodes]
     if not nodes:
-        # If no node answers, each of them may be a replica of the lost one.
+        # If no node responds, any of them may be a replica of the lost one.
         return tuple(node.name for node in silent)
     lost_ids = {lost.id for lost in _unreplaced(empty, views).values()}
     known = lost_nodes(silent, views)
@@ -214,8 +214,8 @@ def silent_copies(empty: Sequence[PlannedNode], others: Sequence[PlannedNode], v
 
 
 def _unreplaced(empty: Sequence[PlannedNode], views: Views) -> dict[str, LostNode]:
-    """Return the lost primaries from which no replica has taken over yet."""
-    # After one replica has taken over, the others may still follow the lost primary for a moment.
+    """Return the lost primaries for which no replica has been promoted yet."""
+    # After one replica is promoted, the others may briefly still point to the lost primary.
     unowned = unclaimed_slots(responding_servers(views))
     return {name: lost for name, lost in lost_nodes(empty, views).items() if common(lost.slots, unowned)}
 
@@ -223,7 +223,7 @@ def _unreplaced(empty: Sequence[PlannedNode], views: Views) -> dict[str, LostNod
 def soon(goal: Goal, views: Views) -> tuple[Replicate, ...]:
     """Return the `Replicate` steps that `next_steps` will return once all members know each other.
 
-    A replica can follow its primary as soon as it knows that primary, while the other nodes are still meeting.
+    A replica can be attached as soon as it knows its primary, while other handshakes are still in progress.
     """
     nodes = responding_servers(views)
     lines = {view.id: replace(view.myself, flags=view.myself.flags - {"myself"}) for view in nodes.values()}
@@ -232,11 +232,11 @@ def soon(goal: Goal, views: Views) -> tuple[Replicate, ...]:
 
 
 def confirmed(steps: Sequence[Step], doubtful: Collection[Step]) -> tuple[tuple[Step, ...], frozenset[Step]]:
-    """Return the steps to run now, and the steps that are `doubtful` until the next poll leads to them, too.
+    """Return the steps to run now, and the steps that stay `unconfirmed` until the next poll also calls for them.
 
-    Nodes are not polled at the same moment. So while two nodes meet, it can seem that only one of them knows the other.
-    Then the meeting must not be repeated: a node that is told to meet a node that it knows opens a new link to it. And
-    while a slot moves, it can seem that no node has it.
+    Nodes are not polled at the same instant. During a handshake it can therefore seem that only one of two nodes knows
+    the other. The MEET must not be repeated then, because meeting a known node opens a new link to it. Likewise, a
+    migrating slot can seem to have no owner.
     """
     waiting = frozenset(step for step in steps if step.again)
     to_run = tuple(step for step in steps if step not in waiting or step in doubtful)
@@ -244,9 +244,10 @@ def confirmed(steps: Sequence[Step], doubtful: Collection[Step]) -> tuple[tuple[
 
 
 def _first_moves(moves: tuple[SlotMove, ...]) -> tuple[SlotMove, ...]:
-    """Return the moves whose source gets no slots itself, or the first move if there are none.
+    """Return the moves whose source receives no slots itself, or the first move if there are none.
 
-    A primary that gives its last slot away becomes a replica, which cannot get slots. So it gets slots first.
+    A primary that loses its last slot becomes a replica, which cannot receive slots. It must receive its new slots
+    first.
     """
     targets = {move.target for move in moves}
     return tuple(move for move in moves if move.source not in targets) or moves[:1]
@@ -255,13 +256,13 @@ def _first_moves(moves: tuple[SlotMove, ...]) -> tuple[SlotMove, ...]:
 def _free_slots(
     goal: Goal, layout: Layout, connected: Mapping[str, NodeView], nodes: Mapping[str, NodeView]
 ) -> Iterator[AddSlots | BumpEpoch]:
-    """Yield the steps that give slots without an owner to the primaries that have them in the layout.
+    """Yield the steps that assign unowned slots to their primaries in the layout.
 
     In a cluster with keys, such a primary first gets the highest config epoch. Otherwise it would lose the slots to an
     old owner that comes back.
     """
     if any(node.name not in nodes and node.name not in goal.given_up for node in goal.leaving):
-        # A leaving node that does not answer may own these slots, and come back with their keys.
+        # An unresponsive leaving node may own these slots, and come back with their keys.
         return
     # A leaving node may own slots, although the connected nodes do not know this yet.
     free = common(unowned_slots(connected), unclaimed_slots(nodes))
@@ -340,7 +341,7 @@ def _meetings(connected: Sequence[PlannedNode], nodes: Mapping[str, NodeView]) -
     """Introduce nodes that do not know each other."""
     ids = {node.name: nodes[node.name].id for node in connected}
     settled = {name: {peer.id for peer in nodes[name].peers.values() if not peer.handshake} for name in ids}
-    # A handshake that fails disappears after the node timeout. Until then the meeting is under way.
+    # A failed handshake disappears after the node timeout. Until then it counts as in progress.
     pending = {
         name: {(peer.address.port, peer.bus_port) for peer in nodes[name].peers.values() if peer.handshake}
         for name in ids
@@ -349,12 +350,12 @@ def _meetings(connected: Sequence[PlannedNode], nodes: Mapping[str, NodeView]) -
     def must_meet(one: PlannedNode, other: PlannedNode) -> bool:
         meeting = (other.addresses.meet.port, other.addresses.bus_port) in pending[one.name]
         known = nodes[one.name].peers.get(ids[other.name])
-        # A node that has moved to another address is looked for at the old one until it is met again.
+        # Nodes keep using the old address of a node that has moved until they meet it again.
         moved = known is not None and not known.connected and known.address != other.addresses.meet
         return not meeting and (moved or ids[other.name] not in settled[one.name])
 
     for hub, peer in meeting_pairs(connected):
-        # Where only one of the two knows the other, a message was lost, or the meeting is still under way.
+        # If only one of the two knows the other, a message was lost, or the handshake is still in progress.
         if must_meet(hub, peer):
             yield meet_command(hub, peer, again=ids[hub.name] in settled[peer.name])
         # If both have moved, both have to be met: a server learns its own address only from a node that meets it.
@@ -410,10 +411,10 @@ def _nudges(members: Mapping[str, NodeView]) -> Iterator[AdvanceOffset]:
 
 
 def _promotions(layout: Layout, nodes: Mapping[str, NodeView], absent: Mapping[str, str]) -> NextSteps:
-    """Return the steps that promote replicas that are primaries in the layout, or what is waited for.
+    """Return the steps that promote replicas that are primaries in the layout, or the reason to wait.
 
-    The `successor` of a shard gets a failover. Any other replica is reset, and becomes a primary without slots.
-    `absent` has the ids of the dead primaries from which replicas take over by force.
+    A shard's successor gets a failover. Any other replica is reset, and becomes a primary without slots. `absent` holds
+    the ids of the dead primaries whose replicas are promoted by force.
     """
     names = {view.id: name for name, view in nodes.items()}
     owners = {peer.id for view in nodes.values() for peer in view.peers.values() if peer.slots}
@@ -430,13 +431,13 @@ def _promotions(layout: Layout, nodes: Mapping[str, NodeView], absent: Mapping[s
             return NextSteps(waiting_for=f"the primary of {leader} does not answer")
         followed = names.get(primary, "")
         if followed and nodes[followed].myself.role == "replica":
-            # The two were polled at different moments of a failover. `leader` may be a primary with slots and keys now.
+            # The two were polled at different stages of a failover. `candidate` may now own slots and keys.
             return NextSteps(waiting_for=f"{leader} follows {followed}, which is a replica itself")
         shard = shards.get(followed)
         if shard is None or not shard.slots or successor(shard, layout) != leader:
             resets.append(Reset(leader))
             continue
-        # One failover at a time: elections at the same time compete for votes.
+        # One failover at a time: concurrent elections compete for votes.
         if view.link == "up":
             return NextSteps((Failover(leader),))
         return NextSteps(waiting_for=f"{leader} is not in sync with {followed} yet")
@@ -444,19 +445,20 @@ def _promotions(layout: Layout, nodes: Mapping[str, NodeView], absent: Mapping[s
 
 
 def _promotion_by_force(replica: str, dead: str, nodes: Mapping[str, NodeView]) -> NextSteps:
-    """Return the step that promotes a replica of the primary with the id `dead`, or what is waited for.
+    """Return the step that promotes a replica of the primary with the id `dead`, or the reason to wait.
 
-    The other primaries elect the replica. Only if no majority of them lives, it takes over without an election.
+    The other primaries elect the replica. TAKEOVER, which skips the election, is used only if no majority of the
+    primaries is alive.
     """
     view = nodes[replica]
     ids = {each.id for each in nodes.values()}
     dead_slots = view.peers[dead].slots
-    # A node that joined later shows the dead primary without slots. So the new owner has to be seen.
+    # A node that joined later shows the dead primary without slots, so look for a new owner instead.
     shown = [peer.slots for each in nodes.values() for peer in each.peers.values() if peer.id in ids]
     if not dead_slots or any(common(dead_slots, slots) for slots in shown):
         return NextSteps(waiting_for=f"another node took over from the primary of {replica}, which has not noticed yet")
     if not all(each.peers[dead].faults for each in nodes.values() if dead in each.peers):
-        # The primary may live, and only this tool cannot reach it. It would go on taking writes.
+        # The primary may be alive, and unreachable only for this tool. It would continue to accept writes.
         return NextSteps(waiting_for=f"not every node has noticed that the primary of {replica} is gone")
     voters = {peer.id for peer in view.peers.values() if peer.slots}
     living = voters & ids
@@ -472,14 +474,14 @@ def _give_up(
     members: Mapping[str, NodeView],
     nodes: Mapping[str, NodeView],
 ) -> NextSteps:
-    """Make every node forget dead owners of slots, after the user gave up their data."""
+    """Make every node forget dead slot owners, provided that the user accepted the loss of their data."""
     for name, lost in dead.items():
         if name not in goal.given_up:
             return NextSteps(waiting_for=f"{name} does not answer, and no other node has its keys")
         if not all(view.peers[lost.id].faults for view in nodes.values() if lost.id in view.peers):
             return NextSteps(waiting_for=f"not every node has noticed that {name} is gone")
     ids = {lost.id for lost in dead.values()}
-    # A replica refuses to forget its primary. So members follow another primary first. Leaving replicas keep theirs.
+    # A replica refuses to forget its primary, so members are reassigned first. Leaving replicas keep their primary.
     orphans = {name for name, view in members.items() if view.myself.primary in ids}
     changes = _replications(layout, nodes, given_up=ids)
     steps = tuple(step for step in changes if step.node in orphans or isinstance(step, BumpEpoch))
@@ -496,9 +498,9 @@ def _give_up(
 def _replications(
     layout: Layout, nodes: Mapping[str, NodeView], *, only_empty: bool = False, given_up: Collection[str] = ()
 ) -> tuple[Replicate | BumpEpoch, ...]:
-    """Make replicas follow their primary in the layout, as soon as they know it.
+    """Attach replicas to their primary in the layout, as soon as they know it.
 
-    `only_empty` leaves out nodes that follow another primary now. `given_up` has ids of dead nodes.
+    `only_empty` skips nodes that currently replicate another primary. `abandoned` holds ids of dead nodes.
     """
     found: list[Replicate] = []
     overtaken: dict[str, BumpEpoch] = {}
@@ -523,7 +525,7 @@ def _replications(
             found.append(Replicate(name, leader_name, leader.id))
             if view.myself.role == "primary" and view.epoch > leader.epoch:
                 overtaken[leader_name] = BumpEpoch(leader_name)
-    # The other nodes know the replica's own epoch, and would ignore that it follows a primary with a lower one.
+    # The other nodes know the replica's own epoch, and would ignore that it replicates a primary with a lower one.
     return (*overtaken.values(), *(step for step in found if step.primary not in overtaken))
 
 
@@ -539,11 +541,11 @@ def may_move_slots(agreement: HealthReport) -> bool:
 def may_part(goal: Goal, agreement: HealthReport, views: Views) -> bool:
     """Return whether the members may forget the leaving nodes now.
 
-    The members must agree about everything else. But if a leaving node is lost, the cluster is not healthy before they
-    forget it. Then the members only have to answer and to know each other.
+    The members must agree about everything else. But if a leaving node is lost, the cluster cannot be healthy until
+    they forget it. In that case the members only have to respond and to know each other.
     """
     leaving = {node.name for node in goal.leaving}
-    # A primary that gave its last slot away follows the new owner. Nothing has to wait until it is in sync.
+    # A primary that has lost its last slot replicates the new owner. There is no need to wait for that sync.
     doubts = tuple(doubt for doubt in agreement.doubts if doubt.node not in leaving and doubt.about not in leaving)
     others = HealthReport(agreement.layout, doubts)
     if lost_nodes(goal.leaving, views):

@@ -1,6 +1,6 @@
-"""Decides how to settle open slots: slots whose move was interrupted.
+"""Decides how to repair open slots: slots whose migration was interrupted.
 
-A slot moves in these steps, by `CLUSTER SETSLOT` and `MIGRATE`:
+A slot migrates in these steps, by `CLUSTER SETSLOT` and `MIGRATE`:
 
 1. The target is set to ``IMPORTING``.
 2. The source is set to ``MIGRATING``.
@@ -8,12 +8,12 @@ A slot moves in these steps, by `CLUSTER SETSLOT` and `MIGRATE`:
 4. The target is told that it owns the slot (``NODE``).
 5. The source is told that the target owns the slot (``NODE``).
 
-The move may have stopped after any step, and its nodes may since have been killed, promoted or emptied.
+The migration may have stopped after any step, and its nodes may since have been killed, promoted or emptied.
 
-While the owner is migrating a slot, clients write new keys at the target. Then both nodes may have keys of the slot, so
-its move must be finished. Otherwise the slot stays with its owner: other nodes send their keys of it to the owner, and
-leave the importing or migrating state. If the owner is gone for good, the target becomes the owner, with the keys that
-it has. Where that could lose keys, nothing is done (`StuckSlot`).
+While the owner is migrating a slot, clients write new keys on the target. Both nodes may then have keys in the slot, so
+the migration must be finished. Otherwise the slot stays with its owner: other nodes send their keys in it to the owner,
+and leave the importing or migrating state. If the owner is permanently gone, the target becomes the owner, with the
+keys that it has. If a repair could lose keys, nothing is done (`StuckSlot`).
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ class MarkStable:
 class MoveKeysToOwner:
     """Moves the keys of a slot from a node that does not own it to the owner.
 
-    If both nodes have a key, the owner's value stays.
+    If both nodes have a key, the owner's value wins.
     """
 
     slot: int
@@ -82,10 +82,10 @@ class MoveKeysToOwner:
 
 @dataclass(frozen=True, slots=True)
 class StuckSlot:
-    """An open slot that cannot be settled without a risk for its keys.
+    """An open slot that cannot be repaired without risking its keys.
 
-    `reason` says what prevents it, in words that follow the node's name. `needs_silent` says that the slot can be
-    settled once the silent nodes answer.
+    `reason` is phrased to follow the node's name. `needs_unresponsive` is whether the slot can be repaired once the
+    unresponsive nodes are back.
     """
 
     slot: int
@@ -113,10 +113,10 @@ def read_opening(node: str, text: str) -> OpenSlot:
 
 
 def openings(views: Views) -> tuple[OpenSlot, ...]:
-    """Return the open slots of all primaries that answer.
+    """Return the open slots of all responding primaries.
 
-    A replica repeats the open slots of its primary, but may miss that they were closed (valkey-io/valkey issue 998). As
-    it learns SETSLOTs only from its primary, such a slot counts as open there.
+    A replica mirrors the open slots of its primary, but may miss that they were closed (valkey-io/valkey issue 998).
+    Since it receives SETSLOTs only from its primary, such a slot counts as open on the primary.
     """
     nodes = responding_servers(views)
     names = {view.id: name for name, view in nodes.items()}
@@ -131,7 +131,7 @@ def openings(views: Views) -> tuple[OpenSlot, ...]:
 
 
 def to_count(views: Views) -> tuple[tuple[str, int], ...]:
-    """Return the nodes and slots for which `repair` has to know the number of keys."""
+    """Return the (node, slot) pairs whose key counts `plan_slot_repairs` needs."""
     situation = _Situation(views)
     found: dict[tuple[str, int], None] = {}
     for opening in openings(views):
@@ -141,9 +141,9 @@ def to_count(views: Views) -> tuple[tuple[str, int], ...]:
 
 
 def repair(views: Views, keys: SlotKeyCounts) -> tuple[SlotRepair, ...]:
-    """Decide what to do about every open slot, in the order in which it can be done.
+    """Return the repairs for all open slots, in execution order.
 
-    `keys` must have the pairs that `to_count` gives.
+    `keys` must contain the pairs that `slots_to_count` returns.
     """
     by_slot: dict[int, list[OpenSlot]] = {}
     for opening in openings(views):
@@ -180,7 +180,7 @@ def _repair_slot(situation: _Situation, found: list[OpenSlot], keys: SlotKeyCoun
 
 
 def _inherit(situation: _Situation, found: list[OpenSlot]) -> SlotRepair:
-    """Decide about a slot whose owner is not among the nodes that answer."""
+    """Choose the repair for a slot whose owner is not among the responding nodes."""
     slot = found[0].slot
     node = found[0].node
     if situation.silent or slot not in situation.unowned:
@@ -194,7 +194,7 @@ def _inherit(situation: _Situation, found: list[OpenSlot]) -> SlotRepair:
 
 
 def _end(situation: _Situation, leaving: OpenSlot, found: list[OpenSlot], keys: SlotKeyCounts) -> SlotRepair:
-    """Decide about a slot that its owner is migrating."""
+    """Choose the repair for a slot that its owner is migrating."""
     slot = leaving.slot
     owner = leaving.node
     target = situation.leader(leaving.other)
@@ -211,12 +211,12 @@ def _end(situation: _Situation, leaving: OpenSlot, found: list[OpenSlot], keys: 
     if situation.silent:
         why = f"is moving slot {slot} to a node that does not answer{situation.silence()}"
         return StuckSlot(slot, owner, why, needs_silent=True)
-    # Every node answers, and none is the target. So the target lost its data and has another id now, or was removed.
+    # Every node responds, and none is the target, so the target lost its data and has a new id, or was removed.
     return MarkStable(slot, owner, owner)
 
 
 def _leave(situation: _Situation, slot: int, node: str, owner: str, keys: SlotKeyCounts) -> SlotRepair:
-    """Decide about a node that has a slot open, but takes no part in a move that can be finished."""
+    """Choose the repair for a node that has a slot open, but is not part of a migration that can be finished."""
     if node == owner or not keys.get((node, slot)):
         return MarkStable(slot, node, owner)
     if situation.claims(node, slot):
@@ -248,7 +248,7 @@ class _Situation:
     def leader(self, node_id: str) -> str | None:
         """Return the primary that has a node's data now: the node itself or, if it is a replica, its primary.
 
-        The result is None if the node or its primary does not answer.
+        The result is None if the node or its primary does not respond.
         """
         seen_ids: set[str] = set()
         while node_id in self._names and node_id not in seen_ids:
@@ -261,5 +261,5 @@ class _Situation:
         return None
 
     def silence(self) -> str:
-        """Return the nodes that do not answer, as an addition to a reason; "" if all answer."""
+        """Return a message suffix that lists the unresponsive nodes, or "" if all respond."""
         return f" ({listing(self.silent, 3)} cannot be asked)" if self.silent else ""

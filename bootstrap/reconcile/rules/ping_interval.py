@@ -1,16 +1,16 @@
 """Decides how often nodes ping each other while a cluster forms, and which nodes should ping all others now.
 
-Other nodes learn a node's slots and role only from messages of that node itself: gossip carries neither. But messages
-cost time, since the number of pings in a round is the square of the number of nodes. So there are two paces:
+Nodes learn another node's slots and role only from that node's own messages: gossip carries neither. But messages are
+expensive, since the number of pings per round is quadratic in the number of nodes. There are two timings:
 
-- Brisk, for up to `BRISK_UP_TO` nodes: every node pings every other one ten times a second, so that no node waits for
-  news.
-- Calm, for more nodes, or if the machine does not keep up: these pings would take more time than they save. The nodes
-  connect to each other first. After that, only nodes that lack information, or about which others lack information, are
-  told to ping (`speakers`).
+- `FAST_GOSSIP`, for up to `MAX_FAST_NODES` nodes: every node pings every other one ten times a second, so that no node
+  waits for updates.
+- `SLOW_GOSSIP`, for more nodes or an overloaded machine, where these pings would cost more time than they save. The
+  nodes connect to each other first. After that, only nodes that lack information, or about which others lack
+  information, are told to ping (`select_pingers`).
 
-At the calm pace, the regular pings are not enough. A node that learns from gossip that another one is alive delays its
-own ping to that node (`clusterProcessGossipSection`). So some pairs of nodes would exchange no message for a long time.
+With slow gossip, the regular pings are not enough. A node that learns from gossip that another one is alive delays its
+own ping to that node (`clusterProcessGossipSection`), so some pairs of nodes would exchange no message for a long time.
 """
 
 from __future__ import annotations
@@ -25,26 +25,26 @@ BRISK_UP_TO = 48
 """Measured on two cores: 48 nodes still form within a second, and 100 flag each other as failing."""
 
 BRISK_IN_CONTAINERS_UP_TO = 24
-"""Packets pass a bridge and address translation there. Measured: 36 nodes already flag each other as failing."""
+"""Container traffic passes through a bridge and NAT. Measured: 36 nodes already flag each other as failing."""
 
 SLOW_SECONDS = 0.25
-"""A round trip that takes longer means that the machine does not keep up."""
+"""A round trip that takes longer means that the machine is overloaded."""
 
 STRAGGLERS = 0.1
-"""The share of nodes that may still be connecting when others are told to ping."""
+"""The fraction of nodes that may still be connecting when others are told to ping."""
 
 SPEAKERS_AT_ONCE = 8
 """Measured with 100 nodes: the pings of this many keep one core busy."""
 
 SPEAKING_ROUNDS = 25
-"""Clusters of over 200 nodes get more speakers instead of more rounds. They run on many cores."""
+"""Clusters of over 200 nodes get more concurrent pingers instead of more rounds. They run on many cores."""
 
 
 class GossipTiming(NamedTuple):
-    """The ping interval and the node timeout of a cluster that forms, in milliseconds.
+    """The ping interval and the node timeout during cluster formation, in milliseconds.
 
-    A node that is silent for the timeout is flagged as failing. A primary that had no majority also waits for this time
-    before it reports ok, at least 0.5 and at most 5 seconds (`clusterUpdateState`).
+    A node that is unresponsive for the timeout is flagged as failing. A primary that was in a minority also waits this
+    long before it reports ok, clamped to between 0.5 and 5 seconds (`clusterUpdateState`).
     """
 
     ping: int
@@ -58,10 +58,10 @@ TIMEOUTS = (500, 1000, 2000, 4000, 5000, 8000, 15000)
 """Every node timeout that this tool sets while a cluster forms, in milliseconds."""
 
 MOVING_TIMEOUT = 60000
-"""The node timeout in milliseconds while keys move one by one: a server that sends a large value does not answer."""
+"""The node timeout in milliseconds during key-by-key migration: a server blocks while it sends a large value."""
 
 _SET: Mapping[str, frozenset[str]] = {
-    # Every value that this tool sets for a while. What an interrupted command left is recognised by them.
+    # Every temporary value that this tool sets. They identify the overrides that an interrupted command left behind.
     "cluster-node-timeout": frozenset(map(str, (*TIMEOUTS, MOVING_TIMEOUT))),
     "cluster-ping-interval": frozenset({str(BRISK.ping), str(CALM.ping)}),
     "repl-diskless-sync-delay": frozenset({"0"}),
@@ -72,7 +72,7 @@ _SET: Mapping[str, frozenset[str]] = {
 def left_open(values: Mapping[str, str], originals: Mapping[str, str]) -> dict[str, str]:
     """Return the settings that an interrupted formation left on a node, with their original values.
 
-    A value that no formation sets is left out: the user has changed it since.
+    A value that formation never sets is omitted: the user has changed it since.
     """
     return {
         key: originals[key]
@@ -82,9 +82,10 @@ def left_open(values: Mapping[str, str], originals: Mapping[str, str]) -> dict[s
 
 
 def left_by_command(values: Mapping[str, str], originals: Mapping[str, str]) -> dict[str, str]:
-    """Like `left_open`, but empty if the ping interval is not one of `_SET`: then a user may have chosen the values.
+    """Return `leftover_overrides`, unless the ping interval suggests that a user chose the values.
 
-    Every command that sets temporary values also sets the ping interval. Redis 7.0 has no such setting.
+    Every command that overrides settings also sets the ping interval to one of `_TEMPORARY_VALUES`. Redis 7.0 has no
+    such setting.
     """
     ping = values.get("cluster-ping-interval")
     if ping is not None and ping not in _SET["cluster-ping-interval"]:
@@ -93,38 +94,38 @@ def left_by_command(values: Mapping[str, str], originals: Mapping[str, str]) -> 
 
 
 def pace_for(nodes: int, *, pings: bool = True, containers: bool = False) -> GossipTiming:
-    """Return the pace at which a formation begins.
+    """Return the gossip timing with which a formation begins.
 
-    Servers without `pings` lack `cluster-ping-interval`, as Redis 7.0 does. They ping after half the node timeout, so
-    that the timeout decides both.
+    `has_ping_interval` is false for servers without `cluster-ping-interval`, such as Redis 7.0. They ping after half
+    the node timeout, so the timeout determines both values.
     """
     brisk_up_to = BRISK_IN_CONTAINERS_UP_TO if containers or not pings else BRISK_UP_TO
     if nodes > brisk_up_to:
         return CALM
     shortest_timeout_up_to = BRISK_UP_TO / 2 if pings else BRISK_UP_TO / 4
     if nodes > shortest_timeout_up_to:
-        # With more nodes some answer late at times. The longer timeout keeps them from being flagged as failing.
+        # With more nodes, some occasionally respond late. The longer timeout keeps them from being flagged as failing.
         return GossipTiming(BRISK.ping, 2 * BRISK.timeout)
     return BRISK
 
 
 def strained(agreement: HealthReport, round_trip: float) -> bool:
-    """Return whether the machine does not keep up: nodes answer slowly, or suspect others of having failed."""
+    """Return whether the machine is overloaded: nodes respond slowly, or suspect others of having failed."""
     return round_trip > SLOW_SECONDS or _has_suspicions(agreement)
 
 
 def _has_suspicions(agreement: HealthReport) -> bool:
-    """Return whether a node suspects another one by itself (``fail?``), which no majority has confirmed."""
+    """Return whether a node flags another one as PFAIL (``fail?``), which no majority has confirmed."""
     return any(doubt.peer and "fail?" in doubt.peer.flags for doubt in agreement.of("flag"))
 
 
 def speakers(views: Views, agreement: HealthReport) -> tuple[str, ...]:
-    """Return the nodes that should ping all others now, in a calm cluster.
+    """Return the nodes that should ping all others now, in a cluster with slow gossip.
 
     - Nodes whose role, slots, address or replication offset another node does not know yet.
-    - Nodes that do not know all others, or flag one as failing. The answer to their ping takes the flag away.
+    - Nodes that do not know all others, or flag one as failing. The reply to their ping clears the flag.
 
-    The result is empty while a node does not answer, or while many are still connecting to each other. Without a
+    The result is empty while a node is unresponsive, or while many are still connecting to each other. Without a
     connection no ping can be sent, and connecting keeps the machine busy enough.
     """
     nodes = responding_servers(views)
@@ -141,19 +142,18 @@ def speakers(views: Views, agreement: HealthReport) -> tuple[str, ...]:
 
 
 def speakers_at_once(nodes: int) -> int:
-    """Return how many of the `speakers` may have the low ping interval concurrently.
+    """Return how many nodes from `select_pingers` may have the low ping interval concurrently.
 
-    A node keeps pinging until it gets its interval back. If too many do, they delay that command for each other.
+    A node keeps pinging until its interval is restored. If too many do, they delay that command for each other.
     """
     return max(SPEAKERS_AT_ONCE, nodes // SPEAKING_ROUNDS)
 
 
 def ready_to_settle(views: Views, agreement: HealthReport) -> tuple[str, ...]:
-    """Return the nodes that only wait for a delay that their node timeout sets. A lower timeout makes it shorter.
+    """Return the nodes that are only waiting out a delay that a lower node timeout would shorten.
 
-    There are two of these delays: primaries wait before they report ok, and a node that has flagged a primary with
-    slots as failed keeps the flag for twice its timeout, even if that primary answers again
-    (`clearNodeFailureIfNeeded`).
+    There are two such delays: primaries wait before they report ok, and a node that has flagged a primary with slots as
+    failed keeps the flag for twice its timeout, even if that primary responds again (`clearNodeFailureIfNeeded`).
     """
     if agreement.of("silent", "mode", "identity", "link", "unknown", "coverage") or _has_suspicions(agreement):
         return ()

@@ -1,15 +1,15 @@
-"""Makes new primaries ready at once: they start as replicas of a placeholder, a node that does not exist.
+"""Avoids the startup delay of new primaries by starting them as replicas of a nonexistent placeholder node.
 
 For two seconds after its start a primary does not report ``cluster_state:ok`` (`CLUSTER_WRITABLE_DELAY`). A replica can
-report it at once, and still does after it has become a primary. So each new primary gets a `nodes.conf` before its
-first start. In this file, the server follows the placeholder, which owns two slots. One transaction then makes it an
-empty primary with its own slots.
+report it immediately, and still does after it has become a primary. Each new primary therefore gets a `nodes.conf`
+before its first start. In this file, the server replicates the placeholder, which owns two slots. One transaction then
+makes it an empty primary with its own slots.
 
-Clients must not see this early ``ok``: scripts wait for it, and then write. So no client may ask a new server for its
-state (`hide_state`) before all nodes agree (`show_state`).
+Clients must not see this early ``ok``: scripts wait for it, and then write. Clients are therefore denied access to a
+new server's state (`hide_state`) until the cluster has converged (`show_state`).
 
-That transaction resets the server, and a reset deletes the keys of a replica. Only servers for which
-`follows_placeholder` is true may get it: any other replica without a primary may have the last copy of its keys.
+The transaction resets the server, and a reset deletes the keys of a replica. It may only run on servers for which
+`is_placeholder_replica` is true: any other replica without a primary may have the last copy of its keys.
 """
 
 from __future__ import annotations
@@ -40,9 +40,9 @@ _HIDING_RULE = "-cluster|info"
 
 
 def first_nodes_file(node_id: str, address: Address, bus_port: int) -> bytes:
-    """Return the `nodes.conf` of a primary that never ran.
+    """Return the `nodes.conf` of a primary that has never run.
 
-    The transaction replaces its id. Of its address only the port is written: a server learns its host from the others.
+    The transaction replaces its id. Only the port of its address is written: a server learns its host from other nodes.
     """
     lines = (
         f"{PLACEHOLDER} 127.0.0.1:1@10001 master - 0 0 1 connected {SLOTS - 2}-{SLOTS - 1}",
@@ -53,9 +53,10 @@ def first_nodes_file(node_id: str, address: Address, bus_port: int) -> bytes:
 
 
 def hide_state(node: str, user: str | None) -> tuple[Step, ...]:
-    """Return the steps that make a server report ``ok``, which only this tool notices.
+    """Return the steps that put a server into the ``ok`` state while hiding that state from clients.
 
-    The server follows the placeholder, or is reset next. `user` is the one that clients and this tool log in as.
+    The server replicates the placeholder, or is about to be reset. `user` is the user that clients and this tool
+    authenticate as.
     """
     return (
         ChangeUser(node, user or DEFAULT_USER, _HIDING_RULE),
@@ -65,7 +66,7 @@ def hide_state(node: str, user: str | None) -> tuple[Step, ...]:
 
 
 def hides_state(rules: AclRules) -> bool:
-    """Return whether a user is as `hide_state` leaves it."""
+    """Return whether a user has the permissions that `hide_state` sets."""
     return rules.permissions == (*ALL_PERMISSIONS, _HIDING_RULE)
 
 
@@ -78,7 +79,7 @@ def show_state(node: PlannedNode, user: str | None) -> tuple[Step, ...]:
 
 
 def follows_placeholder(view: NodeView) -> bool:
-    """Return whether a server is still as it was started: it knows only itself and the placeholder, and has no data."""
+    """Return whether a server is in its initial state: it knows only itself and the placeholder, and has no data."""
     return (
         view.peers.keys() == {view.id, PLACEHOLDER}
         and view.myself.primary == PLACEHOLDER
@@ -87,7 +88,7 @@ def follows_placeholder(view: NodeView) -> bool:
 
 
 def never_met(views: Views) -> bool:
-    """Return whether the creation of a cluster with these nodes was interrupted before they agreed."""
+    """Return whether the creation of a cluster with these nodes was interrupted before they converged."""
     nodes = responding_servers(views)
     started = [view for view in nodes.values() if follows_placeholder(view) or view.state == HIDDEN]
     alone = [view for view in nodes.values() if follows_placeholder(view) or view.alone]
@@ -95,7 +96,7 @@ def never_met(views: Views) -> bool:
 
 
 def without_placeholder(nodes: Mapping[str, NodeView]) -> dict[str, NodeView]:
-    """Return the same views, but with servers that follow the placeholder as they are after a reset."""
+    """Return the views with each placeholder replica shown as it will be after a reset."""
     return {name: _after_reset(view) if follows_placeholder(view) else view for name, view in nodes.items()}
 
 

@@ -1,6 +1,6 @@
-"""Makes the `nodes.conf` of a server anew from that of another node, which knows its id, its role and its slots.
+"""Rebuilds a server's `nodes.conf` from that of another node, which knows its id, its role and its slots.
 
-Without this file a server would come back as a stranger, and lose its keys to the node that it was.
+Without this file a server would come back under a new id, and lose the keys of the slots that its old id owns.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ def rebuilt(bus_port: int, others: Iterable[bytes]) -> bytes:
         if len(at_port) != 1:
             continue
         lines = [_line(node, own=node is at_port[0]) for node in nodes]
-        # Its last vote is not known. With this one it never votes twice in an epoch.
+        # Its last vote is unknown. Assuming the current epoch ensures that it never votes twice in one epoch.
         epoch = _current_epoch(witness)
         lines.append(f"vars currentEpoch {epoch} lastVoteEpoch {epoch}\n")
         return "".join(lines).encode()
@@ -54,7 +54,7 @@ def _current_epoch(nodes_file: bytes) -> int:
 
 
 def _line(node: re.Match[str], *, own: bool) -> str:
-    """Return the line about a node without what only the other server has seen: failures, pings, half-moved slots."""
+    """Format a node's line without the other server's local state: failure flags, ping times and open slots."""
     flags = [flag for flag in node["flags"].split(",") if flag in (*_ROLES, "noaddr")]
     if own:
         flags.insert(0, "myself")

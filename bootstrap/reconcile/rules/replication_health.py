@@ -1,11 +1,12 @@
-"""Judges whether a primary, its replicas and its Sentinels are ready: a failover would work now, and lose nothing.
+"""Checks whether a primary, its replicas and its Sentinels are ready: a failover would succeed without data loss.
 
 1. Exactly one server is a primary.
-2. Every other server follows it, is linked to it, and has its own files complete.
-3. Every Sentinel names that primary, has logged in to it and to every replica, reaches its peers, and is not in TILT.
+2. Every other server replicates it, has its link up, and has finished writing its data files.
+3. Every Sentinel reports that primary, has authenticated to it and to every replica, reaches its peers, and is not in
+   TILT.
 
-`SENTINEL CKQUORUM` proves far less. It passes seconds before the replicas have a copy, and a Sentinel promotes a
-replica without one. It also passes in TILT, and with a wrong password.
+`SENTINEL CKQUORUM` is a much weaker check. It passes seconds before the replicas have synced, and a Sentinel will
+promote an unsynced replica. It also passes in TILT, and with a wrong password.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ from valkey_bootstrap.reconcile.rules.views import PollFailure, Views
 
 
 def present_primary(views: Views) -> str | None:
-    """Return the answering server that leads. Of several primaries, that is the one that most other nodes follow."""
+    """Return the responding primary. If there are several, prefer the one with the most Sentinels, then replicas."""
     servers = servers_of(views)
     primaries = [name for name, view in servers.items() if view.follows is None]
     named = Counter(view.named for view in sentinels_of(views).values())
@@ -38,7 +39,7 @@ def present_primary(views: Views) -> str | None:
 
 
 def agree_replicated(views: Views) -> HealthReport:
-    """Judge the nodes of these views. What they report about other nodes does not count."""
+    """Check the nodes in these views for convergence, ignoring what they report about any other nodes."""
     servers = servers_of(views)
     sentinels = sentinels_of(views)
     primary = present_primary(views)
@@ -68,7 +69,7 @@ def _replica_doubts(server: ServerView, primary: str | None) -> Iterator[HealthI
     elif server.link != "up":
         yield HealthIssue(server.id, "replication", "replication link is down")
     elif server.writes_files:
-        # Until then, its files have the keys from before its copy. It also refuses to stop.
+        # Until the rewrite finishes, its files hold the keys from before the full sync. It also refuses to stop.
         yield HealthIssue(server.id, "files", "still writes its append-only files")
 
 
@@ -95,7 +96,7 @@ def _sentinel_doubts(
 
 
 def _what_it_lacks(watched: MonitoredInstance | None, server: ServerView) -> str:
-    """Return in what a Sentinel's picture of a server is wrong or old, "" if it is right."""
+    """Describe how a Sentinel's view of a server is wrong or stale, or return "" if it is correct."""
     if watched is None:
         return f"does not know the replica {server.id}"
     if watched.faults:
@@ -123,7 +124,7 @@ def _peer_doubts(sentinel: SentinelView, sentinels: Collection[str]) -> Iterator
 
 
 def copying_replicas(views: Views) -> dict[str, str]:
-    """Return the replicas that are connected to their primary and still copy its data: replica -> primary."""
+    """Return the replicas that are connected to their primary but still syncing: replica -> primary."""
     servers = servers_of(views)
     found = {}
     for name, view in servers.items():
@@ -134,7 +135,7 @@ def copying_replicas(views: Views) -> dict[str, str]:
 
 
 def judge_replicated(views: Views, refusals: Mapping[str, str]) -> HealthReport:
-    """Judge the health for users. A copy, new files and a ping end by themselves, and are no faults."""
+    """Evaluate the health shown to users. Full syncs, AOF rewrites and pending pings are transient, and ignored."""
     agreement = agree_replicated(views)
     copying = copying_replicas(views)
     doubts = [
@@ -147,7 +148,7 @@ def judge_replicated(views: Views, refusals: Mapping[str, str]) -> HealthReport:
 
 
 def why_unserved(views: Views, refusals: Mapping[str, str], sentinels: Collection[str]) -> str:
-    """Return why clients cannot write, "" if they can. `sentinels` are those that they would ask."""
+    """Return why clients cannot write, "" if they can. `sentinels` are the Sentinels that clients would query."""
     primary = present_primary(views)
     if primary is None:
         return "no primary answers"
@@ -160,7 +161,7 @@ def why_unserved(views: Views, refusals: Mapping[str, str], sentinels: Collectio
 
 
 def replicated_gaps(views: Views) -> Iterator[RedundancyGap]:
-    """Find replicas that still copy data, and settings that keep the Sentinels from any failover."""
+    """Find replicas that are still syncing, and settings that prevent any Sentinel failover."""
     for name, primary in copying_replicas(views).items():
         yield RedundancyGap(name, f"still copies the data of {primary}")
     replicas = [view for view in servers_of(views).values() if view.follows is not None]

@@ -1,7 +1,7 @@
-"""Parses what a server without cluster mode and a Sentinel report.
+"""Parses the state reported by Sentinels and by servers without cluster mode.
 
-These nodes have no ids, and name each other by addresses. So the `id` of a view is the node's name, and an address is
-turned into the name of the node that has it. The parsers raise `ValueError` for replies in another form.
+These nodes have no ids, and refer to each other by address. The `id` of a view is therefore the node's name, and
+addresses are resolved to node names. The parsers raise `ValueError` for malformed replies.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from valkey_bootstrap.reconcile.rules.views import (
 )
 
 Identify = Callable[[Address], str]
-"""Returns the name of the node at an address. For an unknown address, it returns that address as text."""
+"""Returns the name of the node at an address, or the address as a string if it is unknown."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -33,9 +33,9 @@ class ServerView(NodeView):
 
     port: int
     follows: str | None = None  # the name of its primary
-    copying: bool = False  # whether it receives a full copy
-    writes_files: bool = False  # whether it writes its append-only files anew, or is about to
-    was_replica: bool = False  # whether it continues the history of another primary
+    copying: bool = False  # whether it is receiving a full sync
+    writes_files: bool = False  # whether an AOF rewrite is in progress or scheduled
+    was_replica: bool = False  # whether it continues the replication history of another primary
     priority: int = 100  # `replica-priority`: Sentinels never promote a replica with 0
 
     @property
@@ -64,12 +64,12 @@ class MonitoredInstance:
     """What a Sentinel reports about a server or another Sentinel."""
 
     name: str
-    address: Address  # as the Sentinel hands it out, and connects to it
+    address: Address  # the address that the Sentinel connects to and reports to clients
     faults: tuple[str, ...]  # its flags apart from its role: ``s_down``, ``disconnected``, ``failover_in_progress`` ...
     run: str  # the `run_id` in its last reply to INFO, "" if there was none yet
     follows: str | None  # for a replica, the name of the primary in that reply
     linked: bool  # for a replica, whether its link was up in that reply
-    pinged: bool  # whether the Sentinel still waits for a pong
+    pinged: bool  # whether the Sentinel is still waiting for a pong
     refused: bool = False  # whether its last reply to PING was an error, such as NOAUTH
     ping_age: float = 0.0  # seconds for which it has waited for that pong
     report_age: float = 0.0  # seconds since its last reply to INFO
@@ -78,13 +78,13 @@ class MonitoredInstance:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SentinelView(NodeView):
-    """What a Sentinel reported about the primary of one name."""
+    """What a Sentinel reported about one monitored primary name."""
 
-    tilt: bool  # whether it distrusts its clock after a stall, and does nothing for a while
+    tilt: bool  # whether it is in TILT mode: it distrusts its clock after a stall, and temporarily stops acting
     leader: MonitoredInstance | None = None  # None if it does not know that name
     quorum: int = 0
     options: Mapping[str, str] = field(default_factory=dict)  # those options of `SENTINEL SET` that it reports
-    monitored: int = 1  # how many primaries it watches, under any name
+    monitored: int = 1  # how many primaries it monitors, under any name
     replicas: Mapping[str, MonitoredInstance] = field(default_factory=dict)
     listed_servers: tuple[str, ...] = ()  # the primary and the replicas, once for each address that it knows
     others: Mapping[str, MonitoredInstance] = field(default_factory=dict)  # the other Sentinels
@@ -111,7 +111,7 @@ class SentinelView(NodeView):
 
     @property
     def named(self) -> str | None:
-        """The server that it names as the primary."""
+        """The server that it reports as the primary."""
         return self.leader.name if self.leader else None
 
 
@@ -124,7 +124,7 @@ def sentinels_of(views: Views) -> dict[str, SentinelView]:
 
 
 def make_server_view(name: str, info: Mapping[str, str], libraries: object, identify: Identify) -> ServerView:
-    """Make a view from the fields of INFO, and the reply to FUNCTION LIST."""
+    """Build a view from the fields of INFO, and the reply to FUNCTION LIST."""
     view = ServerView(
         id=name,
         flavor=flavor_of(info),
@@ -158,7 +158,7 @@ def make_server_view(name: str, info: Mapping[str, str], libraries: object, iden
 def make_sentinel_view(
     name: str, info: Mapping[str, str], watched: Sequence[object], identify: Identify
 ) -> SentinelView:
-    """Make a view from the fields of INFO, and the replies to `SENTINEL MASTER`, `REPLICAS` and `SENTINELS`."""
+    """Build a view from the fields of INFO, and the replies to `SENTINEL MASTER`, `REPLICAS` and `SENTINELS`."""
     view = SentinelView(
         id=name,
         flavor=flavor_of(info),
@@ -187,10 +187,10 @@ def make_sentinel_view(
 _OPTIONS = ("down-after-milliseconds", "failover-timeout", "parallel-syncs")
 
 _NO_FAULTS = ("master", "primary", "slave", "replica", "sentinel", "master_down", "primary_down")
-"""Roles, and the last vote of a peer on the primary. That one may stay long after the failover."""
+"""Role flags, and a peer's last vote on the primary, which may persist long after the failover."""
 
 _SAME_REPLY_MILLISECONDS = 100
-"""By how much two ages of the same reply may differ: a Sentinel reads its clock anew for each field."""
+"""The tolerance between two ages of the same reply: a Sentinel reads its clock again for each field."""
 
 
 def _by_name(entries: Sequence[object], identify: Identify) -> dict[str, MonitoredInstance]:

@@ -1,7 +1,7 @@
 """Finds the last primary of servers without cluster mode, and checks that Sentinels will not choose another one.
 
-The plan cannot tell it, since a failover outdates the plan. Nor can the servers' own configuration files, of which two
-say "primary" after a failover.
+The plan cannot identify the primary, since a failover makes it stale. Nor can the servers' configuration files: after a
+failover, two of them describe a primary.
 """
 
 from __future__ import annotations
@@ -14,12 +14,12 @@ from valkey_bootstrap.reconcile.rules.views import Views
 
 
 def last_primary(noted: str, answering: Mapping[str, ServerView]) -> str:
-    """Return the last primary. `noted` has the highest epoch in the files of the Sentinels and in this tool's notes."""
+    """Return the last primary. `recorded` has the highest epoch in the Sentinels' files and this tool's records."""
     primaries = [name for name, view in answering.items() if view.follows is None]
     if noted in primaries:
         return noted
-    # Another one may have taken over: in an election that was not finished, or by a user's commands. A primary that
-    # was only started manually has neither a replica's history nor replicas.
+    # Another server may have been promoted, by an unfinished election or by a user. A primary that was merely started
+    # manually has neither a history as a replica nor replicas of its own.
     followed = {view.follows for view in answering.values() if view.link == "up"}
     successors = [name for name in primaries if answering[name].was_replica or name in followed]
     return max(successors, key=lambda name: (name in followed, answering[name].offset), default=noted)
@@ -29,7 +29,7 @@ def unproven_replicas(primary: str, shard: ShardState, starting: Collection[str]
     """Return the servers that would run without their primary, and were not in sync with it when it was lost.
 
     Sentinels promote such a replica, even an empty one, and prefer it to one whose link broke long ago. `starting` are
-    the servers that are started or thawed now.
+    the servers that are being started or resumed.
     """
     if primary in shard.answering or primary in starting:
         return []
@@ -38,9 +38,9 @@ def unproven_replicas(primary: str, shard: ShardState, starting: Collection[str]
 
 
 def sentinels_are_calm(primary: str, views: Views, running: Collection[str]) -> bool:
-    """Return whether a server is at work as the primary, and all `running` Sentinels watch it without a doubt.
+    """Return whether a server is acting as the primary, and all `running` Sentinels consider it healthy.
 
-    Otherwise they may begin a failover at any moment, or have one under way.
+    Otherwise they may start a failover at any moment, or have one in progress.
     """
     server = servers_of(views).get(primary)
     if server is None or server.follows is not None:

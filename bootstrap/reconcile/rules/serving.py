@@ -1,4 +1,4 @@
-"""Judges whether clients can write to every slot now. Lost replicas do not matter for that."""
+"""Checks whether clients can currently write to every slot, regardless of lost replicas."""
 
 from __future__ import annotations
 
@@ -10,16 +10,16 @@ from valkey_bootstrap.reconcile.rules.views import NO_NAME, NodeView, Views, nam
 
 
 def unserved(views: Views, refused: Mapping[str, str], before: Views | None = None) -> str:
-    """Return why some slots take no writes, "" if every slot has a primary that accepts them. See `refused_writes`.
+    """Return why some slots accept no writes, or "" if every slot has a writable primary. See `probe_writes`.
 
-    If there was a poll `before`, slots that are `changing_hands` only count if they had no owner then, either.
+    If `before` holds an earlier poll, `slots_in_transit` count only if they had no owner in that poll either.
     """
     if refused:
         name, reason = next(iter(refused.items()))
         return f"{name} refuses writes: {reason}"
     answers = responding_servers(views)
     nodes = [view for view in answers.values() if view.myself.role == "primary" and view.state == "ok"]
-    # One that has moved reports ok for a while, and sends clients to the old addresses of the others.
+    # A node whose address has changed reports ok for a while, and redirects clients to the others' old addresses.
     serving = [view.myself for view in nodes if view.links or view.alone]
     free = expand(gaps([pair for node in serving for pair in node.slots]))
     if free and before:
@@ -33,10 +33,10 @@ def unserved(views: Views, refused: Mapping[str, str], before: Views | None = No
 
 
 def changing_hands(nodes: Mapping[str, NodeView]) -> frozenset[int]:
-    """Return the slots that no node claims, although every owner that the nodes show for them works.
+    """Return the slots that no node claims, although every owner that the nodes show for them is healthy.
 
-    Nodes are not polled at the same moment. In a move or a failover, the new owner may have answered before it got such
-    a slot, and the old one after it gave the slot away. No client notices that.
+    Nodes are not polled at the same instant. During a migration or a failover, the new owner may have responded before
+    it received such a slot, and the old owner after it released the slot. Clients never notice this.
     """
     unclaimed = unowned(nodes)
     if not unclaimed:

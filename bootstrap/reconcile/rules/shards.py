@@ -1,4 +1,4 @@
-"""Compares the shards that a user names (`form --shard`) with the cluster that the servers may form already."""
+"""Compares the shards that a user specifies (`form --shard`) with the cluster that the servers may already form."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from valkey_bootstrap.reconcile.rules.views import NodeView, Views, responding_s
 
 
 def with_present_slots(plan: Plan, views: Views) -> Plan:
-    """Return the plan with the slots that its shards have now, since `form` moves none. New shards get none.
+    """Return the plan with the current slots of its shards, since `form` moves no slots. New shards get none.
 
-    Slots without an owner go to the shards that have none: most likely these have lost them with their data. If all
-    have some, they go to the shard with the fewest.
+    Unowned slots go to the shards without slots, which most likely lost them along with their data. If every shard has
+    slots, they go to the shard with the fewest.
     """
     nodes = responding_servers(views)
     present = {shard.primary: _present_slots(shard, nodes) for shard in plan.layout.shards}
@@ -38,7 +38,7 @@ def _present_slots(shard: Shard, nodes: Mapping[str, NodeView]) -> tuple[SlotRan
 
 
 def regrouped(plan: Plan, views: Views) -> Iterator[tuple[str, str]]:
-    """Find servers that are in other shards than planned, each with a description. Any node of a shard may lead it."""
+    """Find servers that are not in their planned shard, each with a description. Any node may be a shard's primary."""
     nodes = responding_servers(views)
     names = {view.id: name for name, view in nodes.items()}
     for shard in plan.layout.shards:

@@ -13,9 +13,9 @@ from valkey_bootstrap.reconcile.rules.views import NodeView, Peer, parse_nodes
 
 @dataclass(frozen=True, slots=True)
 class SlotClaim:
-    """What a server remembers of its shard: the slots, and the config epoch with which it will claim them.
+    """A server's stored view of its shard: the slots, and the config epoch with which it will claim them.
 
-    A replica claims none, so its epoch is 0. It remembers the slots of its primary.
+    A replica claims no slots, so its epoch is 0. It stores the slots of its primary.
     """
 
     slots: tuple[SlotRange, ...]
@@ -24,7 +24,7 @@ class SlotClaim:
 
 
 def read_claim(nodes_file: bytes) -> SlotClaim | None:
-    """Return the claim in a `nodes.conf`. Return None if the file is missing or damaged: the server reports that."""
+    """Return the claim in a `nodes.conf`, or None if the file is missing or corrupt, which the server reports."""
     lines = nodes_file.decode(errors="replace").splitlines()
     try:
         peers = parse_nodes("\n".join(line for line in lines if not line.startswith("vars ")))
@@ -46,7 +46,7 @@ def claim_in(peers: Mapping[str, Peer]) -> SlotClaim | None:
 
 
 def cluster_shards(claims: Mapping[str, SlotClaim], answering: Collection[str]) -> dict[str, list[str]]:
-    """Return the last primary of each shard -> all its nodes. An answering one counts, or else the highest epoch."""
+    """Return the last primary of each shard -> all its nodes. A responding primary wins, then the highest epoch."""
     rank = {name: (name in answering, claim.epoch) for name, claim in claims.items() if claim.epoch and claim.slots}
     shards = {}
     for primary, own_rank in rank.items():
@@ -57,7 +57,7 @@ def cluster_shards(claims: Mapping[str, SlotClaim], answering: Collection[str]) 
 
 
 def kept_elsewhere(claim: SlotClaim | None, nodes: Mapping[str, NodeView]) -> bool:
-    """Return whether other nodes have the slots that a server remembers, and so its keys."""
+    """Return whether other nodes own the slots of a claim, and therefore have its keys."""
     unowned = gaps(pair for view in nodes.values() for pair in view.myself.slots)
     return claim is not None and not common(claim.slots, unowned)
 

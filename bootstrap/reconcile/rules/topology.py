@@ -1,4 +1,4 @@
-"""Works out the topology from what the nodes report, and which nodes have not joined yet or are gone."""
+"""Derives the topology from the nodes' views, and finds the nodes that have not joined yet or are gone."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from valkey_bootstrap.reconcile.rules.views import NodeView, Peer, View, Views, 
 
 
 class LostNode(NamedTuple):
-    """A node that does not answer, as the other nodes describe it."""
+    """An unresponsive node, as the other nodes describe it."""
 
     id: str
     slots: tuple[SlotRange, ...]
@@ -23,7 +23,7 @@ class LostNode(NamedTuple):
 
 
 class TrappedReplica(NamedTuple):
-    """A replica that another node shows as a primary for ever; see `trapped_replicas`."""
+    """A replica that another node permanently shows as a primary; see `trapped_replicas`."""
 
     holder: str  # the node that shows it as a primary
     replica: str
@@ -31,7 +31,7 @@ class TrappedReplica(NamedTuple):
 
 
 def current_layout(nodes: Mapping[str, NodeView], lost: Mapping[str, LostNode] | None = None) -> Layout:
-    """Return the topology, from what every node reports about itself. Replicas of unknown primaries are left out."""
+    """Return the topology, from what every node reports about itself. Replicas of unknown primaries are omitted."""
     lost = lost or {}
     names = {view.id: name for name, view in nodes.items()} | {node.id: name for name, node in lost.items()}
     described: dict[str, NodeView | LostNode] = {**nodes, **lost}
@@ -49,13 +49,13 @@ def current_layout(nodes: Mapping[str, NodeView], lost: Mapping[str, LostNode] |
 def kept_layout(
     members: Sequence[PlannedNode], nodes: Mapping[str, NodeView], holders: Mapping[int, str] | None = None
 ) -> Layout:
-    """Return the topology that the members have now, completed as planned.
+    """Return the current topology of the members, completed according to the plan.
 
-    - A node that owns slots, or follows another member, stays as it is: a failover is not undone.
-    - Slots without an owner go to the primary that has keys of them, or else to their planned shard.
-    - Any other node belongs to its planned shard, whichever node leads that now.
+    - A node that owns slots, or replicates another member, is unchanged: a failover is not undone.
+    - Unowned slots go to the primary that has keys in them, or else to their planned shard.
+    - Any other node belongs to its planned shard, whichever node is now its primary.
 
-    `holders` has the slots without an owner of which a primary still has keys: slot -> that primary.
+    `holders` maps each unowned slot that still contains keys to the primary that has them.
     """
     now = current_layout(nodes)
     slots = {shard.primary: shard.slots for shard in now.shards}
@@ -80,7 +80,7 @@ def kept_layout(
 def _new_owners(
     members: Sequence[PlannedNode], nodes: Mapping[str, NodeView], holders: Mapping[int, str]
 ) -> dict[str, list[SlotRange]]:
-    """Return the nodes that should get the slots without an owner; see `kept_layout`."""
+    """Return the nodes that should receive the unowned slots; see `complete_layout`."""
     free = unowned_slots(nodes)
     found: dict[str, list[SlotRange]] = {}
     if holders:
@@ -97,10 +97,10 @@ def _new_owners(
 
 
 def dropped_slots(nodes: Mapping[str, NodeView], holders: Mapping[int, str]) -> dict[str, frozenset[int]]:
-    """Return the slots that no node claims for itself, but that other nodes still show as one's: new owner -> slots.
+    """Return the slots that no node claims, but for which other nodes still show an owner: new owner -> slots.
 
-    This is what is left if only the old owner gets ``CLUSTER DELSLOTS``, or ``CLUSTER SETSLOT NODE``. With the second
-    command it has given the slot and its keys to another node, which is the only one that does not show that.
+    This happens if only the old owner receives ``CLUSTER DELSLOTS`` or ``CLUSTER SETSLOT NODE``. In the latter case it
+    has transferred the slot and its keys to another node, which is the only one that does not show the transfer.
     """
     free = unclaimed_slots(nodes)
     if not free:
@@ -108,7 +108,7 @@ def dropped_slots(nodes: Mapping[str, NodeView], holders: Mapping[int, str]) -> 
     primaries = {view.id: name for name, view in nodes.items() if view.myself.role == "primary"}
     found: dict[str, set[int]] = {}
     for slot, owners in _shown_owners(nodes, free).items():
-        # The data of an owner that does not answer may come back.
+        # An unresponsive owner may come back with its data.
         if owners.keys() <= primaries.keys():
             least_shown, _ = owners.most_common()[-1]
             new_owner = holders.get(slot, primaries[least_shown])
@@ -129,9 +129,9 @@ def _shown_owners(nodes: Mapping[str, NodeView], slots: Sequence[SlotRange]) -> 
 
 
 def trapped_replicas(nodes: Mapping[str, NodeView]) -> Iterator[TrappedReplica]:
-    """Find replicas that another node shows as primaries for ever.
+    """Find replicas that another node permanently shows as primaries.
 
-    That node has stored a higher config epoch for the replica than the replica's primary has. So it ignores what the
+    That node has stored a higher config epoch for the replica than the replica's primary has, so it ignores what the
     replica reports about itself. See "Config epochs: the trap" in docs/formation.md.
     """
     names = {view.id: name for name, view in nodes.items()}
@@ -159,7 +159,7 @@ def unowned_slots(nodes: Mapping[str, NodeView]) -> tuple[SlotRange, ...]:
 
 
 def is_orphan(view: NodeView, nodes: Mapping[str, NodeView]) -> bool:
-    """Return whether a replica follows a dead node that owns nothing, so that it can never be promoted."""
+    """Return whether a replica's primary is dead and owns no slots, so that the replica can never be promoted."""
     primary = view.peers.get(view.myself.primary or "")
     if primary is None or primary.slots or not primary.faults:
         return False
@@ -167,16 +167,16 @@ def is_orphan(view: NodeView, nodes: Mapping[str, NodeView]) -> bool:
 
 
 def best_copy(replicas: Collection[str], nodes: Mapping[str, NodeView]) -> str:
-    """Return the replica that has received most of its primary's writes.
+    """Return the replica that has received the most writes from its primary.
 
-    One that was restarted while its primary was gone has the data of its last start. It may have more keys than one
-    that was always in sync: those that were deleted meanwhile.
+    A replica that restarted while its primary was down has only the data that it loaded at startup. It may have more
+    keys than one that stayed in sync, because it missed deletions.
     """
     return max(replicas, key=lambda name: (nodes[name].synced, nodes[name].offset, sum(nodes[name].keys.values())))
 
 
 def members_of(leaving: Sequence[PlannedNode], views: Views) -> Views:
-    """Return the views that must agree with each other: without leaving and absent nodes that are already out."""
+    """Return the views that must converge, excluding leaving and absent nodes that are already out of the cluster."""
     known = still_known(leaving, views)
     nodes = responding_servers(views)
     answering = {view.id for view in nodes.values()}
@@ -184,10 +184,10 @@ def members_of(leaving: Sequence[PlannedNode], views: Views) -> Views:
     staying = [view for name, view in nodes.items() if name not in leaving_names]
 
     def is_out(name: str) -> bool:
-        # Case 1: it does not answer, or no other node knows it.
+        # Case 1: it does not respond, or no other node knows it.
         if name not in nodes or name not in known:
             return True
-        # Case 2: its primary does not answer.
+        # Case 2: its primary does not respond.
         own = nodes[name].myself
         if own.primary is not None and own.primary not in answering:
             return True
@@ -211,7 +211,7 @@ def _without_peers(view: View, ids: Collection[str]) -> View:
 
 
 def still_known(leaving: Sequence[PlannedNode], views: Views) -> dict[str, str]:
-    """Return name -> node id for the leaving nodes that other nodes still know, even if they do not answer."""
+    """Return name -> node id for the leaving nodes, responsive or not, that other nodes still know."""
     if not leaving:
         return {}
     nodes = responding_servers(views)
@@ -224,7 +224,7 @@ def still_known(leaving: Sequence[PlannedNode], views: Views) -> dict[str, str]:
     silent = [peer for peer in lines.values() if peer.id not in answering]
     found = {}
     for node in leaving:
-        # A node that answers is recognised by its id, any other one by its address.
+        # A responding node is identified by its id, any other by its address.
         if node.name not in nodes:
             ids = [peer.id for peer in silent if is_at(peer, node.addresses)]
             if ids:
@@ -235,7 +235,7 @@ def still_known(leaving: Sequence[PlannedNode], views: Views) -> dict[str, str]:
 
 
 def lost_nodes(leaving: Sequence[PlannedNode], views: Views) -> dict[str, LostNode]:
-    """Return name -> what the others report about it, for the leaving nodes that do not answer."""
+    """Return name -> what the other nodes report about it, for each unresponsive leaving node."""
     nodes = responding_servers(views)
     found: dict[str, LostNode] = {}
     for name, node_id in still_known(leaving, views).items():
@@ -248,7 +248,7 @@ def lost_nodes(leaving: Sequence[PlannedNode], views: Views) -> dict[str, LostNo
 
 
 def not_joined(nodes: Sequence[PlannedNode], views: Views) -> list[PlannedNode]:
-    """Return the nodes that do not run, or that no member knows and that know no member.
+    """Return the nodes that are not running, or that neither know a member nor are known to one.
 
     Such nodes may know each other: a command may have been killed while it introduced them.
     """

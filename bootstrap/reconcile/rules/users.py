@@ -1,4 +1,4 @@
-"""Reads, compares and writes the users of servers. Neither gossip nor replication spreads them between nodes."""
+"""Parses and compares ACL users, and builds commands to sync them. Neither gossip nor replication propagates users."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class AclRules:
 
     @classmethod
     def listed(cls, words: Iterable[str]) -> AclRules:
-        """Return the rules in a line of `ACL LIST`, in a form that is the same on all servers."""
+        """Return the rules in a line of `ACL LIST`, normalized so that they are identical on all servers."""
         stated = [word for word in words if word not in _IMPLIED]
         flags = [word for word in stated if word in (*_SWITCHES, "nopass")]
         digests = sorted(word for word in stated if word.startswith("#"))
@@ -38,7 +38,7 @@ class AclRules:
 
     @classmethod
     def of_administrator(cls, passwords: Iterable[str]) -> AclRules:
-        """Return the rules of a user who may do everything."""
+        """Return the rules of a user with all permissions."""
         return cls.listed(("on", *(f"#{digest(password)}" for password in passwords), *ALL_PERMISSIONS))
 
     @property
@@ -70,12 +70,12 @@ class AclRules:
         return AclRules(tuple(marks[word[0]] + digest(word[1:]) if word[0] in marks else word for word in self.words))
 
     def has_password(self, password: str) -> bool:
-        """Return whether `listed` rules have this password."""
+        """Return whether rules from `from_acl_list` include this password."""
         return f"#{digest(password)}" in self.words
 
 
 def _in_fixed_order(permissions: Iterable[str]) -> list[str]:
-    """Sort adjacent rules whose order has no effect. Redis 7.0 lists them in another order in each process."""
+    """Sort adjacent rules whose order has no effect. Redis 7.0 lists them in a different order in each process."""
     by_command = _sort_runs(permissions, _COMMAND_RULE, lambda rule: rule[1:].partition("|")[0])
     return _sort_runs(by_command, _SUBCOMMAND_RULE, lambda rule: rule[1:])
 
@@ -90,7 +90,7 @@ def _sort_runs(rules: Iterable[str], kind: re.Pattern[str], key: Callable[[str],
 
 
 def _without_idle_grants(permissions: Iterable[str]) -> list[str]:
-    """Leave out what is granted right after ``+@all``. Servers list it after a permission was taken and given back."""
+    """Drop the grants directly after ``+@all``. Servers list them after a permission was revoked and granted again."""
     kept: list[str] = []
     for word in permissions:
         ends_selector = word.endswith(")")
@@ -108,12 +108,12 @@ Users = Mapping[str, AclRules]
 """The name of a user -> its rules."""
 
 OPEN = AclRules(("on", "nopass", *ALL_PERMISSIONS))
-"""The rules of the default user on a server whose configuration does not name it."""
+"""The rules of the default user on a server that does not configure it."""
 SWITCHED_OFF = AclRules(("off", "resetchannels", "-@all"))
 
 
 def digest(password: str) -> str:
-    """Return a password as ACL rules name it."""
+    """Return the SHA-256 digest that represents a password in ACL rules."""
     return hashlib.sha256(password.encode(errors="surrogateescape")).hexdigest()
 
 
@@ -127,7 +127,7 @@ def listed_users(lines: Iterable[str]) -> dict[str, AclRules]:
 
 
 def differing_names(one: Users, other: Users) -> list[str]:
-    """Return the users that only one side has, or that have other rules."""
+    """Return the users that exist on only one side, or whose rules differ."""
     return sorted(name for name in one.keys() | other.keys() if one.get(name) != other.get(name))
 
 
@@ -138,16 +138,16 @@ def disputed_names(by_node: Mapping[str, Users]) -> list[str]:
 
 
 def typical_node(by_node: Mapping[str, Users]) -> str:
-    """Return the first of the nodes that have the most common users."""
+    """Return the first node that has the most common set of users."""
     forms = {node: frozenset(users.items()) for node, users in by_node.items()}
     counts = Counter(forms.values())
     return max(forms, key=lambda node: counts[forms[node]])
 
 
 def commands_towards(present: Users, wanted: Users) -> Iterator[Command]:
-    """Yield the commands that give a server the wanted users, and no others.
+    """Yield the commands that give a server exactly the desired users.
 
-    Unlike `ACL LOAD`, they need no ACL file, and they keep the connections of the users that stay.
+    Unlike `ACL LOAD`, they need no ACL file, and they keep the connections of the remaining users open.
     """
     for name in differing_names(present, wanted):
         if name in wanted:

@@ -1,7 +1,7 @@
 """Parses what one node reports about itself and about the other nodes.
 
-The parsers read text that comes from outside. If it is not in the documented form, they raise a `ValueError` with the
-offending part, never an index or key error.
+The input is untrusted. If it is not in the documented format, the parsers raise a `ValueError` with the offending part,
+never an `IndexError` or `KeyError`.
 """
 
 from __future__ import annotations
@@ -49,12 +49,12 @@ class Peer:
 
     @property
     def faults(self) -> tuple[str, ...]:
-        """Flags that a healthy node does not have, in the server's words."""
+        """The flags that indicate a failure, as the server spells them."""
         return tuple(flag for flag in ("fail?", "fail", "noaddr") if flag in self.flags)
 
 
 HIDDEN = "hidden"
-"""The state of a node that does not allow `CLUSTER INFO`: a new server until all agree, or one with such ACL rules."""
+"""The state of a node that denies `CLUSTER INFO`: a new server before convergence, or one with such ACL rules."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,8 +69,8 @@ class NodeView:
     epoch: int = 0  # the config epoch, for a replica that of its primary; 0 if it has none yet
     peers: Mapping[str, Peer] = field(default_factory=dict)  # by id, including the node itself
     link: str = ""  # of a replica to its primary: ``up`` or ``down``; "" for a primary
-    offset: int = 0  # of replication
-    synced: bool = True  # false if a replica was never in sync since its start: its data and offset are old
+    offset: int = 0  # the replication offset
+    synced: bool = True  # false if a replica has not synced since it started: its data and offset are stale
     attached: tuple[int, ...] = ()  # the data port of each connected replica, in sync or not; sorted, and not unique
     listed: Mapping[str, Address] = field(default_factory=dict)
     """Node id -> where CLUSTER SLOTS sends clients. Host "" means the address that a client is connected to. A replica
@@ -78,8 +78,8 @@ class NodeView:
     keys: Mapping[str, int] = field(default_factory=dict)  # database -> number of keys, without empty databases
     functions: tuple[str, ...] = ()  # names of the function libraries
     zone: str = ""  # ``availability_zone``
-    run_id: str = ""  # ``run_id``; servers with copied files have the same node id, but not this
-    snapshot_format: int = 0  # a poll does not ask for it; see `reconcile.capabilities`
+    run_id: str = ""  # unique even among servers whose copied files give them the same node id
+    snapshot_format: int = 0  # the RDB version, which a poll does not query; see `reconcile.capabilities`
     repl_id: str = field(default="", compare=False)  # ``master_replid``: offsets are only comparable within one
 
     @property
@@ -94,7 +94,7 @@ class NodeView:
 
     @property
     def is_member(self) -> bool:
-        """Whether the node runs in the mode in which it was asked."""
+        """Whether the node runs in the mode that the poll expected."""
         return self.cluster_mode
 
     @property
@@ -143,81 +143,81 @@ class NodeView:
 
 
 PollFailureCode = Literal[
-    "unreachable",  # no connection
-    "no-connection",  # no connection in time
-    "no-answer",  # a connection, but no answer in time
-    "login",  # the server refuses the login
+    "unreachable",  # the connection failed
+    "no-connection",  # connecting timed out
+    "no-answer",  # connected, but the reply timed out
+    "login",  # authentication failed
     "forbidden",  # the user may not run a command
     "protected",  # the server is in protected mode: it refuses clients of other machines
-    "full",  # the server takes no further clients
+    "full",  # the server has reached `maxclients`
     "busy",  # any other error reply
-    "garbage",  # a reply that cannot be read
-    "tls",  # only one side encrypts
+    "garbage",  # a malformed reply
+    "tls",  # only one side uses TLS
     "certificate",  # the server's certificate is not trusted
 ]
 
 
 @dataclass(frozen=True, slots=True)
 class PollFailure:
-    """A node that could not be asked, and why."""
+    """A node that could not be queried, and why."""
 
-    reason: str  # words that follow the node's name
+    reason: str  # phrased to follow the node's name
     code: PollFailureCode = "unreachable"
-    reply: str = ""  # the error that a ``busy`` server has answered
-    stopped: bool = False  # whether the runtime says that the server does not run
+    reply: str = ""  # the error reply of a ``busy`` server
+    stopped: bool = False  # whether the runtime reports the server as stopped
     port_taken: bool = False  # whether another process has the port of the stopped server; `reason` names it
 
     @classmethod
     def busy(cls, reply: str) -> PollFailure:
-        """Return the view of a server that answers with this error."""
+        """Return the view of a server that replies with this error."""
         return cls(f"answers {reply}", "busy", reply)
 
     @property
     def loading(self) -> bool:
-        """Whether the server still loads its data."""
+        """Whether the server is still loading its data."""
         return self.reply.startswith("LOADING")
 
 
 STOPPED = PollFailure("stopped", stopped=True)
-"""The view of a node whose server does not run."""
+"""The view of a node whose server is not running."""
 
 LATE = ("no-connection", "no-answer")
-"""The codes of nodes that may only be busy, or whose packets were lost. They are asked again."""
+"""The failure codes that are retried: the node may only be busy, or packets may have been lost."""
 
 View = NodeView | PollFailure
 Views = Mapping[str, View]
 
 
 def responding_servers(views: Views) -> dict[str, NodeView]:
-    """Return the servers that answered, and run in the right mode. Sentinels are left out."""
+    """Return the servers that responded and run in the expected mode, excluding Sentinels."""
     return {name: view for name, view in views.items() if isinstance(view, NodeView) and view.has_keys}
 
 
 def responding_nodes(views: Views) -> dict[str, NodeView]:
-    """Return the `responding_servers`, and the Sentinels that answered."""
+    """Return the `responding_servers`, and the Sentinels that responded."""
     return {name: view for name, view in views.items() if isinstance(view, NodeView) and view.is_member}
 
 
 def nameless(nodes: Mapping[str, NodeView]) -> list[str]:
-    """Return the nodes for which some node sends clients to `NO_NAME`."""
+    """Return the nodes for which some node redirects clients to `UNKNOWN_HOST`."""
     ids = {node_id for view in nodes.values() for node_id, where in view.listed.items() if where.host == NO_NAME}
     return [name for name, view in nodes.items() if view.id in ids]
 
 
 def only_loading(views: Views) -> bool:
-    """Return whether there are servers that could not be asked, all of them because they still load their data."""
+    """Return whether some polls failed, and all of them because the server is still loading its data."""
     silent = [view for view in views.values() if isinstance(view, PollFailure)]
     return bool(silent) and all(view.loading for view in silent)
 
 
 def parse_info(text: str) -> dict[str, str]:
-    """Return the fields of INFO or CLUSTER INFO. The sections are left out."""
+    """Return the fields of INFO or CLUSTER INFO, ignoring section headers."""
     pairs = (line.partition(":") for line in text.splitlines() if ":" in line and not line.startswith("#"))
     return {key: value.strip() for key, _, value in pairs}
 
 
 def parse_nodes(text: str) -> dict[str, Peer]:
-    """Parse CLUSTER NODES: node id -> its line. Equal lines give the same object, whichever node wrote them."""
+    """Parse CLUSTER NODES: node id -> its line. Identical lines share one object, whichever node sent them."""
     peers = [_parse_peer(line) for line in text.splitlines() if line.strip()]
     return {peer.id: peer for peer in peers}
 
@@ -234,13 +234,13 @@ def _parse_peer(line: str) -> Peer:
     parts = line.split()
     if len(parts) < _FIXED_FIELDS:
         raise ValueError(f"CLUSTER NODES line with {len(parts)} fields: {line[:120]!r}")
-    # Without the times of ping and pong, all other nodes of a settled cluster write the same line about a node.
+    # Apart from the ping and pong times, all other nodes of a converged cluster report the same line for a node.
     return _make_peer((*parts[:_PING_FIELD], *parts[_EPOCH_FIELD:]))
 
 
 @lru_cache(maxsize=4096)
 def _make_peer(fields: tuple[str, ...]) -> Peer:
-    """Make one object of all equal lines, since the number of lines is the square of the number of nodes."""
+    """Build one shared object for identical lines, since the line count is quadratic in the number of nodes."""
     node_id, where, flags, primary, epoch, link, *owned = fields
     # The host name and further properties of the node follow after commas.
     where, hostname, *_ = [*where.split(","), ""]
@@ -271,7 +271,7 @@ def parse_range(text: str) -> SlotRange:
     first = int(first_text)
     last = int(last_text or first_text)
     if not 0 <= first <= last < SLOTS:
-        # Refused here, before the range is expanded: one of 10**12 slots would take all memory.
+        # Reject the range before it is expanded: 10**12 slots would exhaust memory.
         raise ValueError(f"no slots: {text[:40]!r}")
     return first, last
 
@@ -291,7 +291,7 @@ def parse_listed(reply: object) -> dict[str, Address]:
             if not isinstance(node, list) or len(node) < 3 or not isinstance(node[1], int):
                 raise ValueError(f"CLUSTER SLOTS node {str(node)[:80]!r}")
             host, port, node_id = node[0], node[1], node[2]
-            # Equal ids share one string, since their number is the square of the number of nodes.
+            # Intern the ids, since their count is quadratic in the number of nodes.
             found[sys.intern(str(node_id))] = _address(str(host or ""), int(port))
     return found
 
@@ -304,7 +304,7 @@ def parse_functions(reply: object) -> tuple[str, ...]:
 
 
 def as_map(reply: object) -> Mapping[str, object]:
-    """Return a map as it is, and a flat list of names and values as a map. Any other reply gives an empty one."""
+    """Convert a map or a flat list of names and values to a mapping. Any other reply results in an empty one."""
     if isinstance(reply, dict):
         return reply
     if isinstance(reply, list):
@@ -313,7 +313,7 @@ def as_map(reply: object) -> Mapping[str, object]:
 
 
 def make_view(info: Mapping[str, str], state: str, nodes: str, slots: object, libraries: object) -> NodeView:
-    """Make a view from the fields of INFO and CLUSTER INFO, and the replies to the other commands of a poll."""
+    """Build a view from the fields of INFO and CLUSTER INFO, and the replies to the other commands of a poll."""
     peers = parse_nodes(nodes)
     own = [peer.id for peer in peers.values() if "myself" in peer.flags]
     if len(own) != 1:
@@ -348,13 +348,13 @@ def make_view(info: Mapping[str, str], state: str, nodes: str, slots: object, li
 
 
 def _heard_of_none(info: Mapping[str, str], nodes: str) -> bool:
-    """Return whether a restarted node has not heard of any other node yet.
+    """Return whether a restarted node has not heard from any other node yet.
 
-    It reports links as connected while it still looks for the others at addresses that they had before. The time of the
-    last pong, which it stores in its `nodes.conf`, becomes the time of its start.
+    Such a node reports links as connected while it is still trying the others' old addresses. The last pong times
+    stored in its `nodes.conf` are replaced by its start time.
 
-    Neither witness is enough alone. `CONFIG RESETSTAT` resets the number of pongs. And the start is known only to the
-    second, so that the real pongs of a new server's first second look like stored ones.
+    Neither the pong count nor the pong times are sufficient alone. `CONFIG RESETSTAT` resets the count. The start time
+    is known only to the second, so real pongs in a new server's first second look like stored ones.
     """
     if int(info.get("cluster_stats_messages_pong_received", 0)):
         return False

@@ -1,4 +1,4 @@
-"""Tests whether primaries take writes, by a write that changes nothing, and judges what they reply."""
+"""Builds the no-op writes that probe whether primaries accept writes, and evaluates the replies."""
 
 from __future__ import annotations
 
@@ -11,15 +11,15 @@ from valkey_bootstrap.reconcile.rules.views import Views, responding_servers
 PROBE_KEY = "valkey-bootstrap:probe"
 
 NO_ANSWER = "no answer in time"
-"""Stands for the reply of a server that answers other commands, but delays writes, as after `CLIENT PAUSE`."""
+"""The probe result for a server that responds to other commands but blocks writes, as after `CLIENT PAUSE`."""
 
 _NO_REFUSAL = (
     # The slot has moved since the last poll.
     "MOVED",
     "ASK",
-    # The cluster was down for a moment. `agree` judges that by `cluster_state`.
+    # The cluster was briefly down. `check_converged` detects that from `cluster_state`.
     "CLUSTERDOWN",
-    # A key of this name exists. Servers check its type only after everything for which they refuse writes.
+    # A key with this name exists. Servers check its type only after all checks that can reject a write.
     "WRONGTYPE",
     # The command was renamed, which says nothing about other writes.
     "unknown command",
@@ -27,10 +27,10 @@ _NO_REFUSAL = (
 
 
 def write_probes(views: Views) -> dict[str, Command]:
-    """Return a write that changes nothing for every primary that owns slots.
+    """Return a no-op write for every primary that owns slots.
 
-    Appending nothing to a missing key creates no key, and counts as no change (`setrangeCommand` in t_string.c). Before
-    that, the server refuses it for the same reasons as any other write (`processCommand` in server.c).
+    Writing an empty string to a missing key creates no key, and does not count as a change (`setrangeCommand` in
+    t_string.c). The server still rejects it for the same reasons as any other write (`processCommand` in server.c).
     """
     return {
         name: ("SETRANGE", covering_key(*view.slots[0], PROBE_KEY), "0", "")
@@ -40,15 +40,15 @@ def write_probes(views: Views) -> dict[str, Command]:
 
 
 def refusals(errors: Mapping[str, str]) -> dict[str, str]:
-    """Return those replies to the probes that mean that a primary refuses the writes of clients, by node."""
+    """Return the probe errors that mean that a primary rejects client writes, by node."""
     return {name: text for name, text in errors.items() if not text.startswith(_NO_REFUSAL)}
 
 
 def only_reads(refusals: Mapping[str, str], views: Views, user: str) -> bool:
-    """Return whether this user may not write to any primary. Such a user only watches, and that is no fault.
+    """Return whether this user may not write to any primary. That indicates a monitoring user, not a problem.
 
-    If only some primaries refuse the user's writes, their ACLs differ by mistake. `user` is "" for the one with which
-    clients log in.
+    If only some primaries reject the user's writes, their ACLs differ by mistake. `user` is "" for the user that
+    clients authenticate as.
     """
     probed = write_probes(views)
     return bool(user and probed) and all(refusals.get(name, "").startswith("NOPERM") for name in probed)
