@@ -44,7 +44,7 @@ async def poll_until(
     """Poll until `find_missing` returns "" or time runs out. Use `OperationContext.wait_until` to raise on timeout.
 
     Args:
-        first: the views just returned by `Clients.poll_patiently`. If passed, later polls use that method too.
+        first: the views just returned by `Clients.poll_with_retries`. If passed, later polls use that method too.
         between: called after each poll in which something was missing.
     """
     poll = clients.poll if first is None else clients.poll_patiently

@@ -305,7 +305,7 @@ def make_status(
 ) -> Status:
     """Build the status from the state, the views and the rejected writes. This function is pure.
 
-    See `HealthChecker.judge` for the last three arguments.
+    See `HealthChecker.evaluate_health` for the last three arguments.
     """
     topology = deployment.topology
     judged = topology.judge(views, refusals or {}, before)
