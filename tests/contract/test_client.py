@@ -1,4 +1,4 @@
-"""What every `NodeClient` promises, and how servers answer: those in memory must behave like real ones."""
+"""Contract tests for `NodeClient` and for server replies: fake servers must behave like real ones."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ async def test_a_server_that_does_not_answer_is_silent(world: World) -> None:
                 await client.run_raw(("PING",), within=within)
             assert caught.value.code == "no-answer"
         await world.runtime.control(world.name, world.node(0), "resume")
-        # Late replies are not taken for replies to the next commands.
+        # Late replies are not mistaken for replies to later commands.
         answers = await client.run_raw(("CLUSTER", "MYID"), ("PING",), within=5)
         assert answers == [(await view_of(world, plan, 0)).id.encode(), b"PONG"]
 
@@ -110,7 +110,7 @@ async def test_servers_that_are_not_ready_are_reachable(world: World) -> None:
     plan = (await world.formed(nodes=2, replicas=1, settings=settings)).plan
     primary, replica = (node.addresses.control for node in plan.nodes)
     async with world.client(primary) as client, world.client(replica) as other:
-        # While it loads, a server answers clients after every 1024 commands.
+        # While loading, a server responds to clients after every 1024 commands.
         assert set(await client.run(*[("SET", "key", "1")] * 9000)) == {"OK"}
         await world.runtime.control(world.name, world.node(0), "kill")
 
@@ -170,7 +170,7 @@ async def test_a_reply_cannot_control_a_terminal(world: World) -> None:
 
 
 async def test_arguments_that_are_not_utf8(world: World) -> None:
-    """The command line has them as surrogates, as `os.fsdecode` gives them."""
+    """They arrive from the command line as surrogate escapes, as produced by `os.fsdecode`."""
     plan = (await world.formed()).plan
     key = covering_key(*plan.nodes[0].slots[0], "x")
     async with world.client(plan.nodes[0].addresses.control) as client:
@@ -566,7 +566,7 @@ async def test_a_memory_limit_of_one_byte_refuses_writes_or_evicts_everything(wo
     assert await world.ask(plan, 0, "SET", "key", "value") == "OK"
     assert await world.ask(plan, 0, "CONFIG", "SET", "maxmemory", "1") == "OK"
     assert str(await world.ask(plan, 0, "SET", "other", "value")).startswith("OOM command not allowed")
-    # Both values change at once, so that this policy never meets that limit.
+    # Both values change atomically, so that this policy never applies together with that limit.
     assert await world.ask(plan, 0, "CONFIG", "SET", "maxmemory-policy", "allkeys-lru", "maxmemory", "0") == "OK"
     assert await world.ask(plan, 0, "CONFIG", "SET", "maxmemory", "1", "maxmemory-policy", "noeviction") == "OK"
     assert await world.ask(plan, 0, "GET", "key") == "value"

@@ -1,4 +1,4 @@
-"""Moves of slots, and functions and users: servers in memory must behave like real ones."""
+"""Slot migration, functions and users: fake servers must behave like real ones."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ UNKNOWN_NODE = "f" * 40
 
 @dataclass
 class Formed:
-    """Two primaries with a replica each: node 0 has the slots up to 8191, node 3 follows it."""
+    """Two primaries with a replica each: node 0 owns the slots up to 8191, and node 3 replicates it."""
 
     world: World
     plan: Plan
@@ -34,7 +34,7 @@ class Formed:
         return await self.world.ask(self.plan, index, *command)
 
     async def owned(self, index: int) -> str:
-        """Return the slots of a node as it writes them itself. Open slots are included."""
+        """Return a node's slots as the node itself reports them, including open slots."""
         lines = str(await self.ask(index, "CLUSTER", "NODES")).splitlines()
         return " ".join(next(line for line in lines if "myself" in line).split()[8:])
 

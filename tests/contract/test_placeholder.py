@@ -1,4 +1,4 @@
-"""New primaries start as replicas of a placeholder: they are ok at once, and only servers that never ran are."""
+"""New primaries start as replicas of a placeholder, so they report ok immediately. Servers that ran before do not."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ pytestmark = pytest.mark.sampled("fake", "process", "is_ok_at_once")
 
 
 async def start_first(world: World, plan: Plan, index: int = 0) -> None:
-    """Start a node as `create` does, and wait until it answers."""
+    """Start a node as `create` does, and wait until it responds."""
     node = plan.nodes[index]
     await world.runtime.start(plan.name, node, {CONFIG_FILE: render_config(node)}, first=first_files(node))
     async with world.client(node.addresses.control) as client:
@@ -68,7 +68,7 @@ async def test_a_server_that_ran_before_keeps_what_it_has(world: World) -> None:
 
 
 async def test_a_file_for_every_start_replaces_an_older_one(world: World) -> None:
-    """A reset relies on that: otherwise a restarted primary does not say ok for two seconds."""
+    """A reset relies on this: otherwise a restarted primary does not report ok for two seconds."""
     plan = await world.started(nodes=1)
     node = plan.nodes[0]
     await world.runtime.control(world.name, node.name, "stop")

@@ -1,4 +1,4 @@
-"""What every runtime promises; see `valkey_bootstrap.runtimes.base.Runtime`."""
+"""Contract tests for every runtime; see `valkey_bootstrap.runtimes.base.Runtime`."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ pytestmark = pytest.mark.sampled(
 
 TIMEOUT = "cluster-node-timeout"
 ENDS: tuple[Action, ...] = ("stop", "kill")
-"""The actions that end a server. Tests try them on one cluster, since containers take long to start."""
+"""The actions that terminate a server. Tests try them on one cluster, since containers are slow to start."""
 GONE = 2**22 + 1
 """An id that no process has."""
 
@@ -277,7 +277,7 @@ async def test_several_tasks_can_end_a_node_at_the_same_time(world: World) -> No
 
 
 async def end(world: World, action: Action, outcomes: list[str]) -> None:
-    """End the first node, and append the code of the error, if there is one."""
+    """Terminate the first node, and append the error code, if any."""
     try:
         await world.runtime.control(world.name, world.node(0), action)
         outcomes.append("")
@@ -308,7 +308,7 @@ async def test_logs_are_whole_or_their_last_lines(world: World) -> None:
     await world.started(nodes=1)
 
     async def complete() -> bool:
-        # An engine copies what servers write: a server may answer before its last line is there.
+        # An engine copies server output, so a server may respond before its last line is in the log.
         return "ready to accept connections" in (await world.runtime.logs(world.name, world.node(0))).lower()
 
     await eventually(complete)
@@ -473,7 +473,7 @@ async def test_a_port_that_was_taken_meanwhile_is_refused_at_the_latest_by_the_s
         assert port in (await world.runtime.survey()).taken_ports
         # Local processes check the ports first. An engine finds out when it publishes them, and then has a network.
         assert plan.network is not None or not await world.clusters()
-    # What was made before the refusal does not prevent another attempt.
+    # Resources created before the refusal do not prevent another attempt.
     await world.begin(plan)
     assert len((await world.record()).running) == 2
 

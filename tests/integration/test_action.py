@@ -1,4 +1,4 @@
-"""The GitHub Action, run as a runner does it: from its own folder, with inputs and files for its results."""
+"""The GitHub Action, run as on a runner: from its own directory, with inputs and with files for its outputs."""
 
 import os
 import secrets

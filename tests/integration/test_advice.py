@@ -1,4 +1,4 @@
-"""All repairs of the doctor's first run, pasted in their order, heal real servers, and lose no key unannounced."""
+"""Pasted in order, the repairs from one doctor run heal real servers, and lose no key without a warning."""
 
 from __future__ import annotations
 
@@ -149,7 +149,7 @@ def test_a_copy_that_is_cut_off_again_and_again(command):
     def has_begun_anew():
         if ask(primary, "INFO", "stats")["sync_full"] >= 4:
             return True
-        # This cuts a copy off only if its snapshot has begun, and not that of the copy before.
+        # This aborts a full sync only once its own snapshot has started, rather than that of the previous sync.
         ask(primary, "SET", "large", "x" * 900_000)
         return False
 

@@ -1,4 +1,4 @@
-"""The library as programs use it: on the event loop, silent, and with nothing left behind."""
+"""The library as applications use it: on the event loop, without output, and with nothing left behind."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def root(command):
 
 
 def two(rig, **fields):
-    """The arguments for two primaries, unless said otherwise."""
+    """Return the arguments for two primaries, unless `fields` overrides them."""
     return rig.spec(**{"nodes": 2, "replicas": 0, **fields})
 
 
@@ -110,7 +110,7 @@ async def test_no_addresses_for_the_network(containers):
 
 @pytest.mark.sampled("process")
 async def test_several_clusters_at_once(rig):
-    # At the same moment, so that ports and subnets are chosen side by side.
+    # Concurrently, so that the clusters compete for ports and subnets.
     given, clusters, timelines, all_ready = two(rig), [], [Timeline() for _ in range(3)], asyncio.Barrier(3)
     del given["name"]
 
@@ -197,7 +197,7 @@ async def test_create_stop_create_attach_delete(rig, blockbuster, tmp_path):
     with pytest.raises(valkey_bootstrap.Conflict) as differs:
         await valkey_bootstrap.create(**named, nodes=4)
     assert differs.value.code == "spec-differs"
-    # A block takes the cluster as it is, and leaves what was there before.
+    # The context manager reuses an existing cluster unchanged, and does not delete it.
     async with valkey_bootstrap.cluster(**named, nodes=2) as same:
         assert same.endpoints() == made.endpoints()
 
@@ -247,7 +247,7 @@ def test_plans_are_pure() -> None:
         valkey_bootstrap.plan(nodes=0)
 
 
-# Effects on the program that uses the library.
+# Effects on the application that uses the library.
 
 
 def python(program: str, *args: str) -> subprocess.CompletedProcess[str]:
@@ -322,8 +322,8 @@ def test_signal_handlers_are_not_touched(root: str) -> None:
 async def test_no_file_and_no_child_process_is_left(root: str) -> None:
     me = psutil.Process()
     async with valkey_bootstrap.cluster(nodes=2, replicas=0, runtime="process", state_root=root):
-        pass  # what is opened once and kept, by Python itself as well, is opened now
-    gc.collect()  # what tests before this one left in cycles is closed now
+        pass  # opens what stays open for the life of the process, including Python's own files
+    gc.collect()  # closes what earlier tests left in reference cycles
     files, children = me.num_fds(), me.children()
     for _ in range(2):
         async with valkey_bootstrap.cluster(nodes=2, replicas=0, runtime="process", state_root=root) as cluster:

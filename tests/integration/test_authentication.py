@@ -40,7 +40,7 @@ def password_file(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def refusal(port: int, password: str | None = None) -> str:
-    # One attempt: redis-py takes a refusal for a lost connection, and would retry for seconds.
+    # One attempt: redis-py mistakes a refusal for a lost connection, and would retry for seconds.
     with redis.Redis(port=port, password=password, protocol=2, retry=Retry(NoBackoff(), 0)) as client:
         with pytest.raises(redis.AuthenticationError) as refused:
             client.ping()
@@ -289,7 +289,7 @@ async def test_as_a_library(tmp_path: Path) -> None:
         }  # fmt: skip
 
 
-# Places where the password must not be.
+# Where the password must not appear.
 
 
 class Watch:

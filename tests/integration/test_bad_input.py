@@ -1,4 +1,4 @@
-"""Mistakes and obstacles: one clear error with a hint, the right exit code, and nothing left."""
+"""Invalid input and environment problems: one clear error with a hint, the right exit code, and no leftovers."""
 
 from __future__ import annotations
 
@@ -229,7 +229,7 @@ def test_a_blocked_bus_port(command: Command, target: tuple[str, ...], words: st
     assert "firewall" in told.partition("hint: ")[2]
 
 
-# Names and folders.
+# Names and directories.
 
 
 def test_a_name_of_a_different_cluster(command: Command) -> None:
@@ -276,7 +276,7 @@ def test_a_record_that_cannot_be_read(command: Command) -> None:
     assert (folder / "cluster.json").read_text() == "{}"
 
 
-# The state folder.
+# The state directory.
 
 
 def test_a_state_root_that_is_a_file(command: Command, tmp_path: Path) -> None:
@@ -354,7 +354,7 @@ def test_ctrl_c_while_servers_do_not_answer(command: Command, tmp_path: Path) ->
 
 
 def test_a_home_folder_that_cannot_be_used(command: Command, tmp_path: Path) -> None:
-    # The home folder is a file, so the default state root below it cannot be created.
+    # The home directory is a file, so the default state root below it cannot be created.
     file = tmp_path / "home"
     file.write_text("")
     env = {**command.env(), "HOME": str(file), "XDG_STATE_HOME": str(file / "state")}

@@ -102,7 +102,7 @@ class Door:
 
 @asynccontextmanager
 async def silent_door(server: int, silent: int) -> AsyncIterator[Door]:
-    """Relay a new port to that of a server. The first connections get no answer."""
+    """Relay a new port to a server's port. The first connections get no reply."""
 
     async def serve(client: SocketStream) -> None:
         door.opened += 1

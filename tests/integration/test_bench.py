@@ -1,4 +1,4 @@
-"""`scripts/bench` measures. These tests do not check how fast anything is."""
+"""`scripts/bench` produces measurements. These tests do not check how fast anything is."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def test_measures_both_tools_and_draws(valkey_cli: str, tmp_path: Path) -> None:
         assert run["cpu_seconds"] > 0
         assert run["peak_kib"] > 0
         assert run["client_bytes"] > 0
-    # Neither a folder of this machine nor its binaries.
+    # The output names neither a local directory nor a local binary.
     assert "/" not in text
     assert [line.split()[0] for line in printed.splitlines()[3:5]] == ["3", "6"]
     assert "valkey-cli" in picture.read_text()

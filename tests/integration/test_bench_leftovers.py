@@ -1,4 +1,4 @@
-"""Short versions of `scripts/bench churn` and `scripts/bench cancel`, which end with 1 when something is left."""
+"""Short versions of `scripts/bench churn` and `scripts/bench cancel`, which exit with 1 if anything is left behind."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A server's program is replaced, removed, or newer than any that is known."""
+"""A server binary is replaced, removed, or newer than any known version."""
 
 import json
 import re
@@ -62,7 +62,7 @@ def start_with_newer_binary(rig, program):
 
 
 def forget_program(rig, recorded):
-    """Leave a cluster of one node as earlier versions did: another program ran it, and the record names the first."""
+    """Leave a one-node cluster as earlier versions did: another binary ran it, but the record names the first."""
     (rig.folder / "valkey0" / "program.json").unlink()
     plan = json.loads(rig.command.ok("--dry-run", "--survey", "--name", "x", "--server", recorded, "--output", "json"))
     record = rig.folder / "cluster.json"
@@ -135,7 +135,7 @@ def test_nodes_that_lack_a_setting_restart_and_grow_beside_newer_ones(processes,
     assert "CONFIG" not in rig.stderr("restart", "--node", 0)
     rig.ok("restart")
     assert rig.kept()
-    # Now it is the cluster's server: nothing is announced, and a failed node could be put back.
+    # Now it is the cluster's binary: there is no notice, and a failed node could be rolled back.
     assert "warning: new nodes" not in rig.stderr("add-node")
     assert "put back" not in rig.stderr("upgrade", "--server", find_server("valkey-9.1"))
 

@@ -1,4 +1,4 @@
-"""The blocking API on real servers, in programs with and without threads, and interrupted."""
+"""The blocking API on real servers: with and without threads, and when interrupted."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Python exits although a block of `blocking.cluster` was never left, and deletes the cluster first."""
+"""If a `blocking.cluster` block is never left, Python still exits, and deletes the cluster first."""
 
 import signal
 import subprocess

@@ -136,9 +136,9 @@ def test_it_is_refused_where_nodes_do_not_agree(made: Command) -> None:
 @pytest.mark.parametrize("version", ["valkey-9.1", "redis-7.0"])
 @pytest.mark.parametrize("nodes", [4, 6])
 def test_a_replica_takes_over_from_a_dead_primary(tmp_path, version, nodes):
-    """With six nodes the other primaries elect it. With four there is no majority."""
+    """With six nodes the other primaries elect the replica. With four there is no majority."""
     with opened("process", tmp_path / "state", version) as rig:
-        # Otherwise the replica takes over by itself after the node timeout.
+        # Otherwise the replica is promoted automatically after the node timeout.
         waiting = ("--set", "cluster-replica-no-failover=yes", "--set", f"cluster-node-timeout={FAILOVER_TIMEOUT}")
         rig.ok("--nodes", nodes, "--replicas", 1, *waiting)
         rig.fill()

@@ -1,4 +1,4 @@
-"""Several commands, clusters and programs at once: who gets a name, and whose cluster is deleted."""
+"""Concurrent commands, clusters and applications: which one gets a name, and whose cluster is deleted."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ TWO = ("--nodes", 2, "--replicas", 0)
 
 
 def rival(rig, home):
-    """The same rig for another command. With containers it has another home folder, so its lock files differ."""
+    """Copy the rig for a competing command. With containers, its home directory and thus its lock files differ."""
     if rig.runtime == "process":
         return rig
     home.mkdir()
@@ -44,7 +44,7 @@ def test_of_two_creators_of_one_name_one_wins(rig, tmp_path):
         if json.loads(told)["event"] == "error":  # the loser was the first to print a line
             winner, loser = loser, winner
         else:
-            # The winner is stopped, so that it cannot end before the other one has tried.
+            # The winner is suspended, so that it cannot exit before the other one has tried.
             winner.send_signal(signal.SIGSTOP)
             told = loser.communicate(timeout=60)[1]
             winner.send_signal(signal.SIGCONT)
@@ -141,7 +141,7 @@ def test_two_clusters_at_once_take_different_ports(command: Command, default_por
     command.assert_nothing_left()
 
 
-# Two clusters side by side.
+# Two concurrent clusters.
 
 
 @pytest.fixture(scope="module")

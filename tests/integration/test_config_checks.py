@@ -1,4 +1,4 @@
-"""Settings that servers accept, although they cost keys, the way in, or what is on disk."""
+"""Settings that servers accept, although they lose keys, lock clients out, or lose data on disk."""
 
 import random
 import re
@@ -42,7 +42,7 @@ def test_a_cache_may_become_smaller_but_not_empty(processes):
     assert key_count(rig) == 3000
     told = rig.stderr("set", "maxmemory=10mb")
     left = key_count(rig)
-    # The next commands of any client may cost a full cache some more keys.
+    # The next commands of any client may make a full cache evict more keys.
     assert left > 0
     assert evicted(told) == pytest.approx(3000 - left, abs=100)
 

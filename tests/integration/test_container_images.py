@@ -85,7 +85,7 @@ def archive_of(name: str, content: bytes) -> bytes:
     "claimed", [(), ("ENV VALKEY_VERSION=9.1.0",), ("ENV REDIS_VERSION=7.2.1",)], ids=["asked", "valkey", "redis"]
 )
 def test_an_image_without_a_server(containers: Containers, claimed: tuple[str, ...]) -> None:
-    # What an image claims is believed until its server is to start.
+    # The version that an image declares is trusted until its server has to start.
     with an_image(containers, archive_of("file", b"text"), *claimed) as image:
         told = refused(containers, 3, *SOME, "--image", image)
     assert f"the image {image} has neither valkey-server nor redis-server on its PATH (no-server-in-image)" in told
@@ -111,7 +111,7 @@ def test_an_image_whose_server_is_too_old(containers: Containers, claim: str, se
 
 
 def test_a_server_is_asked_if_its_image_has_no_version_number(containers: Containers) -> None:
-    # Images of the unstable branch have this word instead of a number. Then the server is asked for its version.
+    # Images of the unstable branch have this string instead of a number, so the server is queried for its version.
     source = containers.engine.images.get(containers.command.environment["VALKEY_BOOTSTRAP_IMAGE"])
     container = containers.engine.containers.create(source)
     try:
@@ -130,7 +130,7 @@ def test_a_server_is_asked_if_its_image_has_no_version_number(containers: Contai
 
 @pytest.fixture(scope="module")
 def own_registry(engine: docker.DockerClient, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Registry]:
-    """A registry with one image, which nothing else has a layer of."""
+    """A registry with one image, which shares no layer with any other."""
     with registry(tmp_path_factory.mktemp("registry")) as found:
         push_new(engine, found.image())
         yield found
@@ -184,7 +184,7 @@ def test_a_name_that_the_registry_does_not_have(pulled: Containers, own_registry
 
 
 def read_until_quiet(stream: IO[str]) -> None:
-    """Read what comes, until nothing has come for a while."""
+    """Read the stream until it has been idle for a while."""
     while select.select([stream], [], [], 0.5)[0]:
         assert os.read(stream.fileno(), 65536)
 

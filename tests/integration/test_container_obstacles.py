@@ -1,4 +1,4 @@
-"""Mistakes and obstacles with containers: one clear error with a hint, nothing left, nothing of others touched."""
+"""Failures with containers: one clear error with a hint, no leftovers, and no foreign resource touched."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ pytestmark = [pytest.mark.servers, pytest.mark.docker]
 NOBODY = 65534
 SOME = ("--nodes", 2, "--replicas", 0)
 SILENCE = 5
-"""Seconds that the command waits for the first answer of an engine."""
+"""Seconds that the command waits for an engine's first response."""
 
 
 def asking(command: Command, host: str, **environment: str) -> Command:
@@ -57,7 +57,7 @@ def test_no_engine(command: Command, host: str) -> None:
     [
         ("ftp://somewhere", "invalid bind address protocol: ftp://somewhere"),
         ("tcp://", "invalid bind address format: tcp://"),
-        ("tcp://no-such-machine.invalid:2375", ""),  # resolvers have several words for it
+        ("tcp://no-such-machine.invalid:2375", ""),  # the message depends on the resolver
         ("ssh://no-such-machine.invalid", "install paramiko"),
     ],
 )
@@ -89,7 +89,7 @@ def test_auto_without_an_engine_does_not_drop_what_needs_one(command: Command, a
 
 @dataclass(frozen=True, slots=True)
 class AsNobody(Command):
-    """The command as the user nobody, who may read all files, since the repository may be in a private folder."""
+    """The command as the user nobody, who may read all files, since the repository may be in a private directory."""
 
     def argv(self, *args: str | float | Path) -> list[str]:
         """The whole command line."""
@@ -167,7 +167,7 @@ def test_an_engine_that_never_answers_is_given_up_soon(command: Command, tmp_pat
 
 @contextmanager
 def answering(answer: bytes) -> Iterator[str]:
-    """A server that gives every client the same answer."""
+    """Run a server that sends every client the same response."""
 
     def serve() -> None:
         with suppress(OSError):
@@ -330,7 +330,7 @@ def test_a_port_taken_after_the_survey_leads_to_another_block(containers, defaul
     assert outcome.code == 0, outcome.events
     assert f"port {taken} of {by_default.name}1 was taken by" in outcome.messages
     assert f"(pid {os.getpid()}): taking another one" in outcome.messages
-    # What the first try made is gone.
+    # The resources of the first attempt are gone.
     assert [event["left"] for event in outcome.of("rollback.finished")] == [[]]
     assert taken not in by_default.ports()
     assert len(by_default.containers()) == 2

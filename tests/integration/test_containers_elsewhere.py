@@ -34,7 +34,7 @@ class Job(Command):
     """The command in a container, as a CI job runs it.
 
     Args:
-        options: for `docker run`: the container's network, and its way to the engine.
+        options: for `docker run`: the container's network, and its access to the engine.
     """
 
     options: tuple[str, ...] = ()
@@ -51,7 +51,7 @@ class Job(Command):
 
 
 def job(*options: str) -> list[str]:
-    """The beginning of a command line for a container that has this machine's programs."""
+    """Return the start of a command line for a container that has this machine's binaries."""
     paths = os.pathsep.join(each for each in sys.path if each)
     return [
         "docker", "run", "--rm", f"--env=PYTHONPATH={paths}", "--env=PYTHONDONTWRITEBYTECODE=1",
@@ -94,7 +94,7 @@ def test_an_engine_outside_the_container_of_the_command(around: Containers) -> N
     around.assert_nothing_left()
 
 
-# The engine runs in a container beside the command's: Docker in Docker. It also serves as one of another machine.
+# Docker in Docker: the engine runs in a sibling of the command's container. It also stands in for a remote engine.
 
 
 @dataclass(frozen=True, slots=True)

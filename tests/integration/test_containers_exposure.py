@@ -132,7 +132,7 @@ def exposed(
 
 
 def listening_expected(exposed: Exposed) -> set[tuple[str, int]]:
-    """What may listen: data ports on the loopback interface; data and bus ports where containers find them."""
+    """Return the allowed listeners: data ports on loopback, and data and bus ports where containers reach them."""
     data, bus = exposed.ports, exposed.bus
     local = {("127.0.0.1", port) for port in data}
     match exposed.strategy:
@@ -141,7 +141,7 @@ def listening_expected(exposed: Exposed) -> set[tuple[str, int]]:
         case "gateway":
             return {(exposed.gateway, port) for port in (*data, *bus)} | (local if exposed.publish else set())
         case "host-name":
-            # The name leads to 127.0.0.1, and is the only way there is for clients of this machine.
+            # The name resolves to 127.0.0.1, the only route for clients on this machine.
             inside = host_gateway(exposed.containers.engine)
             return {(inside, port) for port in (*data, *bus)} | local
         case _:
@@ -174,7 +174,7 @@ def test_what_listens_on_this_machine(exposed: Exposed) -> None:
 
 @contextmanager
 def neighbour() -> Iterator[str]:
-    """Create a network namespace whose default route is this machine, and give its name."""
+    """Create a network namespace whose default route is this machine, and yield its name."""
     worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
     name, here, there = f"vbn-{os.getpid()}", VETH, f"vbn{os.getpid()}b"
     # 198.18.0.0/15 is for measurements (RFC 2544): no real network uses it.
@@ -208,7 +208,7 @@ def dial_from(namespace: str, targets: list[tuple[str, int]]) -> dict[tuple[str,
 
 
 def targets_of(exposed: Exposed) -> dict[str, list[tuple[str, int]]]:
-    """All the ways in that a neighbour could try."""
+    """Return all routes that a neighbour could try."""
     data, bus = exposed.ports, exposed.bus
     own = [
         address.address
@@ -232,7 +232,7 @@ def targets_of(exposed: Exposed) -> dict[str, list[tuple[str, int]]]:
 
 
 def reached(exposed: Exposed, *, closed: str = "") -> dict[str, str]:
-    """Way in -> outcome for a neighbour, the same for all of its ports. A firewall protects the network `closed`."""
+    """Return each route's outcome for a neighbour, equal for all its ports. A firewall protects network `closed`."""
     targets = targets_of(exposed)
     with neighbour() as namespace, dropped(closed) if closed else nullcontext():
         found = dial_from(namespace, [each for way in targets.values() for each in way])
@@ -256,10 +256,10 @@ def dropped(network: str) -> Iterator[None]:
 
 
 def expected_of_a_neighbour(exposed: Exposed) -> set[str]:
-    """The ways that are open with engines before 28.
+    """Return the routes that are open with engines before 28.
 
-    What is published, at the containers' own addresses; and what is published on 127.0.0.1 there, too: the engine
-    translates that address wherever a packet comes from, before the kernel could refuse it.
+    Published ports are open at the containers' own addresses. Ports published on 127.0.0.1 are open at that address,
+    too: the engine translates it regardless of a packet's source, before the kernel could refuse it.
     """
     local = {"container data", "127.0.0.1 data"} if exposed.publish else set()
     match exposed.strategy:
@@ -291,7 +291,7 @@ def test_what_a_neighbour_reaches(exposed: Exposed) -> None:
 
 @one_for_each_row
 def test_a_firewall_rule_keeps_a_neighbour_out(exposed: Exposed) -> None:
-    # Whatever address it was sent to, a packet that is let through has the container's by then.
+    # Whatever its original destination, a forwarded packet has the container's address by then.
     network = exposed.containers.engine.api.inspect_network(exposed.containers.network_name)
     found = reached(exposed, closed=network["IPAM"]["Config"][0]["Subnet"])
     assert "open" not in found.values(), found
@@ -309,7 +309,7 @@ def test_the_plan_says_whether_neighbours_can_connect(exposed: Exposed) -> None:
 
 
 def own_address() -> str:
-    """The address of this machine in the network that leads elsewhere."""
+    """Return this machine's address on the network of its default route."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         probe.connect(("198.51.100.1", 9))  # nothing is sent
         found: str = probe.getsockname()[0]
@@ -349,7 +349,7 @@ def test_an_address_of_the_local_network_is_opened_with_a_password(containers: C
     document = containers.json("status")
     ports = containers.ports()
     assert [node["addresses"]["announced"] for node in document["nodes"]] == [f"{address}:{port}" for port in ports]
-    # The bus, which knows no passwords, stays inside.
+    # The cluster bus has no authentication, so it is not exposed.
     block = {*ports, *(port + 10000 for port in ports)}
     assert {each for each in listeners() if each[1] in block} == {(address, port) for port in ports}
     password = Path(document["login"]["password_file"]).read_text()

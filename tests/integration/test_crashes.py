@@ -1,4 +1,4 @@
-"""What a crash of all servers of a shard loses with append-only files."""
+"""Data loss with AOF enabled when all servers of a shard crash."""
 
 import os
 import random

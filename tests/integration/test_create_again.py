@@ -54,7 +54,7 @@ def started(events):
 
 
 def identity(rig):
-    """What stays: the ids and addresses of the nodes, and the addresses to which they send clients."""
+    """Return what must not change: the nodes' ids and addresses, and the addresses that they announce to clients."""
     nodes = rig.nodes()
     return {node["name"]: (node["id"], node["addresses"]) for node in nodes}, slots_listed(port_of(nodes[0]))
 
@@ -212,7 +212,7 @@ def test_volumes_alone_are_a_cluster(containers):
     containers.assert_nothing_left()
 
 
-# Clusters of their own.
+# Tests with their own cluster.
 
 
 def test_a_server_that_lost_its_nodes_conf_keeps_its_keys(processes):
@@ -260,11 +260,11 @@ def test_a_replica_that_moved_to_another_primary_stays_there_until_scale_moves_i
     processes.ok("--nodes", 6, "--replicas", 1, *(word for each in settings for word in ("--set", each)))
 
     def primaries():
-        """Of each node, once all agree."""
+        """Return each node's primary, once all nodes agree."""
         return [node["primary"] for node in processes.json("wait", "--nodes", 6)["nodes"]]
 
     def move():
-        """Let the replica of valkey0 follow valkey1."""
+        """Make the replica of valkey0 replicate valkey1."""
         replica = primaries().index("valkey0")
         processes.ask(processes.node(replica), "CLUSTER", "REPLICATE", processes.ids()["valkey1"])
         return replica

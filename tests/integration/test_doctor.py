@@ -82,7 +82,7 @@ def test_nothing_is_invented_about_clusters_that_valkey_cli_formed(
     until(lambda: "cluster_state is fail" not in command("status", where[0]).stdout)
     assert Case(command, where[0], ports=[]).errors() == set(), "replicas are new, and no client is refused"
     command.ok("wait", where[0], "--nodes", 6)
-    # A healthy cluster may have replicas that still copy their data.
+    # A healthy cluster may have replicas that are still syncing.
     until(lambda: Case(command, where[0], ports=[]).found() == {})
 
 
@@ -123,7 +123,7 @@ def test_a_replica_that_cannot_log_in(command: Command) -> None:
 
 @pytest.mark.thorough
 def test_an_external_replica_that_cannot_log_in(command: Command, servers: Servers) -> None:
-    """Its log cannot be read, so the doctor compares its login with the users of its primary."""
+    """Its log cannot be read, so the doctor compares its credentials with the users of its primary."""
     case = formed(command, servers, 2, 1)
     primary, replica = case.ports
     ask(primary, "ACL", "SETUSER", "copy", "on", ">right", "+@all")
@@ -222,7 +222,7 @@ def test_a_primary_that_was_forgotten(command: Command) -> None:
 
 @pytest.mark.thorough
 def test_a_primary_that_the_given_node_has_forgotten(command: Command, servers: Servers) -> None:
-    """The doctor must ask all nodes, not only those that this one knows. Otherwise slots would seem to be free."""
+    """The doctor must query all nodes, not only those that this one knows. Otherwise slots would seem unassigned."""
     case = formed(command, servers, 6, 1, "cluster-node-timeout", str(STAYS_FORGOTTEN))
     roles = {port: ask(port, "ROLE")[0] for port in case.ports}
     first, second, *_ = [port for port in case.ports if roles[port] == "master"]
@@ -242,7 +242,7 @@ def test_replicas_that_may_not_take_over(ours: Case) -> None:
 
 
 def delete_folders(case: Case, *nodes: str) -> None:
-    """Delete the folders of running servers, which end at the next change of the cluster. So wait for the last one."""
+    """Delete the directories of running servers. A cluster change then makes them exit, so let it settle first."""
     folders = [case.command.root / "valkey" / node for node in nodes]
     until(lambda: all(time.time() - (folder / "nodes.conf").stat().st_mtime > 3 for folder in folders))
     for folder in folders:
@@ -257,7 +257,7 @@ def test_a_server_whose_folder_was_deleted(ours: Case) -> None:
 
 
 def test_the_keys_of_servers_without_folders_can_be_saved(ours: Case, tmp_path: Path) -> None:
-    """Any command that changes the cluster would end all servers."""
+    """Any command that changes the cluster would make all servers exit."""
     ours.command.ok("call", "SET", "order:1", "paid")
     delete_folders(ours, *(f"valkey{index}" for index in range(6)))
     found = {node: each["repair"] for (node, cause), each in ours.found().items() if cause == "folder-deleted"}
@@ -515,5 +515,5 @@ def test_a_nodes_conf_that_cannot_be_saved(tmp_path: Path) -> None:
         case.document("server-nodes-conf-unsaved", "nodes.conf cannot be saved", wait=True)
     finally:
         end_servers(command)
-        # A thread of a killed server may still use the folder.
+        # A thread of a killed server may still use the directory.
         until(lambda: subprocess.run(["umount", str(small)], check=False, capture_output=True).returncode == 0)

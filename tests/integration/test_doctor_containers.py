@@ -1,4 +1,4 @@
-"""The doctor on containers: what is published, what is announced, and what is dialled from inside."""
+"""The doctor on containers: published ports, announced addresses, and probes from inside the network."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from tests.support.network.namespaces import own_network, run_in
 from tests.support.waiting import until
 from valkey_bootstrap.runtimes.engine.sidecar import PROBE
 
-# Dials from inside need root, as does what blocks a port there.
+# Probing from inside needs root, as does blocking a port there.
 pytestmark = [pytest.mark.servers, pytest.mark.docker, pytest.mark.root]
 
 FOUR = ("--nodes", 4, "--replicas", 1)
@@ -54,7 +54,7 @@ class Ours(Case):
         assert self._ask(index, "CONFIG", "SET", name, value) == "OK"
 
     def repair(self) -> None:
-        """Take back what was set, and wait until nothing is wrong any more."""
+        """Revert the changed settings, and wait until the cluster is healthy again."""
         while self._before:
             index, name, value = self._before.pop()
             assert self._ask(index, "CONFIG", "SET", name, value) == "OK"
@@ -155,7 +155,7 @@ def blocked(container: Container, port: int, how: str = "DROP") -> Iterator[None
 
 
 def test_a_node_that_only_this_machine_reaches_is_not_ready(containers: Containers) -> None:
-    """The announced address works on this machine, but not for clients in containers. The proof finds this."""
+    """The announced address works on this machine, but not in containers. The readiness check detects this."""
     require_root()
     base = free_block(3)
 
@@ -190,8 +190,8 @@ async def test_without_root_containers_beside_the_nodes_dial(ours: Ours, monkeyp
     assert "as root" in healthy.evidence.untried[0]
     names = [node.name for node in cluster.nodes]
     with blocked(ours.containers.container(4), ours.ports[4] + 10000):
-        # Each dial needs a new container, so only nodes without a link are dialled. A link to a blocked port comes and
-        # goes, but a node that others have forgotten cannot return through it.
+        # Each probe needs a new container, so only nodes without a link are probed. A link to a blocked port flaps, but
+        # a node that others have forgotten cannot return through it.
         ours.set(1, "cluster-blacklist-ttl", "2")
         ask(ours.ports[1], "CLUSTER", "FORGET", ask(ours.ports[4], "CLUSTER", "MYID"))
         found = await cluster.doctor()
@@ -266,7 +266,7 @@ def test_an_announced_port_that_is_not_the_published_one(gateway: Ours) -> None:
 
 
 class Theirs:
-    """Containers that somebody started by hand, on a network without fixed addresses."""
+    """Manually started containers, on a network without fixed addresses."""
 
     def __init__(self, containers: Containers) -> None:
         self.containers = containers
@@ -343,7 +343,7 @@ def test_containers_of_others_are_formed_at_their_own_addresses_and_entered(thei
 
 @pytest.mark.thorough
 def test_servers_that_moved_to_another_network_are_not_called_healthy_before_they_meet(theirs: Theirs) -> None:
-    """For some seconds each of them says that it is connected to the others at their old addresses."""
+    """For a few seconds, each reports that it is connected to the others at their old addresses."""
     elsewhere = theirs.engine.networks.create(f"{theirs.network.name}-2", labels={CLIENT: theirs.containers.name})
     for _ in range(3):
         theirs.run()
@@ -404,7 +404,7 @@ def test_stale_addresses_after_a_restart(theirs: Theirs) -> None:
     ],
 )
 def test_a_port_that_is_not_published(theirs: Theirs, published: tuple[int, ...], cause: str, title: str) -> None:
-    """The gateway is announced, and not all of it is published there."""
+    """The gateway is announced, but not all ports are published on it."""
     theirs.network.reload()
     gateway = theirs.network.attrs["IPAM"]["Config"][0]["Gateway"]
     theirs.run("--cluster-announce-ip", gateway, ports={f"{port}/tcp": (gateway, port) for port in published})
@@ -466,7 +466,7 @@ def test_container_addresses_seen_from_another_machine(theirs: Theirs) -> None:
         )
         document = json.loads(command("doctor", *where, "-o", "json").stdout)
         assert document["remap"] == {f"{a}:6379": b for a, b in zip(addresses, where, strict=True)}
-        # What is printed to paste works: real client libraries write and read through it, on every node.
+        # The printed snippet works: real client libraries use it to write and read on every node.
         keys = dict(zip(SNIPPETS, ("key", "a", "b", "c", "d", "e"), strict=True))
         for client in SNIPPETS if THOROUGH else ("redis-py", "glide", "node-redis", "ioredis"):  # and their forks
             key = keys[client]
@@ -476,7 +476,7 @@ def test_container_addresses_seen_from_another_machine(theirs: Theirs) -> None:
 
 
 def snippet_of(lines: list[str]) -> str:
-    """The lines to paste, of what the doctor prints."""
+    """Extract the snippet from the doctor's output."""
     start = next(index for index, line in enumerate(lines) if line.startswith("Clients on this machine"))
     block = itertools.takewhile(lambda line: not line or line.startswith("    "), lines[start + 2 :])
     return "\n".join(line.removeprefix("    ") for line in block)

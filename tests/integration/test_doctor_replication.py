@@ -111,7 +111,7 @@ def test_start_is_not_advised_while_a_replica_runs_without_its_directory(process
     rig = processes.in_mode("standalone")
     create_filled(rig, f"--set=appendonly={appendonly}")
     rig.kill(rig.node(0))
-    # It logs every attempt to reconnect, which would race with the deletion of its single files.
+    # It logs every attempt to reconnect, which would race with deleting its files individually.
     shutil.rmtree((rig.folder / rig.node(1)).rename(tmp_path / "deleted"))
     paste_all(rig.command)
     if appendonly == "no":

@@ -1,4 +1,4 @@
-"""The programs in docs/api.md run, and print what is shown."""
+"""The snippets in docs/api.md run, and print the documented output."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Pages with `console` blocks tell a story. Its commands run on real servers, and print what is shown."""
+"""The `console` blocks of a page form one session. Its commands run on real servers, and print what is shown."""
 
 import re
 

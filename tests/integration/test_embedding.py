@@ -1,4 +1,4 @@
-"""The API inside programs of other people: another event loop, other tasks, other clusters, other processes."""
+"""The API embedded in applications: with another event loop, and with other tasks, clusters and processes."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def loop_factory(name: str) -> Callable[[], asyncio.AbstractEventLoop]:
 
 
 async def use(root: str, nodes: int = 2) -> valkey_bootstrap.Status:
-    """All that a program does with a cluster."""
+    """Use a cluster as an application would."""
     async with valkey_bootstrap.cluster(nodes=nodes, replicas=0, runtime="process", state_root=root) as cluster:
         async with cluster.client(decode_responses=True) as client:
             for number in range(10):
@@ -42,7 +42,7 @@ async def use(root: str, nodes: int = 2) -> valkey_bootstrap.Status:
 
 @pytest.mark.parametrize("loop", LOOPS)
 def test_an_application_goes_on_while_clusters_come_and_go(command: Command, loop: str) -> None:
-    """Two at once. `blockbuster` fails the test at any call that blocks the loop."""
+    """Two clusters concurrently. `blockbuster` fails the test at any call that blocks the loop."""
 
     async def application() -> list[valkey_bootstrap.Status]:
         return list(await asyncio.gather(use(str(command.root)), use(str(command.root))))
@@ -59,7 +59,7 @@ def test_an_application_goes_on_while_clusters_come_and_go(command: Command, loo
 
 @pytest.mark.parametrize("loop", LOOPS)
 def test_a_cancelled_application_leaves_nothing(command: Command, loop: str) -> None:
-    """The loop's own cancellation, not anyio's: of a task that is in the middle of a creation."""
+    """Uses the loop's native cancellation, not anyio's, on a task that is creating a cluster."""
     begun = asyncio.Event()
 
     def observe(event: valkey_bootstrap.Event) -> None:

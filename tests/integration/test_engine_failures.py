@@ -1,4 +1,4 @@
-"""An engine that dies, and one whose disk is full: one clear error, and a way back."""
+"""An engine that dies, and one whose disk is full: one clear error, and a way to recover."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def shared(engine: docker.DockerClient) -> Iterator[OwnEngine]:
 
 @pytest.fixture
 def own(shared: OwnEngine) -> OwnEngine:
-    """The engine, running and with room."""
+    """The engine, running and with free disk space."""
     shared.make_room()
     shared.ensure()
     return shared
@@ -65,7 +65,7 @@ def test_an_engine_that_dies_midway(theirs: Containers, own: OwnEngine, moment: 
     assert f"Docker Engine answers at {own.host}" in outcome.error["message"] or (
         f"the Docker Engine at {own.host} ended the connection" in outcome.error["message"]
     )
-    # The command cannot say what is left, but how to remove it.
+    # The command cannot know what is left, but says how to remove it.
     assert f'"{theirs.name}" could not be deleted: ' in outcome.messages
     assert own.host in outcome.messages
     assert f"`valkey-bootstrap delete {theirs.name}`" in outcome.messages
@@ -83,7 +83,7 @@ def test_an_engine_that_dies_midway(theirs: Containers, own: OwnEngine, moment: 
 
 @pytest.mark.thorough
 def test_an_engine_that_is_stopped_midway(theirs: Containers, own: OwnEngine) -> None:
-    # It ends the servers first, and either may be noticed.
+    # The engine stops the servers first, and either failure may be noticed.
     outcome = at_moment(theirs, {"event": "node.started"}, lambda: own.end(signal.SIGTERM), *SOME, *PATIENT)
     assert outcome.code in (3, 5), outcome.events
     assert outcome.error["message"]
@@ -109,7 +109,7 @@ def test_an_engine_that_dies_during_a_pull(theirs: Containers, own: OwnEngine, t
     assert outcome.error["code"] == "engine-gone"
     assert f"the Docker Engine at {own.host} ended the connection" in outcome.error["message"]
     own.start()
-    # The command could not release its lock. The next one sees that the owner has ended.
+    # The command could not release its lock. The next one sees that the owner has exited.
     theirs.ok("delete")
     theirs.assert_nothing_left()
 
@@ -135,8 +135,8 @@ def test_a_full_disk(theirs: Containers, own: OwnEngine, left: int) -> None:
 @pytest.mark.slow
 def test_a_disk_that_becomes_full_while_servers_start(theirs: Containers, own: OwnEngine) -> None:
     outcome = at_moment(theirs, {"event": "node.started"}, own.fill_up, *SOME, "--timeout", 6)
-    # Servers die of it, or cannot be started any more. What the engine can still note down decides whether that shows
-    # before the deadline.
+    # Servers crash or no longer start. Whether that shows before the deadline depends on what the engine can still
+    # record.
     assert outcome.code in (3, 5, 6), outcome.events
     if outcome.code == 3:
         assert outcome.error["code"] == "no-space"

@@ -34,7 +34,7 @@ pytestmark = pytest.mark.servers
 
 @contextmanager
 def uvicorn(reader: Reader, folder: Path, port: int) -> Iterator[Path]:
-    """The application, reloaded when its code changes; gives the log."""
+    """Run the application with auto-reload, and yield its log."""
     log = reader.folder / "uvicorn.log"
     argv = [sys.executable, "-m", "uvicorn", "main:app", "--reload", "--port", str(port)]
     with log.open("wb") as output:
@@ -205,7 +205,7 @@ def test_six_nodes():
 @pytest.mark.sampled("several")
 @pytest.mark.parametrize("job", ["one-command", "several-steps"])
 def test_the_workflow(reader: Reader, job: str) -> None:
-    """Every step that runs something, as a runner does it, but for pip: the package is there already."""
+    """Runs each `run` step as a runner would, except pip: the package is already installed."""
     (reader.folder / "test_url.py").write_text(USER_OF_URL)
     exported = reader.folder / "exported"
     exported.touch()

@@ -1,4 +1,4 @@
-"""`export` prints programs that run unchanged, with third-party client libraries."""
+"""`export` prints snippets that run unchanged, with third-party client libraries."""
 
 from __future__ import annotations
 
@@ -92,7 +92,7 @@ def test_a_cluster_by_its_addresses_with_what_was_given(cluster: Command, tmp_pa
         text = Command(other).ok("export", where, *trust, "--password-file", file, "--client", library)
         assert str(file) in text
         assert printed_by(snippet_command(library, text)) == "value\n"
-    # If the password comes from the environment, no file contains it. Programs then read it from VALKEY_PASSWORD.
+    # If the password comes from the environment, no file contains it. Snippets then read it from VALKEY_PASSWORD.
     text = Command(other, {"VALKEY_BOOTSTRAP_PASSWORD": secret}).ok("export", where, *trust)
     assert printed_by(snippet_command("redis-py", text), VALKEY_PASSWORD=secret) == "value\n"
 
@@ -160,7 +160,7 @@ def contained(tmp_path_factory):
         yield containers
 
 
-# In CI, test_tls.py runs the programs that `export` prints for its containers.
+# In CI, test_tls.py runs the snippets that `export` prints for its containers.
 @pytest.mark.thorough
 @pytest.mark.docker
 @pytest.mark.xdist_group("export-contained")

@@ -1,4 +1,4 @@
-"""Faults on purpose: each returns with its effect, and `heal` leaves the cluster as it was."""
+"""Injected faults: each returns once it has taken effect, and `heal` restores the cluster."""
 
 import os
 import re
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.servers
 
 ROUNDS = int(os.environ.get("VALKEY_BOOTSTRAP_TESTS_ROUNDS", "1"))
 FURTHER_KILLS = "test_a_whole_shard_is_gone or test_a_replica_dies"
-"""Situations that CI leaves out: the test of `status` and `doctor` also kills a replica, and loses a shard."""
+"""Scenarios that CI skips: the test of `status` and `doctor` also kills a replica, and loses a shard."""
 
 
 @pytest.mark.timeout(180 + 20 * ROUNDS)
@@ -39,7 +39,7 @@ def test_rounds_of_a_fault_and_heal(rig, kind, record_property):
             client.set(key, "before")
         began = time.monotonic()
         fault = getattr(cluster, kind)(key=key)
-        # One try, at the successor: no client library hides a cluster that is not ready.
+        # One attempt, directly on the new primary, so that no client library hides a cluster that is not ready.
         (successor,) = fault.successors.values()
         assert ask(ports[successor], "GETSET", key, "during") == "before"
         assert cluster.heal().healthy
@@ -64,7 +64,7 @@ def test_what_is_refused_and_what_status_and_doctor_say(processes):
     rig.ok("fill-memory", 1)
     rig.ok("hold-slot", "--key", "key1")
     assert rig.json("kill", 0)["successors"] == {"valkey0": "valkey4"}
-    # One try, at the successor: no client library hides a cluster that is not ready.
+    # One attempt, directly on the new primary, so that no client library hides a cluster that is not ready.
     assert ask(port_of(nodes["valkey4"]), "GET", "b") == "before"
     assert re.search(r"valkey0: stopped by `kill` at \d\d:\d\d:\d\d", rig.ok("status"))
     assert "stopped by `kill` at" in rig("doctor").stdout

@@ -17,7 +17,7 @@ from valkey_bootstrap import blocking
 from valkey_bootstrap.errors import PortTaken
 
 LOOKING = {"cmdstat_ping", "cmdstat_info", "cmdstat_client|setinfo", "cmdstat_config|resetstat"}
-"""The commands with which the tests themselves look at a server."""
+"""The commands that the tests themselves use to inspect a server."""
 
 
 @pytest.fixture

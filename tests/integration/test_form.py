@@ -41,7 +41,7 @@ Start = Callable[..., Server]
 
 @pytest.fixture
 def start(tmp_path: Path) -> Iterator[Start]:
-    """Starts a server with settings given as words; all are ended afterwards."""
+    """Starts a server with the settings passed as arguments. All servers are stopped afterwards."""
     servers = Servers(tmp_path)
     yield servers.start
     servers.close()
@@ -153,7 +153,7 @@ def test_addresses_of_ipv6(command: Command, start: Start, server: str) -> None:
         assert printed_by(keys_through(library, ("::1", servers[0].port), library, 100)) == "100\n"
 
 
-# Servers that may not be taken.
+# Servers that must be rejected.
 
 
 def test_all_problems_of_all_servers_are_reported_at_once(command: Command, start: Start) -> None:
@@ -256,7 +256,7 @@ def test_a_password(command: Command, start: Start, tmp_path: Path, valkey_cli: 
 
 
 def assert_lines_to_copy_log_in(caller: Command, printed: str, valkey_cli: str) -> None:
-    """The printed lines read the password from the file or the variable."""
+    """Check that the printed lines read the password from the file or the environment variable."""
     lines = dict(re.findall(r"^(python|shell) +(.*)$", printed, re.MULTILINE))
     program = f"import os, redis.cluster\nprint({lines['python']}.set('key', 'value'))"
     done = subprocess.run(
@@ -372,7 +372,7 @@ def test_the_owners_settings_are_left_alone(command: Command, start: Start) -> N
     command.ok("form", *addresses(servers), "--replicas", 1)
     assert [everything_set(each.port) for each in servers] == before
     for each, chosen in zip(servers, own, strict=True):
-        # By name: a hidden setting is not among all of them.
+        # Query by name: hidden settings are missing from the full list.
         assert {name: setting(each.port, name) for name in chosen} == chosen
 
 

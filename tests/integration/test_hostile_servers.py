@@ -30,12 +30,12 @@ CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 
 @dataclass(frozen=True, slots=True)
 class Harm:
-    """What a hostile server answers, and a part of the expected error.
+    """The reply of a hostile server, and a part of the expected error.
 
     Args:
-        words: a part of the error.
-        first: the beginning of the answer.
-        ever: sent again and again, until the client disconnects.
+        message: a part of the error.
+        first: the beginning of the reply.
+        repeated: sent repeatedly, until the client disconnects.
         pause: seconds before each repetition.
     """
 
@@ -45,7 +45,6 @@ class Harm:
     pause: float = 0
 
     def do(self, client: socket.socket) -> None:
-        """Answer."""
         client.sendall(self.first)
         while self.ever:
             time.sleep(self.pause)
@@ -70,7 +69,7 @@ HARMS = {
 
 @contextmanager
 def hostile(harm: Harm) -> Iterator[str]:
-    """Run a hostile server, and give its address."""
+    """Run a hostile server, and yield its address."""
 
     def attend(client: socket.socket) -> None:
         with client, suppress(OSError):
@@ -90,7 +89,7 @@ def hostile(harm: Harm) -> Iterator[str]:
 
 @pytest.mark.parametrize("harm", HARMS)
 async def test_a_hostile_server_is_no_node(harm: str) -> None:
-    """All commands ask servers in this way."""
+    """All commands query servers this way."""
     with hostile(HARMS[harm]) as address:
         client = await connector()(Address.parse(address))
         try:
@@ -107,7 +106,7 @@ async def test_a_hostile_server_is_no_node(harm: str) -> None:
     "answer", [b"HTTP/1.1 400 Bad Request\r\n\r\n", b"SSH-2.0-server\r\n", b"*1\r\n$4\r\nPING\r\n"]
 )
 async def test_another_program_does_not_get_the_password(answer: bytes) -> None:
-    """An announced address may lead to one, through a tunnel."""
+    """An announced address may reach another service through a tunnel."""
     received = bytearray()
 
     async def attend(client: SocketStream) -> None:

@@ -61,7 +61,7 @@ class Served:
 
     @property
     def health(self) -> str:
-        """What Docker says."""
+        """Return the health status that Docker reports."""
         return docker_cli("inspect", "--format", "{{.State.Health.Status}}", self.name).strip()
 
     def values(self, prefix: str) -> list[int]:
@@ -71,7 +71,7 @@ class Served:
 
 @contextmanager
 def running(name: str, *words: str) -> Iterator[None]:
-    """A container for the block."""
+    """Run a container for the duration of the block."""
     try:
         docker_cli("run", "--detach", "--name", name, *words)
         yield
@@ -81,7 +81,7 @@ def running(name: str, *words: str) -> Iterator[None]:
 
 @pytest.fixture(scope="module")
 def served(image: str) -> Iterator[Served]:
-    """A cluster in a container that has as little power as possible."""
+    """A cluster in a container with as few privileges as possible."""
     port, name = free_block(NODES), f"vb-test-{secrets.token_hex(4)}"
     ports = f"{port}-{port + NODES - 1}"
     weak = ("--read-only", "--cap-drop", "ALL", "--security-opt", "no-new-privileges")
@@ -168,7 +168,7 @@ def release_image(*words: str) -> subprocess.CompletedProcess[str]:
 
 
 def test_what_needs_an_engine_says_so(served: Served) -> None:
-    """The image has no SDK for engines, which servers of others are looked for in, too."""
+    """The image has no Docker SDK, which is also used to look for external servers."""
     asked = ("exec", served.name, "valkey-bootstrap")
     assert "is healthy" in docker_cli(*asked, "doctor", f"127.0.0.1:{served.port}")
     with pytest.raises(AssertionError, match="containers need the Python package `docker`"):
@@ -195,7 +195,7 @@ def test_the_first_commands(image: str, default_ports: None) -> None:
     (run,) = shown("sh")[0].splitlines()
     name = f"vb-test-{secrets.token_hex(4)}"
     with running(name, *run.replace("--name valkey ", "").split()[3:]):
-        # Every key is written as soon as the last primary answers.
+        # Every key is written as soon as the last primary responds.
         until(lambda: "is ready" in docker_cli("logs", name))
         with redis.RedisCluster(host="127.0.0.1", port=6379) as client:
             assert all(client.set(str(number), number) for number in range(KEYS))
@@ -213,7 +213,7 @@ def test_testcontainers_for_node_js(image: str) -> None:
 
 @contextmanager
 def composed(text: str, folder: Path) -> Iterator[str]:
-    """The services of a compose file for the block, started by the command in its first line; gives the project."""
+    """Run a compose file during the block, using the command in its first line. Yield the project name."""
     path, name = program("docker-compose", "docker"), f"vbtest{secrets.token_hex(4)}"
     file = folder / "compose.yaml"
     file.write_text(text.replace(TAG, IMAGE).replace("valkey/valkey:9.1", BASE))
@@ -234,7 +234,7 @@ def written_in(network: str, host: str, port: int, libraries: Sequence[str] = LI
 
 
 def printed_in(network: str, *programs: Sequence[str]) -> str:
-    """Run programs of this machine side by side in another container, and return their output."""
+    """Run local executables concurrently in another container, and return their output."""
     path = f"PYTHONPATH={':'.join(each for each in sys.path if each)}"
     here = ("--user=0", "--env", path, *(f"--volume={each}:{each}:ro" for each in MOUNTS), "--entrypoint=sh")
     script = " & ".join((*map(shlex.join, programs), "wait"))

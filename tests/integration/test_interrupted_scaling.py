@@ -36,7 +36,7 @@ def two(rig):
 
 @pytest.fixture
 def pairs(processes):
-    """Three primaries and some keys. Each primary has a replica, which takes over after a second."""
+    """Three primaries and some keys. Each primary has a replica, which is promoted after a second."""
     processes.ok("--nodes", 6, "--replicas", 1, *QUICK_FAILOVER)
     processes.fill()
     yield processes

@@ -18,7 +18,7 @@ each_signal = pytest.mark.parametrize("signum", [signal.SIGINT, signal.SIGTERM, 
 
 
 def create(rig):
-    """The flags of the creation. Containers take longer, so there are only as many as take every step."""
+    """Return the flags for `create`. Containers are slower, so use just enough nodes to exercise every step."""
     return "--nodes", 2 if rig.runtime == "docker" else 4, "--replicas", 1
 
 
@@ -116,7 +116,7 @@ def test_a_half_made_cluster_is_deleted(rig, moment):
 
 @pytest.mark.sampled("process")
 def test_a_second_signal_leaves_it_and_says_how_to_remove_it(rig):
-    # The second comes long before the rollback, which the first begins, can be done.
+    # The second signal arrives long before the rollback that the first one starts can finish.
     with rig.start(*create(rig), "--progress", "plain") as process:
         errors_until(process, "Started")
         process.send_signal(signal.SIGINT)
@@ -152,7 +152,7 @@ def test_a_failure_that_is_retained_can_be_deleted(rig):
 def test_a_killed_deletion_is_finished_by_the_next_one(containers):
     containers.ok("--nodes", 4, "--replicas", 1)
     with containers.start("delete", "--progress", "json") as process:
-        # Some of it is gone, not all of it.
+        # The cluster is partly deleted.
         while len(containers.containers()) == 4:
             assert process.poll() is None
         process.kill()

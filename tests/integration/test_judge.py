@@ -1,4 +1,4 @@
-"""The judge of the soak test finds errors. If it never did, its silence would prove nothing."""
+"""The soak test's checker detects errors. Otherwise a passing soak test would mean nothing."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The file for Kubernetes, used by the commands that it names. With `-s`, the tests print the table of the manual."""
+"""The Kubernetes manifest, used with the commands that it lists. With `-s`, the tests print the manual's table."""
 
 # ruff: noqa: T201
 
@@ -28,17 +28,17 @@ API_ALONE = pytest.mark.xdist_group("kubernetes")
 DELETING_SECONDS = 180
 """The longest time that the manual allows for deleting a cluster. Without a way out, a primary would wait for a day."""
 NEXT_LOOK_SECONDS = 360
-"""The time by which Kubernetes has looked again at a namespace in which nothing has changed for a while."""
+"""The time within which Kubernetes rechecks a namespace in which nothing has changed for a while."""
 MISTYPED = "valkey-bootstrap-test:debain"
 
 
 def on_machines(test):
-    """Three machines take minutes of two cores."""
+    """Mark a test that needs three machines, which take minutes on two cores."""
     return pytest.mark.thorough(pytest.mark.docker(pytest.mark.xdist_group("image")(test)))
 
 
 class Deployed:
-    """A file in a namespace of its own, which admits only pods without privileges."""
+    """A manifest deployed in its own namespace, which admits only unprivileged pods."""
 
     def __init__(self, engine: Kubernetes, flags: str, name: str = "valkey") -> None:
         self.engine, self.ok, self.name = engine, engine.ok, name
@@ -55,7 +55,7 @@ class Deployed:
         self.ok(f"valkey-bootstrap export --format kubernetes {self.flags} {more} > {self.name}.yaml")
 
     def commands(self, words: str) -> str:
-        """The commands after the comment with these words."""
+        """Return the commands after the comment that contains this text."""
         lines = map(str.lstrip, (self.engine.folder / f"{self.name}.yaml").read_text().splitlines())
         _, *rest = dropwhile(lambda line: words not in line, lines)
         return "\n".join(line[4:] for line in takewhile(lambda line: line.startswith("#   "), rest))
@@ -237,7 +237,7 @@ def test_all_pods_are_deleted(shared):
     cluster, nodes = shared
     before = identities(cluster)
     with cluster.writing("all pods deleted", nodes):
-        # kubectl 1.34 may take a new pod for the deleted one of that name, and wait for ever (kubernetes#135562).
+        # kubectl 1.34 may mistake a new pod for the deleted one of that name, and wait forever (kubernetes#135562).
         cluster.ok("kubectl delete pods -l component=node --wait=false")
         until(lambda: not before & identities(cluster), 300)
 

@@ -166,7 +166,7 @@ def test_load_waits_for_a_frozen_replica_and_warns_if_it_stays_behind(rig, clust
             until(lambda: loading.done() or blocked_clients())
             assert not loading.done(), loading.result()
             if not in_time:
-                # The server answers as it does when the time of WAIT is up.
+                # The server replies as it does when WAIT times out.
                 ask(port, "CLIENT", "UNBLOCK", *blocked_clients(), "TIMEOUT")
                 loading.result()
         finally:

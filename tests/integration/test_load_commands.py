@@ -1,4 +1,4 @@
-"""Files of commands on real servers: they are checked first, follow their slots, and no line runs twice."""
+"""Command files on real servers: they are validated first, are routed by slot, and no line runs twice."""
 
 import json
 import re
@@ -17,7 +17,7 @@ from valkey_bootstrap import Credentials, NodeFailed, blocking
 pytestmark = [pytest.mark.servers, pytest.mark.xdist_group("load-commands")]
 
 SLOT_OF_A = 15495
-"""The second primary has it, and the first one that of `b`."""
+"""The second primary owns this slot, and the first one owns the slot of `b`."""
 
 
 @pytest.fixture(scope="module")

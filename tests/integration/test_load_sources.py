@@ -27,7 +27,7 @@ def test_a_server_without_psync_is_read_key_by_key(standalone, processes):
     wanted = contents(source)
     assert "shows no single moment" in processes.stderr("--nodes", 2, "--from", address(source))
     with redis.RedisCluster("127.0.0.1", processes.ports()[0], protocol=2) as client:
-        # The time that is left is all that every server tells.
+        # The remaining TTL is the only form of expiry that every server reports.
         assert abs(client.pexpiretime("later") - wanted[b"later"][1]) < 5000
         client.pexpireat("later", wanted[b"later"][1])
     assert_has(processes, wanted, expiring_fields=True)
@@ -62,7 +62,7 @@ def test_many_small_keys_arrive_and_those_that_exist_stay(standalone, processes,
             pipe.set(f"number{number}", (number - 50) * 997).set(f"{{tag}}{number}", "ab" * number)
             pipe.set(f"random{number}", os.urandom(number * 3)).set(f"later{number}", "x", pxat=LATER)
             pipe.hset(f"hash{number}", "a", number).rpush(f"list{number}", "a").sadd(f"set{number}", number)
-        # Only a file of this size is read many keys at once.
+        # Only a file of this size is read in batches of keys.
         pipe.set("large", os.urandom(1 << 20)).function_load(LIBRARY).save().execute()
     wanted = contents(source)
     processes.ok("--nodes", 2, "--from", tmp_path / "dump.rdb")

@@ -71,7 +71,7 @@ def test_a_module_that_cannot_be_loaded_is_named_with_the_reason(command: Comman
 
 @pytest.fixture(params=OFFICIAL)
 def bundle(containers: Containers, tiny: Path, request: pytest.FixtureRequest) -> Iterator[tuple[str, str]]:
-    """An image with a shell, and with a module where an official image has its own. Gives both names."""
+    """An image with a shell, and with a module where an official image has its own. Yields both names."""
     module, recognised_by = OFFICIAL[request.param]
     buffer = io.BytesIO()
     with tarfile.open(fileobj=buffer, mode="w") as archive:

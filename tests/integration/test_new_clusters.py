@@ -51,7 +51,7 @@ OWN_FILES = ("cluster.json", "valkey.conf", "process.json", "server.log")
 
 @dataclass(frozen=True)
 class Made:
-    """A new cluster, what its creation printed, and the environment of a person's shell."""
+    """A new cluster, the output of its creation, and the environment of a user's shell."""
 
     rig: Rig
     announced: Announced
@@ -101,7 +101,8 @@ def made(request, tmp_path_factory, valkey_cli):
     runtime, version, strategy = request.param
     announced, folder = announced_by(strategy, request), tmp_path_factory.mktemp("cluster")
     size = ("--nodes", 6, "--zones", ",".join(ZONES)) if runtime == "process" else ("--nodes", 4)
-    # In a person's shell nothing of ours is set but the state folder. The client of Redis is a copy of Valkey's.
+    # A user's shell has none of our environment variables except the state directory. The Redis client is a copy of
+    # Valkey's.
     for name in ("valkey-cli", "redis-cli"):
         (folder / name).symlink_to(valkey_cli)
     path = os.pathsep.join([str(folder), str(Path(sys.executable).parent), os.environ["PATH"]])
@@ -280,7 +281,7 @@ def test_the_lines_to_copy_work(made):
 @pytest.mark.only("docker")
 def test_the_lines_for_a_terminal_work(made):
     if made.announced.strategy == "client-address":
-        # Clients in the container cannot follow redirections. The node answers MOVED for keys of other nodes.
+        # Clients in the container cannot follow redirections. The node replies MOVED for keys of other nodes.
         typed = (("> ", "SET {06S} 1\r"), ("OK", ""), ("> ", "GET key\r"), ("MOVED 12539", ""), ("> ", "exit\r"))
         assert "-> Redirected" not in at_terminal(made.lines["exec"], *typed, env=made.env)
         return
@@ -342,7 +343,7 @@ def test_every_address_of_every_node_answers(made):
 @pytest.mark.thorough
 @pytest.mark.slow
 def test_addresses_for_this_machine_alone_are_kept_over_restarts(made):
-    """Those of the other strategies: test_create_again.py."""
+    """test_create_again.py covers the other strategies."""
     rig, before = made.rig, slots_listed(made.ports[0])
     rig.kill(signum=signal.SIGTERM)
     docker_cli("start", *map(rig.node, (3, 2, 1, 0)))
@@ -353,7 +354,7 @@ def test_addresses_for_this_machine_alone_are_kept_over_restarts(made):
     assert slots_listed(made.ports[0]) == before
 
 
-# Clusters of their own.
+# Tests with their own cluster.
 
 
 @pytest.mark.docker
@@ -379,7 +380,7 @@ def test_a_write_right_after_the_creation_survives_its_primary(tmp_path, version
 @pytest.mark.sampled("valkey-9.1", "redis-7.0")
 @pytest.mark.parametrize("version", VERSIONS)
 def test_no_server_says_ok_before_clients_can_write(command: Command, version: str) -> None:
-    """Other people's scripts wait for that word."""
+    """Users' scripts wait for that state."""
     base, writes, targets = free_block(6), 0, set[int]()
     create = ("--nodes", 6, "--base-port", base, "--server", find_server(version), "--quiet")
     with command.start(*create) as process:
@@ -394,7 +395,7 @@ def test_no_server_says_ok_before_clients_can_write(command: Command, version: s
                         try:
                             writes += ask(port, "SET", "k", "v")
                         except redis.ResponseError as error:
-                            # Only newer versions of redis-py have a class for this reply, and leave out its first word.
+                            # Only newer versions of redis-py have a class for this reply, and strip its first word.
                             moved = re.fullmatch(r"(?:MOVED )?\d+ \S+:(\d+)", str(error))
                             if moved is None:
                                 raise

@@ -1,4 +1,4 @@
-"""The pytest plugin in other people's suites: runs of pytest as processes of their own."""
+"""The pytest plugin in users' test suites, with pytest run as a subprocess."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ pytestmark = pytest.mark.servers
 
 @dataclass(frozen=True, slots=True)
 class Suite:
-    """A folder with tests, and the state root that their clusters are kept under."""
+    """A directory with tests, and the state root that their clusters are kept under."""
 
     folder: Path
     command: Command
@@ -75,7 +75,7 @@ class Suite:
         return {**clean, **own, **self.environment}
 
     def __call__(self, *args: str, code: int = 0) -> str:
-        """Run the suite, which must end with this exit code and leave nothing. Return its output."""
+        """Run the suite, which must exit with this code and leave nothing behind. Return its output."""
         done = subprocess.run(
             self.argv(*args), cwd=self.folder, env=self.env(), capture_output=True, text=True, timeout=90, check=False
         )
@@ -361,7 +361,7 @@ def test_flags_go_before_the_specification(suite: Suite) -> None:
         """,
     )
     suite.write("pytest.ini", "[pytest]\nvalkey_server = /nowhere\nvalkey_timeout = 30\n")
-    # With "=", since pytest takes a path that stands alone for one of a test, and looks for its settings above it.
+    # With "=", since pytest mistakes a separate path for a test path, and looks for its settings above it.
     assert "1 passed" in suite(f"--valkey-server={server}")
 
 

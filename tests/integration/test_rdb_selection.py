@@ -1,4 +1,4 @@
-"""Without append-only files, the latest snapshot of a shard counts at a start, whichever node has it."""
+"""Without AOF, a shard starts from its latest RDB snapshot, whichever node has it."""
 
 import signal
 
@@ -59,7 +59,7 @@ def test_both_snapshots_are_kept_if_their_order_is_not_known(processes):
     rig.ok(*SHARD)
     primary = fill_and_stop_the_replica(rig)
     rig.ok("stop")
-    # The primary begins another history, of which the replica knows nothing.
+    # The primary starts a new replication history, which the replica does not know.
     rig.ok("start", "--node", 0)
     ask(primary, "FLUSHALL")
     rig.ok("stop")
@@ -77,7 +77,7 @@ def test_both_snapshots_are_kept_if_their_order_is_not_known(processes):
 def test_servers_that_were_only_asked_for_their_keys_stay_in_one_history(processes):
     rig = processes
     rig.ok(*SHARD, "--set", "maxmemory-policy=allkeys-lru")
-    # The replica will need a full copy, which a primary delays for five seconds.
+    # The replica will need a full sync, which a primary delays for five seconds.
     ask(fill_and_stop_the_replica(rig), "SET", "last", "write")
     rig.ok("stop")
     assert "Asked 2 stopped servers" in rig.stderr("set", "maxmemory=100mb")

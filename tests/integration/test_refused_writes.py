@@ -35,7 +35,7 @@ CAUSES = {
 
 
 def paste(command: Command, printed: str) -> list[str]:
-    """Run every command of the doctor's repairs in a shell, in their order; what they printed."""
+    """Run the doctor's repair commands in a shell, in order, and return their output."""
     env = command.env() | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
     lines = re.findall(r"^    repair .*`(\S*python.*?)`", printed, re.MULTILINE)
     assert lines, printed
@@ -102,7 +102,8 @@ def test_lost_replicas_are_a_warning_and_the_printed_command_brings_them_back(co
     nodes = {node["name"]: node for node in command.json("status")["nodes"]}
     port = {name: int(node["addresses"]["host"].rpartition(":")[2]) for name, node in nodes.items()}
     one, other = (next(each for each in nodes if nodes[each]["primary"] == f"valkey{index}") for index in (0, 1))
-    # One replica follows another primary, and comes back. Another one is reset, and returns as a primary without slots.
+    # One replica moves to another primary, and comes back. Another one is reset, and returns as a primary without
+    # slots.
     ask(port[one], "CLUSTER", "REPLICATE", nodes["valkey2"]["id"])
     until(lambda: found_by_doctor(command) == {("valkey0", "redundancy", "warning")})
     assert "warning: valkey0 has no replica, unlike other primaries" in command.ok("status", "--exit-code")

@@ -1,4 +1,4 @@
-"""Plain servers, replicas and Sentinels on real servers: the commands, the clients, and who leads after a loss."""
+"""Standalone servers, replicas and Sentinels on real servers: commands, clients, and the primary after a failure."""
 
 import json
 import re
@@ -30,7 +30,7 @@ def write(cluster, key):
 
 
 def keys_everywhere(cluster):
-    """Return the keys of the servers, which all have to have the same."""
+    """Return the servers' keys, which must be the same on all of them."""
     [keys] = {frozenset(answer.reply) for answer in cluster.call("KEYS", "*")}
     return keys
 

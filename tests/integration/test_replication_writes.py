@@ -27,7 +27,7 @@ def info(node):
 
 
 def hold_replication(replica):
-    """Let a replica lag. It answers and keeps its link, but applies no write."""
+    """Make a replica lag. It responds and keeps its link, but applies no write."""
     ask(port(replica), "CLIENT", "PAUSE", LONGER_THAN_A_TEST, "WRITE")
 
 

@@ -260,7 +260,7 @@ async def test_a_server_whose_clients_are_paused_is_revived(cluster: Cluster) ->
 @pytest.mark.sampled("process-valkey-9.1-cluster", "process-valkey-9.1-standalone")
 async def test_a_server_whose_script_cannot_be_ended_is_revived(cluster: Cluster) -> None:
     call(cluster, key_owner(cluster), "CONFIG", "SET", "busy-reply-threshold", 100)
-    # After its first write, no command ends a script.
+    # After its first write, no command can kill a script.
     owner = port(cluster, key_owner(cluster))
     with redis.Redis("127.0.0.1", owner, password=PASSWORD, single_connection_client=True) as client:
         connection = client.connection

@@ -78,7 +78,7 @@ sys.exit(main())
 
 @pytest.fixture(scope="module")
 def kept(shared_command: Command) -> Iterator[Command]:
-    """A command whose `run` finds a cluster: it is there at once, and stays."""
+    """A command whose `run` finds an existing cluster, which is ready immediately and is not deleted."""
     named = Command(shared_command.root, {"VALKEY_BOOTSTRAP_NAME": "kept"})
     named.ok(*THREE, "--base-port", "auto")
     yield named

@@ -35,7 +35,7 @@ def test_saved_data_fits_another_number_of_shards(rig, standalone, tmp_path):
     source, folder = standalone("valkey-9.1", "--enable-debug-command", "local"), tmp_path / "saved"
     write_every_kind(source, expiring_fields=True)
     wanted = contents(source)
-    # The snapshot has keys and fields whose time is over, since the server does not look for them.
+    # The snapshot has expired keys and fields, since the server does not expire them actively.
     source.execute_command("DEBUG", "SET-ACTIVE-EXPIRE", 0)
     source.set("soon", 1, px=1)
     source.hset("soon gone", "a", 1)
@@ -99,7 +99,7 @@ def die_after_a_batch(event):
 batches.BATCH_KEYS = 10
 blocking.create(**json.loads(sys.argv[1]), observer=die_after_a_batch)
 """
-"""A program that kills itself. A signal from outside could arrive after the last key."""
+"""A script that kills itself. A signal from outside could arrive after the last key."""
 
 
 def test_a_killed_creation_goes_on_and_keys_that_exist_stay(standalone, processes, tmp_path):

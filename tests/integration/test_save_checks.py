@@ -1,4 +1,4 @@
-"""`save` leaves a complete folder or an empty one, and never leaves writes paused."""
+"""`save` leaves a complete directory or an empty one, and never leaves writes paused."""
 
 import errno
 

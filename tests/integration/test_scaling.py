@@ -69,7 +69,7 @@ def phases(events):
     return [title for title in fields(events, "phase.finished", "title") if not title.startswith("Every")]
 
 
-# Servers before Valkey 9 move slots key by key and one by one: thousands of them take seconds.
+# Servers before Valkey 9 move one slot at a time, key by key: thousands of slots take seconds.
 @pytest.mark.only("valkey-9.1")
 @pytest.mark.slow
 def test_a_shard_comes_with_its_share_and_goes_without_a_trace(four):
@@ -273,7 +273,7 @@ def test_nodes_that_join_speak_tls_alone_and_want_the_password(command, version)
     for port in grown.ports[2:]:
         assert hosts_of(grown.shown(port)) == {"127.0.0.1", "::1", "localhost"}
         for guess in None, "guessed":
-            # One attempt: redis-py takes a refusal for a lost connection, and would retry for seconds.
+            # One attempt: redis-py mistakes a refusal for a lost connection, and would retry for seconds.
             stranger = redis.Redis(port=port, password=guess, protocol=2, retry=Retry(NoBackoff(), 0), **access)
             with stranger, pytest.raises(redis.AuthenticationError):
                 stranger.ping()
@@ -315,7 +315,7 @@ def assert_hidden(password, said, server):
 def test_external_servers_join_and_are_left_running_and_empty(command, tmp_path, version):
     password, file = "horse battery staple", tmp_path / "password"
     file.write_text(password)
-    # The owner's settings, which must not be changed. With the last one, replicas synchronise at once.
+    # The owner's settings, which must not be changed. With the last one, replicas sync immediately.
     settings = ("requirepass", password, "masterauth", password, "repl-diskless-sync-delay", "0")
 
     def send(server, *words):

@@ -61,7 +61,7 @@ def test_a_signal_after_the_first_write_only_stops_it(command: Command) -> None:
 
     with command.start("serve", "--nodes", 3, "--base-port", base, "--progress", "json") as process:
         try:
-            # A primary takes writes as soon as it has its slots, long before the cluster is proven.
+            # A primary accepts writes as soon as it has its slots, long before the readiness check passes.
             assert any("ADDSLOTSRANGE 0 " in line for line in process.stderr)
             until(writes)
             process.send_signal(signal.SIGTERM)
@@ -99,7 +99,7 @@ def test_it_can_be_the_first_process_of_a_container(command: Command) -> None:
         inside = ["nsenter", "-t", str(serve.pid), "-p", "-m", sys.executable, "-m", "valkey_bootstrap"]
         for verb in ("stop", "start"):
             subprocess.run([*inside, verb, "--node", "1"], env=command.env(), check=True, capture_output=True)
-        # Process ids start again at some point, so their order does not tell which server is the later one.
+        # Process ids wrap around, so their order does not show which server started later.
         servers = {folder_of(child).name: child for child in serve.children()}
         servers["valkey1"].kill()
         until(lambda: serve.children() == [servers["valkey0"]])

@@ -1,4 +1,4 @@
-"""Each server does what the tables say, takes the usual commands, and is upgraded or refused as the manual says.
+"""Each server matches the tables, supports the usual commands, and is upgraded or refused as the manual says.
 
 `VALKEY_BOOTSTRAP_TESTS_IMAGE` adds an image to the servers, such as the newest official one.
 """
@@ -55,7 +55,7 @@ def test_the_tables_say_what_the_server_answers(version):
     server = read_server(find_server(version))
     assert not server_versions.is_untested(server)
     assert written_format(server.path, os.environ) == server_versions.listed_format(server)
-    # A server that seems to be the newest of its kind is asked for every setting.
+    # A server that seems to be the newest of its kind is queried for every setting.
     newest = replace(server, version=(99, 0, 0))
     asked = server_versions.ask_for_settings(newest, partial(starts_with, server.path, os.environ))
     assert asked == server_versions.listed_settings(server)

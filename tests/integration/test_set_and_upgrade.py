@@ -144,7 +144,7 @@ def test_a_new_password_stands_beside_the_old_one(rig, login, tmp_path):
     assert (works(old.read_text()), works(new.read_text())) == ({True}, {True})
 
     rig.ok("set", "--retire-old")
-    # The replica has to log in again, and a new server gets only the new password.
+    # The replica has to authenticate again, and a new server gets only the new password.
     rig.ok("call", "--primaries", "CLIENT", "KILL", "TYPE", "replica")
     rig.ok("wait")
     rig.start_empty_replica()
@@ -218,7 +218,7 @@ def broken_server(rig, folder):
         yield "--server", folder / "server", "--timeout", 10
         return
     container = rig.engine.containers.create(image_of("valkey-9.1"), ["nothing"])
-    # The trial run before an upgrade is root's, and passes. Nodes run as another user.
+    # The trial run before an upgrade runs as root, and passes. Nodes run as another user.
     binaries = tarfile.TarInfo("usr/local/bin")
     binaries.type = tarfile.DIRTYPE
     binaries.mode = 0o700

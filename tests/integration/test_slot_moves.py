@@ -44,7 +44,7 @@ class Made:
 
     command: Command
     options: dict[str, Any] = field(default_factory=dict)
-    """What redis-py needs to log in."""
+    """The options that redis-py needs to authenticate."""
 
     @cached_property
     def ports(self) -> list[int]:
@@ -390,7 +390,7 @@ async def test_old_keys_at_the_target_are_replaced(command: Command, version: st
     command.ok("delete")
 
 
-# With a login.
+# With authentication.
 
 
 @pytest.mark.sampled("flags1", "flags2", "flags5")

@@ -1,6 +1,6 @@
 """`slot_ranges` gives N primaries the same slots as valkey-cli does.
 
-`valkey-cli --cluster create` runs against a stub that answers as N empty nodes. The test reads its plan, and declines.
+`valkey-cli --cluster create` runs against a stub that acts as N empty nodes. The test reads its plan, and declines.
 """
 
 from __future__ import annotations
@@ -46,13 +46,13 @@ async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> N
                 words.append((await reader.readexactly(size + 2))[:-2].decode())
             writer.write(answer(" ".join(words).upper(), port))
     except (ConnectionError, asyncio.IncompleteReadError, asyncio.CancelledError):
-        pass  # the caller has left, or the stub stops
+        pass  # the client has disconnected, or the stub is stopping
     finally:
         writer.close()
 
 
 class Stub(threading.Thread):
-    """An event loop in a thread that is empty cluster nodes on as many loopback ports as asked for."""
+    """A thread whose event loop simulates empty cluster nodes, one per loopback port."""
 
     def __init__(self, nodes: int) -> None:
         super().__init__(daemon=True)

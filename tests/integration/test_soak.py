@@ -1,6 +1,6 @@
-"""Formations in a row, none diverging.
+"""Consecutive formations, all of which must converge.
 
-VALKEY_BOOTSTRAP_SOAK says how many. If it is set, the machine must be idle: then no node may be flagged as failing.
+VALKEY_BOOTSTRAP_SOAK sets how many. If it is set, the machine must be idle: then no node may be flagged as failing.
 """
 
 from __future__ import annotations

@@ -85,7 +85,7 @@ def test_stop_lets_a_replica_catch_up(processes):
     rig = processes
     rig.ok(*PAIR, "--set", "shutdown-timeout=600")
     primary, replica = rig.ports()
-    # The replica answers and keeps its link, but applies no write.
+    # The replica responds and keeps its link, but applies no write.
     ask(replica, "CLIENT", "PAUSE", 600_000, "WRITE")
     ask(primary, "SET", "late", "1")
     # A whole cluster stops its servers concurrently. The other modes stop the primary first.

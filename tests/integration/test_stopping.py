@@ -1,4 +1,4 @@
-"""Servers that cannot stop, or take long for it: commands say so at once, and leave them running."""
+"""Servers that cannot stop, or stop slowly: commands report this immediately, and leave them running."""
 
 import subprocess
 from contextlib import suppress
@@ -37,7 +37,7 @@ def test_a_full_disk_is_named_at_once(small_disk, version, mode):
         rig.fill()
         servers = rig.running()
         fill_up(small_disk)
-        # A stop of all nodes ends the Sentinels first, and they stay stopped when it fails.
+        # Stopping all nodes stops the Sentinels first, and they stay stopped when it fails.
         nodes = ("--node", 0) if mode == "sentinel" else ()
         assert "SHUTDOWN NOSAVE" in rig.error(5, "does-not-end", "stop", *nodes)
         assert "the disk is full" in rig.error(5, "cannot-save", "restart")
@@ -55,7 +55,7 @@ def test_a_server_that_saves_slowly_is_waited_for(processes):
     rig = processes
     rig.ok("--nodes", 1, "--set", "appendonly=no")
     rig.fill()
-    # The server takes eight seconds for its keys, and answers nothing meanwhile.
+    # The server takes eight seconds to save its keys, and is unresponsive meanwhile.
     ask(rig.ports()[0], "CONFIG", "SET", "rdb-key-save-delay", 8_000_000 // KEYS)
     assert "for valkey0 to finish work, save and stop" in rig.stderr("stop")
     rig.ok("start")

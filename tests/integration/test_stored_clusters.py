@@ -1,4 +1,4 @@
-"""Clusters that released versions stored open whole, and clusters that a newer version stored are refused."""
+"""Clusters stored by released versions open intact, and clusters stored by a newer version are refused."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ def cluster(request: pytest.FixtureRequest, command: Command) -> Iterator[Comman
 
 
 def keys_of(cluster: Command | Containers, **login: str) -> dict[str, bytes]:
-    """Return the keys that the stored cluster has, as a client with this login or with the stored one reads them."""
+    """Return the stored cluster's keys, read with these credentials or else with the stored ones."""
     runtime, root = ("docker", cluster.command.root) if isinstance(cluster, Containers) else ("process", cluster.root)
     with blocking.attach(NAME, runtime=runtime, state_root=str(root)).client(**login) as client:
         values = {key: client.get(key) for key in KEYS}

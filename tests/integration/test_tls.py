@@ -180,7 +180,7 @@ def test_a_node_that_does_not_encrypt_its_bus(tls: Tls) -> None:
     settled(tls)
 
 
-# Certificates that are given.
+# User-supplied certificates.
 
 
 def given(folder: Path, *hosts: str) -> tuple[tuple[str, Path], ...]:
@@ -203,7 +203,7 @@ def test_certificates_that_are_given(command: Command, tmp_path: Path, version: 
     command.ok("doctor")
     assert "nothing was changed" in command(*SIX).stderr
     command.ok("call", "--node", 0, "SET", "b", "kept")
-    # A new certificate of another authority is given to all servers.
+    # All servers get a new certificate from another CA.
     (tmp_path / "new").mkdir()
     others = [word for pair in given(tmp_path / "new", "127.0.0.1") for word in pair]
     # Its key has a password, which the servers do not get.

@@ -1,4 +1,4 @@
-"""Users stay what they were made, on every node, and a cluster with a password is closed."""
+"""Users keep their definitions on every node, and a cluster with a password requires authentication."""
 
 import hashlib
 import re
@@ -33,7 +33,7 @@ def connect(port, user=None):
 
 
 def logins(rig, user=None):
-    """Return how many nodes let this user in. None stands for a client without a login."""
+    """Return how many nodes accept this user. None stands for an unauthenticated client."""
     count = 0
     for port in rig.ports():
         try:
@@ -54,7 +54,7 @@ def add_by_hand(rig, user, *flags):
 
 
 def run_advice(rig, text, containing):
-    """Run the command in a text that contains these words."""
+    """Run the command in `text` that contains the given string."""
     (command,) = [each for each in re.findall(r"`([^`]*)`", text) if containing in each]
     words = shlex.split(command)
     return rig.stderr(*words[words.index("set" if " set " in command else "call") :])

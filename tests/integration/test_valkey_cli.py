@@ -160,7 +160,7 @@ def test_import_and_backup(cluster):
 def test_check_and_info(cluster: Witness) -> None:
     told, _ = cluster.ok("check")
     assert "6 of 6 nodes answered" in told
-    # What they say of slots with two owners: test_doctor.py.
+    # test_doctor.py covers their output for slots with two owners.
     assert "slots-twice" not in cluster.ok("check --cluster-search-multiple-owners")[0]
     assert "slots-twice" not in cluster.ok("fix --cluster-search-multiple-owners")[0]
     _, sizes = cluster.ok("info")
@@ -258,7 +258,7 @@ def test_help(cluster: Witness) -> None:
 
 
 def test_a_primary_that_is_gone_is_given_up_last(world: Witness) -> None:
-    """It ends the cluster of the other tests, and so it comes last."""
+    """This test destroys the shared cluster, so it runs last."""
     (replica,) = [port for port in (7004, 7005, 7006) if world.line(port).primary == world.line(7003).id]
     world.command.ok("remove-node", "-c", world.server(7001).address, world.server(replica).address, "--fewer-replicas")
     world.command.ok(

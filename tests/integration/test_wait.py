@@ -1,4 +1,4 @@
-"""`wait` names a cause that does not go away by itself, and goes on waiting: another program may repair it."""
+"""`wait` reports a cause that does not go away by itself, but keeps waiting: another process may repair it."""
 
 from __future__ import annotations
 

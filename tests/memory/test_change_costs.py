@@ -1,4 +1,4 @@
-"""A change of shape asks and plans no more than it needs."""
+"""A topology change queries and plans no more than it needs."""
 
 from __future__ import annotations
 

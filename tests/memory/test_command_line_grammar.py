@@ -1,4 +1,4 @@
-"""How clusters and nodes are named, which is the same in every command, and the answers to typing mistakes."""
+"""How clusters and nodes are named, which is the same in every command, and the errors for typos."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def test_a_stopped_cluster_is_found_by_its_address_if_no_other_server_answers_th
     command.ok("create", "shop", "--nodes", 1)
     command.ok("stop")
     answer("open")
-    # The command does not connect to the other server, which may need a login.
+    # The command does not connect to the other server, which may require authentication.
     assert "this tool did not start these servers" in command.fails(2, "start", SHOP)
     answer("refused")
     assert "no cluster that this tool created runs at 127.0.0.1:6379" in command.fails(2, "rm", SHOP)

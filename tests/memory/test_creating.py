@@ -172,7 +172,7 @@ def advice(command: Memory, monkeypatch: pytest.MonkeyPatch, capfd: pytest.Captu
     """Interrupt a command twice before its servers start, and return what it then advises."""
 
     class Exited(BaseException):
-        """Stands for the end of the process."""
+        """Simulates the exit of the process."""
 
     def leave(code: int) -> None:
         raise Exited(code)
@@ -262,7 +262,7 @@ def test_a_server_waits_for_a_port_that_only_an_ended_connection_holds(
 
 @pytest.mark.parametrize("causes", ["found", "late"])
 def test_a_timeout_says_what_the_nodes_report(command: Memory, monkeypatch: pytest.MonkeyPatch, causes: str) -> None:
-    # Nodes that disagree must not be asked for as long as the doctor would.
+    # Nodes that disagree must not be polled for as long as the doctor would poll them.
     monkeypatch.setattr("valkey_bootstrap.doctor.gather.GOSSIP_SECONDS", {"belief": 600})
     monkeypatch.setattr("valkey_bootstrap.operations.observe.timeout_causes.SETTLE_SECONDS", 0)
     if causes == "late":

@@ -1,4 +1,4 @@
-"""Every change proves that the keys are still there, and leaves all nodes as they were if a setting fails."""
+"""Every change verifies that the keys are still there, and leaves all nodes as they were if a setting fails."""
 
 import re
 
@@ -32,7 +32,7 @@ def test_a_shard_that_has_become_empty_is_an_error(command, monkeypatch):
     during_the_restart(monkeypatch, lambda: command.servers.simulation.flush("valkey1"))
     told = command.fails(5, "restart")
     assert re.search(r"valkey1 had \d+ keys and is empty now, although no client has deleted any \(keys-lost\)", told)
-    # The command has stopped at once.
+    # The command has stopped immediately.
     assert sum(server.restarts for server in command.servers) == 0
 
 

@@ -113,7 +113,7 @@ def filled(started: Memory) -> Memory:
     """A cluster with keys, whose first three servers are the primaries of the other three."""
     started.ok("form", *(f"--shard={SERVERS[at]},{SERVERS[at + 3]}" for at in range(3)))
     started.fill()
-    started.ok("status", SERVERS[0])  # Replicas copy the keys when servers are asked.
+    started.ok("status", SERVERS[0])  # Replicas sync when the servers are polled.
     return started
 
 

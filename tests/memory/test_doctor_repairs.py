@@ -37,7 +37,7 @@ def causes(command: Memory) -> list[tuple[str | None, str]]:
 
 
 def heal(command: Memory) -> None:
-    """Do all that one run of the doctor says. Then there must be no error, and all keys."""
+    """Apply all repairs from one doctor run. Then check that no error remains and no key is lost."""
     simulation = command.servers.simulation
     found = report(command, "shop")
     for node in simulation.nodes.values():
@@ -69,7 +69,7 @@ def forget(command: Memory, node: str, *by: str) -> None:
 
 
 def cut_off(command: Memory, primary: str, replica: str) -> None:
-    """Block the bus port of a primary, so that its replica takes over."""
+    """Block the bus port of a primary, so that its replica is promoted."""
     command.servers.simulation.set_bus(primary, opened=False)
     command.servers.simulation.fail_over(replica)
 

@@ -1,4 +1,4 @@
-"""No secret and no control character leaves the command line, whichever word of whichever command has brought it."""
+"""The CLI prints no secret and no control character, whichever argument of whichever command contains it."""
 
 import json
 
@@ -13,11 +13,11 @@ URL = "redis://app:needle@127.0.0.1:1/0"
 ESCAPE = "x\x1b[2J\x9b\ry"
 NOT_IN_MEMORY = ("run", "serve", "save", "completion")
 NOT_TRIED = ("--state-root", "--export", "--user")
-"""The first two write into the working folder. `export` writes the name of a user into its program."""
+"""The first two write into the working directory. `export` writes a user name into its snippet."""
 
 
 def command_lines(verb, word):
-    """Yield the command lines in which the word is an argument, or the value of one flag."""
+    """Yield the command lines that have the value as a positional argument, or as the value of one flag."""
     yield [verb, word]
     yield [word, verb]
     for option in cli.get_command(click.Context(cli), verb).params:

@@ -10,7 +10,7 @@ from valkey_bootstrap import Cluster, Conflict, Event, Status, UsageError
 
 START = "to bring shop0 back, run `valkey-bootstrap start shop`"
 LOADING = (("FUNCTION", "LIST"), "LOADING Valkey is loading the dataset in memory")
-"""How a server answers a poll while it loads its data."""
+"""The result of polling a server that is loading its data."""
 
 
 async def shop(memory: Memory, nodes: int = 6, replicas: int = 1) -> Cluster:

@@ -1,4 +1,4 @@
-"""Faults on purpose: what is refused, when a fault begins and returns, and what `heal` undoes."""
+"""Injected faults: what is refused, when a fault begins and returns, and what `heal` undoes."""
 
 from dataclasses import replace
 
@@ -24,7 +24,7 @@ async def create(nodes=6, replicas=1):
 
 
 def electing(servers, *, copying=True):
-    """Return an observer that lets the servers go on when a fault waits: they copy writes, and elect a successor."""
+    """Return an observer that advances the servers while a fault waits: they replicate, and elect a new primary."""
     simulation = servers.simulation
 
     def observe(event):

@@ -1,6 +1,6 @@
-"""Sequences of commands, with kills of the commands and of servers in between, keep the promises of `ClusterModel`.
+"""Sequences of commands, with kills of commands and servers in between, keep the invariants of `ClusterModel`.
 
-`save`, `cut`, `partition` and `announce` are missing: servers in memory have no snapshots, networks or published ports.
+`save`, `cut`, `partition` and `announce` are missing: fake servers have no snapshots, networks or published ports.
 """
 
 import asyncio
@@ -33,7 +33,7 @@ STEPS = [
 
 
 def halfway(has_it):
-    """Kill a command when three servers have what it brings."""
+    """Kill a command once its change has reached three servers."""
     return lambda world: sum(map(has_it, world.servers)) >= 3
 
 
@@ -55,10 +55,10 @@ TROUBLES = {
     "cache": [("set maxmemory-policy=allkeys-lru", None)],
     "only-snapshots": [("set appendonly=no", None)],
 }
-"""The steps that lead to each column of the table, or to settings that can cost keys, each with when it is killed."""
+"""The steps that lead to each column of the table, or to settings that can lose data, each with its kill point."""
 
 effects = st.none() | st.integers(1, 12) | st.integers(12, 150)
-"""After how many effects on servers and files a command is killed. None lets it end."""
+"""After how many effects on servers and files a command is killed. None lets it finish."""
 
 
 @pytest.fixture
@@ -67,14 +67,14 @@ def stage(command, monkeypatch, tmp_path):
     stage = Stage(tmp_path)
     monkeypatch.setattr("valkey_bootstrap.runtimes.runtime_for", stage.runtime_for)
     monkeypatch.setattr("valkey_bootstrap.reconcile.client.connector", stage.connector)
-    # Each poll costs processor time, and a longer pause none.
+    # Each poll costs CPU time, but a longer pause does not.
     monkeypatch.setattr("valkey_bootstrap.reconcile.loop.FASTEST_POLL", 0.5)
     monkeypatch.setattr(asyncio.events, "new_event_loop", lambda: JumpingLoop(stage.world.pass_time))
     return stage
 
 
 def in_trouble(stage, trouble):
-    """Return the model of a cluster in which something lasts."""
+    """Return the model of a cluster with pending state."""
     model = ClusterModel.create(stage, half_loaded=trouble == "half-loaded")
     for step, killed in TROUBLES[trouble]:
         model.take(step, killed)
@@ -99,7 +99,7 @@ def test_any_sequence_of_steps(stage, trouble):
             model.check()
 
     if not THOROUGH:
-        keeps_the_promises = seed(trouble)(keeps_the_promises)  # other sequences for each trouble
+        keeps_the_promises = seed(trouble)(keeps_the_promises)  # different sequences for each state
     keeps_the_promises()
 
 

@@ -21,7 +21,7 @@ def test_new_nodes_load_the_same_modules(in_memory: Callable[[ServerInfo], Memor
     command.ok("--nodes", 3, "--module", "/x.so one 'two words'", "--module", f"{SEARCH} --use-coordinator")
     command.fill()
     command.ok("add-node")
-    # Servers with such modules refuse the jobs that move whole ranges, so the keys move one by one.
+    # Servers with such modules refuse the jobs that move whole ranges, so slots move key by key.
     command.ok("reshard", "--slots", "0-99", "--to", 1)
     assert command.kept()
     assert len(list(command.servers)) == 4

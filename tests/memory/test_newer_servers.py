@@ -1,4 +1,4 @@
-"""Servers in memory play releases that cannot be installed, with what is known of them."""
+"""Fake servers simulate releases that cannot be installed, based on what is known about them."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""What one command leaves in a cluster, the next one knows. `test_model.py` tries this in any order."""
+"""Each command sees the pending state that the previous one left. `test_model.py` tests this in any order."""
 
 import json
 from dataclasses import replace
@@ -23,7 +23,7 @@ def record_format(command):
 
 
 def allow(monkeypatch, row):
-    """Let a command go on in every state, to show what its refusal prevents."""
+    """Let a command proceed in every state, to show what its refusal prevents."""
     monkeypatch.setitem(table.TABLE, row, (table.GO,) * len(table.Condition))
 
 
@@ -36,7 +36,7 @@ def seed(tmp_path):
 
 @pytest.fixture
 def half_loaded(command, seed):
-    """A cluster whose creation ended in the middle of its data."""
+    """A cluster whose creation was interrupted while loading its seed data."""
     whole = seed.read_text()
     seed.write_text("SET a 1\nNO-SUCH-COMMAND\n")
     command.fails(5, "--nodes", 1, "--from", seed, "--retain")

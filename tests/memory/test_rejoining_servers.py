@@ -1,4 +1,4 @@
-"""Servers that come back with old memories, or without their data: no key is lost that another server has."""
+"""Servers that rejoin with stale state, or without their data: no key that another server has is lost."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ MANY_EPOCHS = 50
 
 
 def lose(command: Memory, node: str, how: str) -> None:
-    """Stop a server, and delete or damage its data files."""
+    """Stop a server, and delete or corrupt its data files."""
     command.servers.simulation.set_up(node, up=False)
     if how == "deleted":
         command.servers[node].files_deleted = True
@@ -29,7 +29,7 @@ def lose(command: Memory, node: str, how: str) -> None:
 def filled(command: Memory, *args: str | int) -> None:
     command.ok(*args)
     command.fill()
-    command.ok("status")  # Replicas copy the keys when servers are asked.
+    command.ok("status")  # Replicas sync when the servers are polled.
 
 
 @pytest.mark.parametrize("how", ["deleted", "damaged"])

@@ -1,4 +1,4 @@
-"""A restart stops no primary that a replica could replace, so that clients can go on writing."""
+"""A restart stops no primary that a replica could replace, so that clients can keep writing."""
 
 import anyio
 

@@ -1,4 +1,4 @@
-"""Changes of a cluster's shape: their dry runs, their refusals, and how they continue after a kill."""
+"""Topology changes: their dry runs, their refusals, and how they resume after a kill."""
 
 from __future__ import annotations
 
@@ -557,7 +557,7 @@ def test_the_journal_of_a_killed_command_changes_nothing_once_the_settings_are_r
 def test_an_external_server_that_is_busy_when_it_leaves(
     command: Memory, monkeypatch: pytest.MonkeyPatch, loads: int | None, error: str
 ) -> None:
-    """A primary that has given its last slot away follows the new owner, and copies its data."""
+    """A primary that has given its last slot away becomes a replica of the new owner, and syncs from it."""
     monkeypatch.setattr("valkey_bootstrap.operations.reshape.servers.REMOVE_SECONDS", 0.5)
     cluster = external(command)
     command.fill()
@@ -569,7 +569,7 @@ def test_an_external_server_that_is_busy_when_it_leaves(
             for refused in ("FUNCTION", "LIST"), ("CLUSTER", "RESET"):
                 leaving.refuse(refused, error, times=loads)
         if commands[0][:2] == ("CLUSTER", "RESET") and replies == ["OK"]:
-            # Redis 7.0 deletes all keys before it answers.
+            # Redis 7.0 deletes all keys before it replies.
             raise Unreachable(f"{client.address} does not answer in time", code="no-answer")
         return replies
 

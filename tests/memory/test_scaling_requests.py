@@ -1,4 +1,4 @@
-"""Requests to change a cluster's shape: what they return and report, and the one clear error of an impossible one."""
+"""Topology change requests: what they return and report, and the one clear error for an impossible request."""
 
 import json
 
@@ -291,7 +291,7 @@ async def test_a_node_that_does_not_exist(command: Memory) -> None:
     assert "shop0, shop1, shop2, shop3" in error.hint
 
 
-# Command lines: arguments that only they can have, and the texts of errors.
+# The command line: its own arguments, and the error messages.
 
 
 @pytest.mark.parametrize(

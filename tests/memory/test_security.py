@@ -1,4 +1,4 @@
-"""Logins and certificates of existing clusters: which ones new and running servers get."""
+"""Credentials and certificates of existing clusters: which ones new and running servers get."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def stored(command: Memory) -> dict[str, bytes]:
 
 
 def expire_soon(command: Memory, *nodes: str) -> dict[str, bytes]:
-    """Give nodes certificates that are to be renewed. Return the secret files of the cluster."""
+    """Give nodes certificates that are due for renewal. Return the secret files of the cluster."""
     files = stored(command)
     for name in nodes:
         pair = make_certificate((files["ca.crt"], files["ca.key"]), name, hosts_of(files[f"{name}.crt"]), days=20)

@@ -1,4 +1,4 @@
-"""`serve` runs a cluster in the foreground: its servers end with it, their data stays, and changes are reported."""
+"""`serve` runs a cluster in the foreground: its servers exit with it, their data stays, and changes are reported."""
 
 from __future__ import annotations
 
@@ -184,7 +184,7 @@ async def test_changes_of_the_servers_are_reported(command: Memory, monkeypatch:
         await cluster.stop()
         with pytest.raises(NodeFailed, match='all servers of "shop" have ended'):
             await watch(made.deployment, lambda _: None)
-        # Another command may be about to restart the last server, so `watch` goes on.
+        # Another command may be about to restart the last server, so `watch` continues.
         async with command.runtime.claim("shop"):
             with anyio.move_on_after(0.1) as scope:
                 await watch(made.deployment, lambda _: None)

@@ -25,7 +25,7 @@ async def filled(
         name="shop", nodes=nodes, replicas=replicas, runtime="process", settings=settings or {}
     )
     memory.fill()
-    # Replicas copy the keys when servers are asked.
+    # Replicas sync when the servers are polled.
     assert (await cluster.status()).healthy
     return cluster
 
@@ -211,7 +211,7 @@ async def test_a_started_primary_serves_its_slots_when_the_command_returns(comma
     cluster = await filled(command, 3, 0)
     await cluster.stop(0)
     assert (await cluster.status()).nodes[0].health == "stopped"
-    # So long the others report it as failing.
+    # The others report it as failing for this long.
     command.servers.hold_gossip(looks=30)
     assert (await cluster.start(0)).healthy
 
@@ -233,12 +233,12 @@ async def test_a_node_that_lost_its_data_does_not_start_alone(command: Memory) -
 async def test_servers_whose_files_were_deleted_are_not_restarted(
     command: Memory, monkeypatch: pytest.MonkeyPatch, nodes: int
 ) -> None:
-    """They have the only copy of their keys in memory, and end as soon as the cluster changes."""
+    """They have the only copy of their keys in memory, and exit as soon as the cluster changes."""
     cluster, inventory = await filled(command), command.runtime.inventory
     gone = frozenset(f"shop{index}" for index in range(nodes))
 
     async def without_files(name: str | None = None) -> list[Record]:
-        # The process is not found without its folder.
+        # The process is not found without its directory.
         return [replace(record, empty=gone, running=record.running - gone) for record in await inventory(name)]
 
     monkeypatch.setattr(command.runtime, "inventory", without_files)

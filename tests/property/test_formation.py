@@ -37,7 +37,7 @@ def formed(plan: Plan) -> Simulation:
 
 
 def restarted(plan: Plan, steps: tuple[Step, ...], count: int) -> Simulation:
-    """Return servers on which a command was killed after its first steps. Gossip goes on."""
+    """Return servers on which a command was killed after its first steps. Gossip continues."""
     simulation = Simulation.of(plan.nodes, created=True)
     for step in steps[:count]:
         # There is no gossip until all nodes have been told to meet. It would change nothing, and take long here.
@@ -48,7 +48,7 @@ def restarted(plan: Plan, steps: tuple[Step, ...], count: int) -> Simulation:
 
 
 def assert_formed(plan: Plan, simulation: Simulation) -> None:
-    simulation.views()  # what takes time has now happened, too
+    simulation.views()  # lets delayed effects happen, too
     found = check_converged(simulation.views())
     assert found.healthy, found.by_node()
     assert found.layout == plan.layout

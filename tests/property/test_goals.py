@@ -1,4 +1,4 @@
-"""From any shape to any other: the goal is reached and agreed on, and no slot is ever without an owner."""
+"""From any layout to any other: the cluster converges on the goal, and no slot is ever without an owner."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from valkey_bootstrap.testing.simulation import settle as form
 
 quick = examples(40)
 ROUNDS = 60
-"""How many looks a change may take. The longest changes have a failover and a promotion for each node."""
+"""How many rounds a change may take. The longest changes have a failover and a promotion for each node."""
 
 NODES = {
     node.name: node
@@ -74,7 +74,7 @@ class Way:
         return {name: view for name, view in there.items() if name in {*self.members, *self.leaving}} | gone
 
     def round(self, limit: int | None = None) -> bool:
-        """Look at all nodes, and do what `next_steps` decides. Return True if nothing is left to do."""
+        """Poll all nodes, and do what `next_steps` decides. Return True if nothing is left to do."""
         views = self.look()
         self.assert_owned()
         target = self.target
@@ -120,7 +120,7 @@ class Way:
         assert self.given_up or not given
 
     def assert_may_forget(self, step: Forget) -> None:
-        """Check that the forgotten node owns no slots, and that no member follows it."""
+        """Check that the forgotten node owns no slots, and that no member replicates it."""
         node = next((node for node in self.simulation.nodes.values() if node.id == step.lost_id), None)
         if node is not None and node.name not in self.given_up:
             assert not node.slots
@@ -185,7 +185,7 @@ def join(simulation: Simulation, goal: Layout) -> None:
 
 @st.composite
 def ways(draw: st.DrawFn, *, a_primary_leaves: bool = False) -> Way:
-    """A formed cluster, and a goal that one of the functions of planning gives for it."""
+    """Draw a formed cluster, and a goal for it from one of the planning functions."""
     replicas = draw(st.integers(0, 2), "replicas")
     nodes = draw(st.integers(replicas + 1, 7), "nodes")
     simulation, current = start(nodes, replicas)
@@ -288,7 +288,7 @@ def test_the_goal_is_reached_despite_a_failover_on_the_way(way: Way, data: st.Da
     for _ in range(data.draw(st.integers(0, 5), "rounds")):
         way.round(data.draw(st.none() | st.integers(0, 3), "steps"))
     way.simulation.views()
-    # A replica cannot take over if its primary has already forgotten it.
+    # A replica cannot be promoted if its primary has already forgotten it.
     leaders = {node.id: node for node in way.simulation.nodes.values() if node.slots}
     able = [
         node.name
@@ -345,7 +345,7 @@ def test_slots_of_a_node_that_dies_while_it_leaves_are_not_given_up(way: Way, da
     dying = data.draw(st.sampled_from(serving), "who dies")
     for _ in range(data.draw(st.integers(0, 4), "rounds")):
         way.round(data.draw(st.none() | st.integers(0, 2), "steps"))
-    # After this look, all nodes know about the latest failovers.
+    # After this poll, all nodes know about the latest failovers.
     way.simulation.views()
     assume(dying in way.simulation.nodes and way.simulation.nodes[dying].slots)
     way.simulation.set_up(dying, up=False)

@@ -1,4 +1,4 @@
-"""Readers of text from outside raise only the errors that they document."""
+"""Parsers of untrusted input raise only the errors that they document."""
 
 from __future__ import annotations
 

@@ -67,7 +67,7 @@ def test_rebalanced_every_primary_has_its_share(layout: Layout, given_weights: d
     assert sum(len(slots) for slots in found.values()) == SLOTS
     for name, slots in found.items():
         assert abs(len(slots) - SLOTS * weighed[name] / sum(weighed.values())) < 1
-    # As few slots as possible move: no primary both gives and gets, and each gives only what it has too much.
+    # As few slots as possible move: no primary both gives and receives, and each gives only its surplus.
     moved = sum(move.count for move in moves)
     assert moved == sum(max(0, len(before[name]) - len(found[name])) for name in before)
     assert not {move.source for move in moves} & {move.target for move in moves}

@@ -1,4 +1,4 @@
-"""No placement of a small cluster has a better score: everything else is tried."""
+"""An exhaustive search finds no placement of a small cluster with a better score."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def pairs(names: Iterable[str]) -> int:
 
 
 def shard_score(shard: Sequence[FailureDomain]) -> Score:
-    """Return the numbers of the first four rules in docs/placement.md."""
+    """Return the scores for the first four rules in docs/placement.md."""
     primary, *replicas = shard
     on_host = sum(spot.host == primary.host for spot in replicas)
     in_zone = sum(spot.zone == primary.zone != "" for spot in replicas)
@@ -31,7 +31,7 @@ def shard_score(shard: Sequence[FailureDomain]) -> Score:
 
 
 def spread(primaries: Sequence[FailureDomain]) -> Score:
-    """Return the numbers of the other two rules."""
+    """Return the scores for the other two rules."""
     return pairs(spot.host for spot in primaries), pairs(spot.zone for spot in primaries)
 
 
@@ -44,9 +44,9 @@ def score(shards: Sequence[Sequence[FailureDomain]]) -> Score:
 
 
 def best_score(places: Sequence[FailureDomain], replicas: Sequence[int]) -> Score:
-    """Try every primary and every set of replicas for each shard in turn.
+    """Try every primary and every set of replicas, shard by shard.
 
-    Of two ways to the same places left over and the same primaries, only the cheaper is followed.
+    Of two partial placements with the same remaining failure domains and primaries, only the cheaper is extended.
     """
     ways: dict[tuple[tuple[FailureDomain, ...], tuple[FailureDomain, ...]], Score] = {
         (ordered(places), ()): (0, 0, 0, 0)
@@ -70,7 +70,7 @@ def ordered(places: Iterable[FailureDomain]) -> tuple[FailureDomain, ...]:
 
 
 def shards_of(places: Sequence[FailureDomain], replicas: Sequence[int], result: Placement) -> list[list[FailureDomain]]:
-    """Return the shards of a placement. Check that every place is taken once, and every primary has its replicas."""
+    """Return the shards of a placement. Check that every position is used once, and every primary has its replicas."""
     assert sorted(result.order) == list(range(len(places)))
     spots = [places[index] for index in result.order]
     shards = [[primary] for primary in spots[: len(replicas)]]
@@ -82,7 +82,7 @@ def shards_of(places: Sequence[FailureDomain], replicas: Sequence[int], result: 
 
 @st.composite
 def spots(draw: st.DrawFn, nodes: int) -> list[FailureDomain]:
-    """Draw places on 1..5 hosts in 0..3 zones. Nodes of one host can have different zones."""
+    """Draw failure domains on 1..5 hosts in 0..3 zones. Nodes of one host can have different zones."""
     zones = ["", *(f"z{number}" for number in range(draw(st.integers(0, 3))))]
     hosts = [f"h{number}" for number in range(draw(st.integers(1, 5)))]
     homes = {host: draw(st.sampled_from(zones)) for host in hosts}

@@ -60,7 +60,7 @@ def placed_layouts(draw: st.DrawFn, *, most: int = 12, newcomers: int = 4) -> Pl
 
 @st.composite
 def requests(draw: st.DrawFn, current: PlacedLayout) -> tuple[list[str], int]:
-    """Draw members from the nodes with a place, and a number of primaries."""
+    """Draw members from the nodes with a failure domain, and a number of primaries."""
     members = draw(st.lists(st.sampled_from(list(current.places)), min_size=1, unique=True))
     return sorted(members, key=current.rank), draw(st.integers(1, len(members)))
 
@@ -70,7 +70,7 @@ def newcomers_of(current: PlacedLayout) -> list[str]:
 
 
 def made(nodes: int, replicas: int) -> PlacedLayout:
-    """Return a newly created cluster, with places for further nodes."""
+    """Return a newly created cluster, with failure domains for further nodes."""
     plan = build_plan(ClusterSpec(nodes=nodes, replicas=replicas, name="n"), Site.assumed())
     return PlacedLayout(plan.layout, {f"n{index}": FailureDomain(f"h{index}") for index in range(24)})
 
@@ -238,7 +238,7 @@ def test_new_replicas_follow_the_primaries_with_the_fewest_replicas(current: Pla
 @quick
 @given(placed_layouts(), st.data())
 def test_an_empty_primary_can_become_a_replica(current: PlacedLayout, data: st.DataObject) -> None:
-    """Such a primary was added by hand, and never got slots."""
+    """Such a primary was added manually, and never got slots."""
     empty = [shard.primary for shard in current.layout.shards if not shard.slots]
     assume(empty)
     name = data.draw(st.sampled_from(empty))

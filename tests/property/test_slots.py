@@ -1,4 +1,4 @@
-"""What slots.py promises for every count, key and set of slots."""
+"""Properties of slots.py that hold for every count, key and set of slots."""
 
 from __future__ import annotations
 

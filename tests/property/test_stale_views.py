@@ -1,4 +1,4 @@
-"""The pure rules also work if nodes were asked at different moments, or contradict each other."""
+"""The pure rules also work if nodes were polled at different moments, or contradict each other."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ HARMLESS = (
     "Unknown node", "Node config epoch is already non-zero", "The user can assign a config epoch only",
     "Can't replicate", "I can only replicate", "To set a master the node must be empty",
 )  # fmt: skip
-"""How the errors begin with which servers refuse something that has been done meanwhile."""
+"""Prefixes of the errors with which servers refuse a step that has already been done."""
 
 
 @st.composite
@@ -37,7 +37,7 @@ def plans(draw: st.DrawFn, *, least: int = 1) -> Plan:
 
 
 def history(plan: Plan) -> list[Views]:
-    """Return what the nodes said after each step of their formation."""
+    """Return the nodes' views after each step of their formation."""
     simulation = Simulation.of(plan.nodes)
     moments = [simulation.views()]
     for _ in range(20):
@@ -52,7 +52,7 @@ def history(plan: Plan) -> list[Views]:
 
 
 def lagging(draw: st.DataObject, plan: Plan, moments: Sequence[Views]) -> Views:
-    """Draw views in which each node answered at another moment. One may not have answered at all."""
+    """Draw views in which each node responded at a different moment. One may not have responded at all."""
     views: dict[str, View] = {}
     for node in plan.nodes:
         at = draw.draw(st.integers(0, len(moments) - 1), label=node.name)
@@ -82,7 +82,7 @@ def test_views_of_different_moments_are_healthy_only_if_they_could_be_of_one(pla
     views = lagging(data, plan, moments)
     judge(plan, views)
     if check_converged(views).healthy:
-        # Then the nodes said at one moment what these views say about peers, states and links.
+        # Then there was one moment at which the nodes reported these peers, states and links.
         assert any(all(map(same, views.values(), moment.values())) for moment in moments)
 
 
@@ -95,7 +95,7 @@ def same(one: View, other: View) -> bool:
 @quick
 @given(plans(), st.data())
 def test_steps_that_outdated_views_lead_to_do_no_harm(plan: Plan, data: st.DataObject) -> None:
-    """Servers refuse these steps, or the steps have no effect. The next look leads to the planned cluster."""
+    """Servers refuse these steps, or the steps have no effect. The next poll leads to the planned cluster."""
     moments = history(plan)
     now = data.draw(st.integers(0, len(moments) - 1), label="now")
     simulation = at_moment(plan, now)

@@ -63,7 +63,7 @@ def choose(
         ("nested", REDIS, HERE, "gateway"),
         ("rootless", NEW, HERE, "client-address"),
         ("rootless", REDIS, None, "client-address"),
-        # Only where the machine's name leads to it from both sides, and opens no port to the local network.
+        # Only if the machine's name resolves to it from both sides, and opens no port to the local network.
         ("desktop", NEW, MAPPED, "host-name"),
         ("desktop", REDIS, MAPPED, "host-name"),
         ("desktop", NEW, HERE, "client-address"),
@@ -458,7 +458,7 @@ def test_a_name_that_opens_ports_to_the_network_is_warned_of(strategy: Strategy,
 @pytest.mark.parametrize("strategy", STRATEGIES)
 @pytest.mark.parametrize(("neighbours", "full"), [(991, True), (992, False), (0, False)])
 def test_more_nodes_than_the_kernel_can_connect_are_warned_of(strategy: Strategy, neighbours: int, full: bool) -> None:
-    # Through the gateway, and by a name that leads there, every container has one neighbour.
+    # Through the gateway, and by a name that resolves to it, every container has one neighbour.
     chosen = Announcement(strategy, "because", "me.lan", "127.0.0.1")
     warnings = announcement_warnings(chosen, ClusterSpec(nodes=31), Engine("local", "28.0.0", neighbours=neighbours))
     assert bool(warnings) == (full and strategy not in ("gateway", "host-name"))

@@ -1,4 +1,4 @@
-"""Which servers may be taken for a plan, and all faults of those that may not."""
+"""Which servers are admitted to a plan, and all reasons for rejecting the others."""
 
 from __future__ import annotations
 
@@ -115,7 +115,8 @@ def know_a_stranger(views: Views) -> None:
 
 
 CASES: list[tuple[Callable[[Views], None], str, str, bool]] = [
-    # What is done to valkey1, the fault and its text, and whether it is also a fault of servers that this tool started.
+    # The change to valkey1, the rejection and its message, and whether it also applies to servers that this tool
+    # started.
     (silence, "unreachable", "cannot be reached: connection refused", True),
     (refuse_login, "login", "refuses the login: NOAUTH", True),
     (leave_cluster_mode, "mode", "is not in cluster mode", True),

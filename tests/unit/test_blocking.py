@@ -1,4 +1,4 @@
-"""The blocking API is the asynchronous one, waited for."""
+"""The blocking API mirrors the asynchronous one."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def results(function: Callable[..., Any]) -> str:
 
 
 PUBLIC = [name for name in vars(api.Cluster) if not name.startswith("_")]
-# Which client is made is the one difference.
+# The only difference is the kind of client that is created.
 METHODS = [name for name in PUBLIC if name != "client"]
 FUNCTIONS = [name for name in blocking.__all__ if name != "Cluster"]
 

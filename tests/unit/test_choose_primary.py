@@ -1,4 +1,4 @@
-"""Which data files of a shard count at a start."""
+"""Which data files a shard starts from."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""What users are told of a running cluster: whether it serves its clients, and where it has lost redundancy."""
+"""The reported health of a running cluster: whether it serves its clients, and where it has lost redundancy."""
 
 from __future__ import annotations
 

@@ -30,7 +30,7 @@ THEIRS = "10.0.0.1:7001"
         (ClusterQuery(("127.0.0.1:7002",)), "shop"),
         (ClusterQuery(("127.0.0.1:7002", "127.0.0.1:7001")), "shop"),
         (ClusterQuery((THEIRS,)), (THEIRS,)),
-        # One of them is unknown: it may have joined later, or belong to another cluster. So both addresses are asked.
+        # One of them is unknown: it may have joined later, or belong to another cluster. So both addresses are queried.
         (ClusterQuery(("127.0.0.1:7002", THEIRS)), ("127.0.0.1:7002", THEIRS)),
         (ClusterQuery(nodes=("shop3",)), "shop"),
         (ClusterQuery(nodes=("web2-0",)), "web2"),
@@ -50,7 +50,7 @@ def test_the_cluster_is_found_by_name_address_or_node(query: ClusterQuery, meant
 @pytest.mark.parametrize("nodes", [(), ("3",), ("1f0c",), ("valkey3",)])
 def test_the_only_cluster_need_not_be_named(nodes: tuple[str, ...]) -> None:
     assert choose_cluster(ClusterQuery(nodes=nodes), [SHOP]) == "shop"
-    # The same name in two runtimes is for `--runtime` to tell apart.
+    # `--runtime` disambiguates the same name in two runtimes.
     assert choose_cluster(ClusterQuery(nodes=nodes), [SHOP, SHOP]) == "shop"
 
 

@@ -1,4 +1,4 @@
-"""The table of what settings cost, and the spellings of settings."""
+"""The table of configuration risks, and the spellings of settings."""
 
 import pytest
 

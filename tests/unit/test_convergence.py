@@ -1,4 +1,4 @@
-"""Each doubt about the health of a cluster, caused by one change to the views of a healthy one."""
+"""Each health issue of a cluster, caused by one change to the views of a healthy one."""
 
 from __future__ import annotations
 
@@ -185,7 +185,7 @@ def test_one_change_is_one_doubt(damage: Callable[[Views], None], who: str, kind
 @pytest.mark.parametrize(
     ("damage", "kinds"),
     [(case[0], {case[2]}) for case in CASES if case[0] not in (silence, leave_cluster_mode, unite, shake_hands)]
-    # The id of a node that does not answer is unknown. So its lines in the other views, and its slots, are no doubts.
+    # The id of an unresponsive node is unknown. So its lines in the other views, and its slots, raise no issues.
     + [(silence, {"silent"}), (leave_cluster_mode, {"mode"})]
     + [(unite, {"identity", "stranger"}), (shake_hands, {"unknown", "link"})],
 )
@@ -280,7 +280,7 @@ TARGET = layout(("a", (0, 8191), "c"), ("b", (8192, 16383), "d"))
     [
         (TARGET, (), "", True),
         (
-            # A replica took over from its primary.
+            # A replica has replaced its primary.
             layout(("c", (0, 8191), "a"), ("b", (8192, 16383), "d")),
             (),
             "",
@@ -306,7 +306,7 @@ TARGET = layout(("a", (0, 8191), "c"), ("b", (8192, 16383), "d"))
             True,
         ),
         (
-            # A primary gave all its slots away, and follows the new owner.
+            # A primary gave all its slots away, and replicates the new owner.
             layout(("a", (0, 16383), "b c d")),
             ("a has slots 0-16383 and replicas b, c, d, planned: slots 0-8191 and replica c",),
             "the cluster has 1 primary with 3 replicas instead of 2 primaries with 1 replica",

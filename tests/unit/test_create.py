@@ -115,7 +115,7 @@ async def test_temporary_settings_last_while_the_cluster_forms(lab: Lab) -> None
     seen: list[set[str]] = []
     lab.on("steps.ran", lambda event: seen.append(lab.setting("cluster-node-timeout")))
     await lab.create(settings={"cluster-node-timeout": "7000", "repl-diskless-sync-delay": "3"})
-    # Each server gets its first commands as soon as it answers. The temporary settings are set after that.
+    # Each server gets its first commands as soon as it responds. The temporary settings are set after that.
     assert seen[:12] == [{"7000"}] * 12
     assert seen[12:]
     assert all(values == {"500"} for values in seen[12:])
@@ -264,7 +264,7 @@ async def test_ports_that_are_lost_at_the_bind_are_tried_a_few_times(lab: Lab) -
     with pytest.raises(PortTaken):
         await lab.create()
     assert len(lab.fields("plan.made")) == 5
-    # No survey finds the program that takes them. So each plan has to avoid the ports of those before.
+    # No survey finds the process that takes them. So each plan has to avoid the ports of the previous plans.
     told = [fields["message"] for fields in lab.fields("note.made") if "taking another one" in fields["message"]]
     assert [int(message.split()[5]) for message in told] == [6383, 6388, 6393, 6398]
     assert not await lab.names()
@@ -447,7 +447,7 @@ async def test_a_server_that_never_answers_is_named(lab: Lab) -> None:
 
     lab.on("node.started", pause)
     with pytest.raises(NotConverged, match=r"1 server did not answer within 3 s") as caught:
-        # The other five have to answer within that time, on a busy machine, too.
+        # The other five have to respond within that time, even on a busy machine.
         await lab.create(timeout=3)
     assert caught.value.code == "no-answer"
     assert list(caught.value.nodes) == ["valkey5"]
@@ -524,7 +524,7 @@ async def test_a_stopped_cluster_needs_its_old_ports(lab: Lab) -> None:
 
 
 def early(lab: Lab) -> list[tuple[str, Command]]:
-    """Return the commands that servers got before all of them had answered."""
+    """Return the commands that servers got before all of them had responded."""
     starting = [event.name for event in lab.events].index("phase.finished")
     lines = [line for event in lab.events[:starting] if event.name == "steps.ran" for line in event.fields["steps"]]
     return [(line.partition(": ")[0], tuple(line.partition(": ")[2].split())) for line in lines]

@@ -1,4 +1,4 @@
-"""Files of data are read as people save them, and what is doubtful about them is named."""
+"""Data files are read in the forms that users save them in, and suspicious content is reported."""
 
 import gzip
 import tracemalloc

@@ -1,4 +1,4 @@
-"""The causes that the doctor finds, from what nodes said, from dialling them, and from the logs of dead servers."""
+"""The causes that the doctor finds in node views, in port probes, and in the logs of dead servers."""
 
 from __future__ import annotations
 
@@ -271,7 +271,7 @@ def test_a_module_that_cannot_be_loaded_is_named() -> None:
 
 @pytest.mark.parametrize("answers", [True, False])
 def test_a_slot_that_its_owner_gave_to_a_primary_that_has_not_taken_it(answers: bool) -> None:
-    """Only the owner was told `CLUSTER SETSLOT NODE`."""
+    """Only the owner received `CLUSTER SETSLOT NODE`."""
     plan = build_plan(ClusterSpec(name="shop", nodes=6, replicas=1), Site.assumed())
     views = healthy_views(plan)
     giver, taker = views["shop0"], views["shop2"]
@@ -535,7 +535,7 @@ def without(node: str) -> dict[str, View]:
 
 
 def test_the_keys_of_a_server_without_a_folder_are_saved_first() -> None:
-    """To start its stopped replica would change the cluster, which ends this server."""
+    """Starting its stopped replica would change the cluster, which makes this server exit."""
     (replica,) = (node.name for node in PLAN.nodes if node.primary == "valkey0")
     servers = {replica: Server("stopped"), "valkey0": Server("missing")}
     views = healthy() | {replica: PollFailure("stopped")}

@@ -83,7 +83,7 @@ def plan(found):
 
 
 def commands(found):
-    """Return the commands of the plan, without the words that all of them begin with."""
+    """Return the commands of the plan, without their common prefix."""
     return re.findall(r"`(?:valkey-bootstrap|valkey-cli -h 127.0.0.1) (.*?)`", " ".join(plan(found)))
 
 

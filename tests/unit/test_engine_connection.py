@@ -1,4 +1,4 @@
-"""Which engine is asked: the one that Docker's own command would use, with the same exceptions from proxies."""
+"""Which engine is used: the one that the Docker CLI would use, with the same proxy exceptions."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from valkey_bootstrap.runtimes.engine.runtime import EngineRuntime
 
 
 class Answers(BaseHTTPRequestHandler):
-    """An engine that tells its version, and a proxy that lets nothing through."""
+    """An engine that reports its version, and a proxy that lets nothing through."""
 
     def do_GET(self) -> None:
         allowed = self.path == "/version"
@@ -68,7 +68,7 @@ async def test_a_proxy_that_does_not_lead_to_the_engine_is_named(server: str, mo
 
 
 def store_context(folder: Path, host: str) -> Path:
-    """Store the Docker context "far" as Docker's own command does, and return the folder for its certificates."""
+    """Store the Docker context "far" as the Docker CLI does, and return the directory for its certificates."""
     stored = "contexts/{}/" + connection.sha256(b"far").hexdigest()
     meta = folder / stored.format("meta") / "meta.json"
     meta.parent.mkdir(parents=True)

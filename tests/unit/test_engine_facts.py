@@ -51,7 +51,7 @@ OURS = "0123456789ab"
         (SOCKET, {**LINUX, "Name": "other"}, "linux", False, "local"),
         ("/run/docker.sock", {**LINUX, "Name": "other"}, "linux", False, "local"),
         ("npipe:////./pipe/docker_engine", {**LINUX, "Name": "other"}, "win32", False, "desktop"),
-        # Asked over TCP, but on this very machine.
+        # Reached over TCP, but on this machine.
         ("tcp://127.0.0.1:2375", LINUX, "linux", False, "local"),
         ("unix:///run/user/1000/docker.sock", ROOTLESS, "linux", False, "rootless"),
         ("unix:///home/me/.docker/desktop/docker.sock", DESKTOP, "linux", False, "desktop"),
@@ -99,7 +99,7 @@ MOUNTS = f"""\
 711 700 254:1 /docker/containers/{"e" * 64}/mounts/shm /docker/containers/{"e" * 64}/mounts/shm rw - ext4 /dev/vda1 rw
 712 700 254:1 /var/lib/docker/containers/{OURS}{"0" * 52}/hostname /etc/hostname rw,relatime - ext4 /dev/vda1 rw
 """
-"""The mounts of a container that has an own engine with another container."""
+"""The mounts of a container that runs its own engine with another container."""
 
 
 def test_a_container_with_a_chosen_host_name_knows_its_id() -> None:

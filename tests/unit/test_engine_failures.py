@@ -1,4 +1,4 @@
-"""How refusals of engines, word for word, and engines that cannot be reached become errors of this package."""
+"""How verbatim engine errors and unreachable engines map to this package's errors."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ NODE = build_plan(ClusterSpec(nodes=2, replicas=0), Site.assumed()).nodes[0]
 
 
 def refusal(status: int, message: str) -> APIError:
-    """A refusal as the SDK makes it of an engine's answer."""
+    """Return the error that the SDK builds from an engine's response."""
     response = requests.Response()
     response.status_code, response.url = status, "http+docker://localhost/v1.41/x"
     response._content = json.dumps({"message": message}).encode()
@@ -368,7 +368,7 @@ def test_no_engine_at_a_port_that_nobody_listens_at(monkeypatch: pytest.MonkeyPa
 
 @contextmanager
 def without_rights() -> Iterator[None]:
-    """If the tests run as root, run the block as a user without rights."""
+    """If the tests run as root, run the block as an unprivileged user."""
     root = os.geteuid() == 0
     if root:
         os.seteuid(65534)
@@ -437,7 +437,7 @@ def test_answers_that_are_not_those_of_an_engine(
     [
         ("nonsense", "invalid bind address format: port is required: nonsense"),
         ("ssh://127.0.0.1:1", "install paramiko package to enable ssh:// support"),
-        ("tcp://nowhere.invalid:2375", ""),  # in the resolver's words
+        ("tcp://nowhere.invalid:2375", ""),  # the message comes from the resolver
     ],
 )
 def test_an_address_that_cannot_be_asked(host: str, why: str, monkeypatch: pytest.MonkeyPatch) -> None:

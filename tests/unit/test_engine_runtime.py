@@ -1,4 +1,4 @@
-"""What the runtime for containers asks of an engine. The engine is a stand-in."""
+"""The requests that the container runtime sends to an engine, which is a stub here."""
 
 from __future__ import annotations
 
@@ -206,7 +206,7 @@ def test_an_abandoned_lock_is_taken_over_by_one_command_only() -> None:
 
 
 class Shelf:
-    """An engine whose containers stay where they are."""
+    """An engine that never removes its containers."""
 
     def __init__(self) -> None:
         self.made: list[Mapping[str, Any]] = []
@@ -240,7 +240,7 @@ async def test_a_cluster_has_its_nodes_and_what_a_killed_doctor_left() -> None:
     api = cast("APIClient", engine)
     of_node = {CLUSTER: "t", NODE: "t0"}
     engine.create_container(name="t0", labels=of_node)
-    # The user's own, from an image that `docker commit` made of the node.
+    # A user's container, from an image that `docker commit` made of the node.
     engine.create_container(name="mine", labels=of_node)
     node = {"Id": "t0", "Image": "valkey", "Config": {"Entrypoint": ["valkey-server"], "User": "", "Labels": of_node}}
     await SidecarOrigin("", "t0", lambda: api, lambda: node).dial("127.0.0.1", 6379, timeout=1)

@@ -1,4 +1,4 @@
-"""Example programs for client libraries, compose files, and the addresses that they contain."""
+"""Snippets for client libraries, compose files, and the addresses that they contain."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def programs(clients: tuple[Client, ...]) -> list[tuple[Client, str]]:
 
 
 WORDS: dict[str, dict[Client, str]] = {
-    # The text that is in a program if its access has this, and only then.
+    # The string that appears in a snippet if and only if its access has this feature.
     "user": dict.fromkeys(CLIENTS, '"app"'),
     "password_file": dict.fromkeys(CLIENTS, QUOTED[PASSWORD_FILE]),
     "VALKEY_PASSWORD": dict.fromkeys(CLIENTS, "VALKEY_PASSWORD"),
@@ -277,7 +277,7 @@ def test_a_compose_file_publishes_the_ports_that_servers_and_sentinels_get(ports
     assert service["ports"] == [f"127.0.0.1:{first}-{first + 2}:{first}-{first + 2}" for first in firsts]
 
 
-# Contacts: the addresses and files for a program, depending on where it runs.
+# Client access: the addresses and files for an application, depending on where it runs.
 
 
 def planned(place: Any = "local", **fields: Any) -> Plan:

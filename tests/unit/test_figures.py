@@ -9,7 +9,7 @@ SPREAD = re.compile(r"([\d.]+) \(([\d.]+)-([\d.]+)\)")
 
 
 def measured(command, runtime, column):
-    """Return the median, the least and the most from the first table of a command."""
+    """Return the median, minimum and maximum from the first table of a command."""
     block = next(block for block in BLOCK.finditer(PAGE.read_text()) if block["arguments"].startswith(command))
     header, *rows = block["output"].splitlines()
     columns = re.split(" {2,}", header)[1:]

@@ -1,4 +1,4 @@
-"""Whether the full copy of a replica advances, why it does not, and whether a replica has the keys of its primary."""
+"""Whether a replica's full sync progresses, why it does not, and whether a replica has the keys of its primary."""
 
 from __future__ import annotations
 
@@ -107,7 +107,7 @@ def test_a_server_without_that_counter_is_seen_to_begin_anew():
 
 
 def poll(keys, *, behind=0):
-    """The primary has 1000 keys, and its replica these, with this many bytes still on their way."""
+    """Return views in which the primary has 1000 keys, and its replica has `keys` and lags by `behind` bytes."""
     views = healthy_views(PLAN)
     views[PRIMARY] = replace(views[PRIMARY], keys={"db0": 1000}, offset=90_000)
     views[REPLICA] = replace(views[REPLICA], keys={"db0": keys}, offset=90_000 - behind)

@@ -44,7 +44,7 @@ def path(monkeypatch):
 
 @contextmanager
 def engine(path, answers):
-    """Run an engine with these answers, and provide the filters that it gets."""
+    """Run an engine with these responses, and yield the filters that it receives."""
     filters = []
 
     class Handler(BaseHTTPRequestHandler):
@@ -74,7 +74,7 @@ def loaded_by(*arguments):
 
 
 def test_the_modules_that_must_not_be_loaded_exist():
-    """After a move, the next test would pass without meaning."""
+    """If a module were moved, the next test would pass vacuously."""
     assert [name for name in NOT_NEEDED if find_spec(name) is None] == []
 
 

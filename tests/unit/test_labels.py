@@ -80,7 +80,7 @@ def test_a_network_and_its_containers_have_the_same_record(asked: dict[str, Any]
     wanted = replace(wanted, spec={**wanted.spec, **asked})
     assert read_record(network, containers, runtime="docker") == wanted
     assert read_record(network, [], runtime="docker") == wanted
-    # By name they come as web1-0, web1-1, web1-10, web1-11, web1-2 ...
+    # Sorted by name, the order is web1-0, web1-1, web1-10, web1-11, web1-2 ...
     assert read_record(None, sorted(containers, key=lambda each: each[NODE]), runtime="docker") == wanted
 
 

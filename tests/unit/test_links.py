@@ -1,4 +1,4 @@
-"""Links in the documentation lead to existing files and headings."""
+"""Links in the documentation point to existing files and headings."""
 
 from __future__ import annotations
 

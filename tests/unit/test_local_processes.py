@@ -69,9 +69,9 @@ while True:
 
 @contextmanager
 def running(folder: Path, program: str = SAVING, *, child: bool = False) -> Iterator[subprocess.Popen[bytes]]:
-    """Run a program in a node's folder that ends when the file `may-end` is there.
+    """Run a script in a node's directory. It exits once the file `may-end` exists.
 
-    With `child`, the program belongs to the session of another process, like the child of a server.
+    With `child`, the script belongs to the session of another process, like the child of a server.
     """
     log = folder / daemons.LOG_FILE
     with (
@@ -89,7 +89,7 @@ def running(folder: Path, program: str = SAVING, *, child: bool = False) -> Iter
 
 
 def spawn_sleeper(program: Path, folder: Path) -> int:
-    """Write a program that only sleeps, start it as the server of a folder, and return its process id."""
+    """Write a script that only sleeps, start it as the server of a directory, and return its process id."""
     program.write_text("#!/bin/sh\nexec sleep 60\n")
     program.chmod(0o700)
     return daemons.spawn(str(program), [str(folder / "valkey.conf")], folder)
@@ -188,7 +188,7 @@ async def test_servers_that_cannot_be_seen_from_here_keep_their_files(
     shutil.copytree(tmp_path / "s", tmp_path / "copy")
     (copied,) = await ProcessRuntime(tmp_path / "copy").inventory("t")
     assert not copied.running, "the server belongs to the original"
-    # As on another machine that has the same home folder.
+    # As on another machine that has the same home directory.
     monkeypatch.setattr(daemons, "running", lambda _: {})
     monkeypatch.setattr(daemons, "END_SECONDS", 0.01)
     with pytest.raises(Conflict, match="t0 runs on another machine"):

@@ -206,7 +206,7 @@ def test_a_slot_that_only_its_owner_gave_up_returns_to_it() -> None:
 
 
 def test_a_slot_that_only_its_owner_gave_away_goes_to_the_new_one() -> None:
-    """Only the owner was told ``CLUSTER SETSLOT NODE``. The new one may have the keys."""
+    """Only the owner received ``CLUSTER SETSLOT NODE``. The new owner may have the keys."""
     views = dict(formed().views())
     owner, taker = responding_servers(views)["valkey0"], responding_servers(views)["valkey1"]
     views["valkey0"] = with_slots(owner, {owner.id: ((1, 8191),), taker.id: ((0, 0), (8192, 16383))})
@@ -335,7 +335,7 @@ def test_a_newcomer_does_not_get_an_epoch_that_is_in_use() -> None:
 
 
 def test_a_node_that_was_asked_before_its_failover_is_not_reset() -> None:
-    """The others were asked after it. By now it may have all keys of its shard."""
+    """The others were polled after it. By now it may have all keys of its shard."""
     simulation = formed()
     before = simulation.views()["valkey3"]
     simulation.fail_over("valkey3")

@@ -1,4 +1,4 @@
-"""What happens to half moved slots while a node does not answer, which may have their keys."""
+"""What happens to half-migrated slots while a node that may have their keys is unresponsive."""
 
 from __future__ import annotations
 

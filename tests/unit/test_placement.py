@@ -8,7 +8,7 @@ from valkey_bootstrap.planning.placement import FailureDomain, Placement, attach
 
 
 def on(*hosts: str) -> list[FailureDomain]:
-    """Return one place for each name, "host" or "host@zone"."""
+    """Return one failure domain for each name, "host" or "host@zone"."""
     return [FailureDomain(*name.split("@")) for name in hosts]
 
 

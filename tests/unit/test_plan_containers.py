@@ -167,7 +167,7 @@ def test_an_existing_cluster_keeps_its_ports_and_subnet_though_they_are_taken() 
     assert [node.container.address for node in planned.nodes if node.container] == [
         f"172.28.0.{index + 2}" for index in range(6)
     ]
-    # Where the engine is now makes no difference to how it was made.
+    # The engine's current location does not change how the cluster was created.
     moved = build_plan(ClusterSpec(), replace(crowded, engine=Engine("rootless", "28.0.0")), kept=KEPT)
     assert [node.addresses for node in moved.nodes] == [node.addresses for node in planned.nodes]
 

@@ -1,4 +1,4 @@
-"""A `nodes.conf` that is damaged or gone is made anew from that of another node."""
+"""A corrupt or missing `nodes.conf` is rebuilt from that of another node."""
 
 from __future__ import annotations
 

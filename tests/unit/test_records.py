@@ -89,9 +89,9 @@ def test_differences_are_listed_by_field(fields: dict[str, Any], told: dict[str,
 @pytest.mark.parametrize(
     ("had", "wanted", "told"),
     [
-        # Fields that were given then, and are left out now: any value fits.
+        # Fields that were passed at creation, and are omitted now: any value matches.
         ({"base_port": 7000, "announce": "gateway", "image": "valkey/valkey:8.1"}, {}, {}),
-        # Fields that mean their default if they are left out.
+        # Fields that mean their default if they are omitted.
         ({"memory": "1g"}, {}, {"memory": ("1g", None)}),
         ({"publish": False, "ephemeral": True}, {}, {"publish": (False, True), "ephemeral": (True, False)}),
         ({"announce_host": "me.lan"}, {}, {}),

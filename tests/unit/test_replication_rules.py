@@ -1,4 +1,4 @@
-"""Which server without cluster mode has to lead, and when a failover would work."""
+"""Which server must be the primary without cluster mode, and when a failover would work."""
 
 from dataclasses import replace
 

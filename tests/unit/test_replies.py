@@ -1,4 +1,4 @@
-"""Replies as people read them."""
+"""Replies formatted for humans."""
 
 from __future__ import annotations
 

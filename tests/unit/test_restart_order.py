@@ -1,4 +1,4 @@
-"""Which servers restart at once, and which in turn."""
+"""Which servers restart concurrently, and which one at a time."""
 
 from dataclasses import replace
 

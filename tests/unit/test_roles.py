@@ -77,7 +77,7 @@ def test_a_replica_that_moved_follows_its_own_primary_again() -> None:
 def test_a_replica_that_leads_another_shard_is_replaced_there_first() -> None:
     plan, simulation = formed()
     one, other = plan.primaries[:2]
-    # The replica of the first takes over from the second.
+    # The replica of the first primary replaces the second primary.
     stranger = successor(plan, one.name)
     simulation.replicate(stranger, simulation.nodes[other.name].id)
     simulation.gossip()
@@ -99,11 +99,11 @@ def test_a_planned_primary_that_does_not_run_gets_no_command() -> None:
     assert role_steps(plan, simulation.views()) == ()
 
 
-# A replica takes over from a dead primary.
+# A replica replaces a dead primary.
 
 
 def forced(plan: Plan, views: Views, *, absent: bool = True) -> NextSteps:
-    """Decide what is next if the first primary is dead, and its replica has to lead."""
+    """Decide the next steps if the first primary is dead, and its replica must be promoted."""
     first, *others = plan.nodes
     leader = successor(plan, first.name)
     layout = make_layout(
@@ -145,7 +145,7 @@ def test_a_replica_waits_until_it_follows_the_one_that_took_over_first() -> None
     simulation.set_up(first, up=False)
     views = dict(simulation.views())
     simulation.fail_over(successor(plan, first))
-    views["valkey1"] = simulation.view("valkey1")  # It was asked a moment later than the others.
+    views["valkey1"] = simulation.view("valkey1")  # It was polled a moment later than the others.
     assert "another node took over" in forced(plan, views).waiting_for
 
 

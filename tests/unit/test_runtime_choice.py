@@ -21,7 +21,7 @@ from valkey_bootstrap.runtimes.engine.runtime import EngineRuntime
 
 @dataclass
 class Machine:
-    """A machine with some clusters. `engine` says whether its container engine answers."""
+    """A machine with some clusters. `engine` is whether its container engine responds."""
 
     clusters: dict[str, str] = field(default_factory=dict)
     engine: bool = True

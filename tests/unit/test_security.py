@@ -1,4 +1,4 @@
-"""When running servers load new certificates, and that no text shows a secret."""
+"""When running servers load new certificates, and that no output shows a secret."""
 
 from __future__ import annotations
 

@@ -40,7 +40,7 @@ def test_every_slot_needs_a_primary_that_takes_writes() -> None:
 
 
 def test_a_slot_that_changes_hands_between_two_answers_is_no_outage() -> None:
-    """shop1 has answered before it got slot 0, and shop0 after it gave the slot away."""
+    """shop1 responded before it got slot 0, and shop0 after it gave the slot away."""
     before = healthy_views(plan())
     giver = before["shop0"]
     taker = giver.peers[before["shop1"].id]

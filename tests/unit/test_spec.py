@@ -134,7 +134,7 @@ def test_valid_specifications(fields: dict[str, Any]) -> None:
         ({"memory": "1t"}, "memory", "'1t' is not a valid memory limit"),
         ({"memory": ""}, "memory", "'' is not a valid memory limit"),
         ({"memory": 268435456}, "memory", "268435456 is not a valid memory limit"),
-        # What does not go together.
+        # Incompatible combinations.
         ({"runtime": "process", "image": "x"}, "runtime", "process cannot be combined with --image"),
         ({"runtime": "process", "announce": "gateway"}, "runtime", "process cannot be combined with --announce"),
         ({"runtime": "process", "announce_host": "a"}, "runtime", "process cannot be combined with --announce-host"),

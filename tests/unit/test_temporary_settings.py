@@ -57,7 +57,7 @@ def timeouts(servers: FakeServers) -> list[tuple[str, str]]:
 
 @pytest.fixture(autouse=True)
 def journals(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """The folder of the journals, which store the settings of external servers."""
+    """The directory of the journals, which store the settings of external servers."""
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     return tmp_path / "valkey-bootstrap"
 
@@ -129,7 +129,7 @@ async def test_a_change_of_the_cluster_also_restores_what_a_killed_formation_lef
         (await open_and_stay(clients)).release()
         window = own_window(PLAN, in_use) if managed else await foreign_window(clients, reporter, "rebalance", in_use)
         async with fast_window(window, clients, reporter):
-            # Clients use the cluster meanwhile, so the node timeout is restored at once.
+            # Clients use the cluster meanwhile, so the node timeout is restored immediately.
             assert {(each[TIMEOUT], each["cluster-ping-interval"]) for each in settings(servers)} == {
                 (own[TIMEOUT], str(BRISK.ping))
             }

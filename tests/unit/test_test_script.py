@@ -1,4 +1,4 @@
-"""`scripts/test` succeeds only if pytest has run and passed. The programs that it calls are stand-ins here."""
+"""`scripts/test` succeeds only if pytest has run and passed. The executables that it calls are stubs here."""
 
 import re
 import shutil
@@ -14,7 +14,7 @@ MISSING = "exit 127"
 
 @pytest.fixture
 def run_script(tmp_path):
-    """Run `scripts/test quick`. The arguments are programs, each with its shell code."""
+    """Run `scripts/test quick`. Each keyword argument names an executable and gives its shell code."""
     scripts = tmp_path / "scripts"
     programs = tmp_path / "venv" / "bin"
     scripts.mkdir()

@@ -1,4 +1,4 @@
-"""The programs that type checkers read leave nothing public out."""
+"""The typing tests cover every public name."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Command lines as `valkey-cli --cluster` takes them are answered with the one that does the same here."""
+"""For a `valkey-cli --cluster` command line, the equivalent command of this tool is suggested."""
 
 from __future__ import annotations
 

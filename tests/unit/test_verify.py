@@ -1,4 +1,4 @@
-"""Which nodes dial which others when a cluster is proven from inside its network."""
+"""Which nodes probe which others when a cluster is verified from inside its network."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def test_every_node_is_dialled_once_and_by_another(asked: dict[str, Any], nodes:
     primaries = {node.name for node in planned.primaries}
     assert found.keys() <= primaries, "only a primary with slots has a key to send"
     dialled = Counter(name for targets in found.values() for name, _ in targets)
-    # A single primary can dial its replicas, but no node dials it.
+    # A single primary can probe its replicas, but no node probes it.
     alone = primaries if len(primaries) == 1 else set()
     assert dialled == Counter({node.name for node in planned.nodes} - alone)
     announced = {node.name: node.addresses.announced for node in planned.nodes}
@@ -49,7 +49,7 @@ def test_every_node_is_dialled_once_and_by_another(asked: dict[str, Any], nodes:
         assert source not in dict(targets)
         assert all(address == announced[name] for name, address in targets)
     if len(primaries) > 1:
-        # A server answers no client while it dials, so no primary dials many more nodes than the others.
+        # A server responds to no client while it probes, so no primary probes many more nodes than the others.
         shares = [len(found.get(name, [])) for name in primaries]
         assert max(shares) <= 2 * len(planned.nodes) / len(primaries) + 1
 

@@ -1,4 +1,4 @@
-"""Replies of three servers, captured word for word in looks.json, and replies that no server would give."""
+"""Replies of three servers, captured verbatim in looks.json, and replies that no server would give."""
 
 from __future__ import annotations
 

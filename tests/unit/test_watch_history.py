@@ -1,4 +1,4 @@
-"""What the screen of `status --watch` tells of a series of polls."""
+"""The incidents that the screen of `status --watch` derives from a series of polls."""
 
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.reconcile.rules.history import History
