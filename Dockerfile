@@ -4,8 +4,8 @@ ARG BASE=valkey/valkey:9.1
 
 FROM $BASE AS python
 USER root
-# Every user may write to /data, also if it is a tmpfs, which gets the mode of the folder. The usual certificate
-# authorities are for servers that others run: the base has none.
+# /data is world-writable, even as a tmpfs, which inherits the directory's mode. The standard CA certificates are for
+# external servers: the base image has none.
 RUN apt-get update \
     && apt-get install --yes --no-install-recommends ca-certificates python3 \
     && rm -rf /var/lib/apt/lists/* /var/cache/apt/* \
@@ -13,12 +13,12 @@ RUN apt-get update \
 
 FROM python AS package
 RUN apt-get update && apt-get install --yes --no-install-recommends python3-venv
-# Another index than PyPI: --build-arg PIP_INDEX_URL=https://...
+# To use an index other than PyPI: --build-arg PIP_INDEX_URL=https://...
 ARG PIP_INDEX_URL
 ENV PIP_PYTHON=/opt/valkey-bootstrap/bin/python PIP_NO_CACHE_DIR=1 PIP_NO_COMPILE=1 PIP_ROOT_USER_ACTION=ignore
 RUN python3 -m venv /pip && python3 -m venv --without-pip /opt/valkey-bootstrap
 COPY scripts/requirements/run.lock /source/
-# Local processes do without Docker's SDK, and nothing uses these others. Of the rest, cryptography is the largest with
+# Local processes do not need the Docker SDK, and the others are unused. Of the rest, cryptography is the largest at
 # 17 MB: --tls needs it.
 RUN /pip/bin/pip install --no-deps --require-hashes --requirement /source/run.lock \
     && /pip/bin/pip uninstall --yes \
@@ -37,13 +37,13 @@ ENV PATH=/opt/valkey-bootstrap/bin:$PATH \
     VALKEY_BOOTSTRAP_HEALTHY_FILE=/dev/shm/healthy \
     VALKEY_BOOTSTRAP_BIND=0.0.0.0 \
     VALKEY_BOOTSTRAP_FROM=/docker-entrypoint-initdb.d \
-    # Programs that `export` prints run outside of the container.
+    # Snippets that `export` prints run outside the container.
     VALKEY_BOOTSTRAP_NO_FILES=1 \
     # As in the official image, a password is up to the user: docs/image.md publishes ports on 127.0.0.1 only.
     VALKEY_BOOTSTRAP_INSECURE=1
 LABEL org.opencontainers.image.title="valkey-bootstrap" \
     org.opencontainers.image.description="A whole Valkey cluster in one container, for development and tests"
-# What is mounted there is loaded at the first start.
+# Files mounted here are loaded on the first start.
 RUN mkdir -p /docker-entrypoint-initdb.d
 USER 999:999
 WORKDIR /data

@@ -1,5 +1,5 @@
 """Feeds generated input to the parsers, guided by coverage."""
-# ruff: noqa: INP001 - a script of a folder of scripts
+# ruff: noqa: INP001 - a standalone script
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from pathlib import Path
 
 import atheris
 
-# `slots` counts to 16384 in loops, which would take most of the time if they were watched.
+# `slots` loops over 16384 slots, which would dominate the run time if it were instrumented.
 with atheris.instrument_imports(include=["valkey_bootstrap"], exclude=["valkey_bootstrap.planning.slots"]):
     from tests.support import hostile_input as hostile
 
@@ -37,7 +37,7 @@ FILES = {
     "commands": [b"SET a \"b\\x41\" # c\r\nEVAL 'x' 0;\n", "SET a 1".encode("utf-16"), gzip.compress(b"SET a 1")],
     "protocol": [b"*2\r\n$3\r\nGET\r\n$1\r\na\r\nPING\r\n"],
 }
-"""The same for the readers of data, which take bytes."""
+"""Seed inputs for the data file readers, which take bytes."""
 
 
 def reply(text: str) -> None:
@@ -55,7 +55,7 @@ NAMES = [*TARGETS, *FILES]
 
 
 def fuzz(target: str, seconds: int) -> None:
-    """Fuzz one target in this process. The process ends when an input raises an exception, or when the time is up."""
+    """Fuzz one target in this process, which exits when an input raises an exception or the time is up."""
     corpus = Path(tempfile.mkdtemp(prefix=f"valkey-bootstrap-fuzz-{target}-"))
     for index, seed in enumerate(FILES.get(target) or [text.encode() for text in SEEDS[target]]):
         (corpus / str(index)).write_bytes(seed)

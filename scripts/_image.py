@@ -1,10 +1,10 @@
-"""Provides a server image in the engine: pulls it or, if that fails, makes it from a server binary of this machine.
+"""Provides a server image in the engine: pulls it or, if that fails, builds it from a local server binary.
 
-Called by scripts/engine with TAG and, optionally, SERVER and CLI. An image that is made here has the parts of an
-official image that a server needs, and no shell: the binaries, their shared libraries, the users and a folder for the
-data. With --debian it also has a whole Debian, as official images do.
+Called by scripts/engine with TAG and, optionally, SERVER and CLI. A locally built image has no shell, only the parts of
+an official image that a server needs: the binaries, their shared libraries, the users and a data directory. With
+--debian it also has a full Debian system, as official images do.
 """
-# ruff: noqa: INP001, T201 - a script of a folder of scripts, which prints what it did
+# ruff: noqa: INP001, T201 - a standalone script that prints its progress
 
 from __future__ import annotations
 
@@ -39,11 +39,11 @@ from valkey_bootstrap.runtimes.binaries import read_version, wheel_file
 
 DEFAULT_TAG = "valkey/valkey:9.1"
 INPUTS = "valkey-bootstrap.inputs"
-"""The label with the hash of what an image was made from."""
+"""The label that holds the hash of an image's build inputs."""
 UID = 999
 """The server's user in official images."""
 SILENCE = 60
-"""Seconds without progress after which a pull is given up. A registry behind a firewall may never answer."""
+"""Seconds without progress after which a pull is aborted. A registry behind a firewall may never respond."""
 PULL_LIMIT = 600
 MAKING_LIMIT = 120
 DEBIAN = "trixie"
@@ -51,7 +51,7 @@ DEBIAN = "trixie"
 DEBIAN_PACKAGES = "libssl3t64,tzdata"
 """The packages that official images add to Debian."""
 DEBIAN_TRIES = 3
-"""How often Debian's packages are fetched, since mirrors sometimes fail."""
+"""The number of attempts to fetch Debian's packages, since mirrors sometimes fail."""
 DEBIAN_LIMIT = 600
 LOCK_LIMIT = 900
 
@@ -88,7 +88,7 @@ class Recipe:
 
     @property
     def inputs(self) -> str:
-        """The hash of the files and the settings. If it differs from an image's label, the image is made again."""
+        """The hash of the files and the settings. If it differs from an image's label, the image is rebuilt."""
         digest = hashlib.sha256(self.archive)
         digest.update("\n".join(self.changes).encode())
         return f"sha256:{digest.hexdigest()}"
@@ -116,7 +116,7 @@ def main() -> int:
     arguments.add_argument("cli", nargs="?", type=absolute)
     arguments.add_argument("--debian", action="store_true")
     given = arguments.parse_args()
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that `try_out` removes its container
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that `smoke_test` removes its container
     try:
         with closing(docker.from_env()) as engine:
             recipe = recipe_of(given.server, given.cli, debian=given.debian) if given.server else None
@@ -143,14 +143,13 @@ def absolute(path: str) -> Path:
 
 
 def ensure(engine: docker.DockerClient, tag: str, recipe: Recipe | None) -> None:
-    """Make sure that the engine has the image.
+    """Ensure that the engine has the image.
 
-    Without a recipe, any image of that name counts. If there is none, it is pulled or, if that fails, made.
+    Without a recipe, any image of that name is accepted. If there is none, it is pulled or, if that fails, built.
     """
     if has(engine, tag, recipe):
         return
-    # If this runs several times at once, one process does the work. Each user needs another file: only its owner can
-    # open it.
+    # Of concurrent runs, only one does the work. The lock file is per user, because only its owner can open it.
     name = f"valkey-bootstrap-image-{os.getuid()}-{hashlib.sha256(tag.encode()).hexdigest()[:12]}.lock"
     try:
         with FileLock(Path(tempfile.gettempdir(), name), timeout=LOCK_LIMIT):
@@ -168,7 +167,7 @@ def ensure(engine: docker.DockerClient, tag: str, recipe: Recipe | None) -> None
 
 
 def has(engine: docker.DockerClient, tag: str, recipe: Recipe | None) -> bool:
-    """Return whether the engine has the image, and print so. With a recipe, only an image made from it counts."""
+    """Return whether the engine has the image, and report it if so. With a recipe, the image must match it."""
     image = find(engine, tag)
     if image is None or (recipe is not None and image.labels.get(INPUTS) != recipe.inputs):
         return False
@@ -187,7 +186,7 @@ def find(engine: docker.DockerClient, tag: str) -> Image | None:
 
 @contextmanager
 def limit(seconds: int) -> Iterator[None]:
-    """End the block with a `Failure` after this time. Docker's SDK has no timeout for a pull or an import."""
+    """Abort the block with an `ImageError` after `seconds`. The Docker SDK has no timeout for pulls or imports."""
 
     def end(*_: object) -> NoReturn:
         # Not a TimeoutError, which HTTP clients turn into another exception.
@@ -211,7 +210,7 @@ def pull(tag: str) -> bool:
         with limit(SILENCE), closing(docker.from_env()) as engine:
             repository, version = parse_repository_tag(tag)
             for event in engine.api.pull(repository, version, stream=True, decode=True):
-                signal.alarm(SILENCE)  # There was progress, so the time starts again.
+                signal.alarm(SILENCE)  # Progress resets the timeout.
                 if "errorDetail" in event:
                     return not_pulled(tag, event["errorDetail"]["message"])
                 if time.monotonic() > end:
@@ -246,14 +245,14 @@ def recipe_for(tag: str, *, debian: bool = False) -> Recipe:
 
 
 def binaries(*paths: str | None) -> Iterator[Path]:
-    """Return the programs that exist, without scripts that run one elsewhere."""
+    """Yield the binaries that exist, skipping wrapper scripts."""
     for path in filter(None, paths):
         if is_binary(Path(path)):
             yield Path(path)
 
 
 def is_binary(program: Path) -> bool:
-    """Return whether a file is a program for Linux."""
+    """Return whether a file is an ELF binary."""
     return program.read_bytes()[:4] == b"\x7fELF"
 
 
@@ -279,7 +278,7 @@ def recipe_of(server: Path, cli: Path | None, *, debian: bool = False) -> Recipe
 
 
 def output_of(program: str | Path, *arguments: str | Path) -> str:
-    """Run a program in the C locale, and return what it prints."""
+    """Run a command in the C locale, and return its output."""
     environment = {**os.environ, "LC_ALL": "C"}
     try:
         if isinstance(program, Path) and not is_binary(program):
@@ -295,27 +294,27 @@ def output_of(program: str | Path, *arguments: str | Path) -> str:
 
 
 def first_line(text: str) -> str:
-    """Return the first line of a program's output, for a message."""
+    """Return the first line of a command's output, for a message."""
     return next(iter(text.strip().splitlines()), "it says nothing")
 
 
 def needed_by(program: Path, *, debian: bool) -> dict[str, bytes | str]:
-    """Return the libraries that the image lacks for a program. Debian lacks those of a program with its own loader."""
+    """Return the libraries to copy for a binary. On Debian, only a binary with its own loader needs any."""
     found = libraries(program)
     return found if not debian or any(re.match(r"/(?!lib).*/ld-", path) for path in found) else {}
 
 
 def libraries(program: Path) -> dict[str, bytes | str]:
-    """Return the shared libraries of a program: path in the image -> content.
+    """Return the shared libraries of a binary: path in the image -> content.
 
-    All libraries go into the folder of the C library, since a loader without a cache looks there. On this machine, they
-    may be in other folders. The loader itself keeps its path, which is part of the program.
+    All libraries go into the C library's directory, wherever they are on this machine, since a loader without a cache
+    looks there. The loader itself keeps its path, which is embedded in the binary.
     """
-    listed = output_of("ldd", program.resolve())  # libraries may be found by their place beside the program
+    listed = output_of("ldd", program.resolve())  # library paths may be relative to the binary
     if missing := re.findall(r"(\S+) => not found", listed):
         raise Failure(f"{program} lacks {', '.join(missing)}", "install what it needs")
     pairs = re.findall(r"(?m)^\s*(?:(\S+) => )?(/\S+) \(0x", listed)
-    # For a program with a loader of its own, `ldd` names the system's as that loader's file.
+    # For a binary with its own loader, `ldd` resolves that loader to the system's.
     found = {name or path: Path(name if name.startswith("/") else path) for name, path in pairs}
     home = next((path.parent for name, path in found.items() if name.startswith("libc.")), None)
     if home is not None:
@@ -329,8 +328,8 @@ def libraries(program: Path) -> dict[str, bytes | str]:
 
 
 def archive_of(files: dict[str, bytes | str]) -> bytes:
-    """Return a tar archive, which is the same for the same files. A text instead of bytes is the target of a link."""
-    folders = {"/data", "/tmp"}  # noqa: S108 - the one of the image
+    """Return a reproducible tar archive. A string instead of bytes is the target of a symlink."""
+    folders = {"/data", "/tmp"}  # noqa: S108 - inside the image
     folders |= {str(parent) for path in files for parent in PurePosixPath(path).parents}
     buffer = io.BytesIO()
     with tarfile.open(fileobj=buffer, mode="w") as archive:
@@ -355,7 +354,7 @@ def archive_of(files: dict[str, bytes | str]) -> bytes:
 
 
 def on_debian(release: str, archive: bytes) -> bytes:
-    """Return an archive with a minimal Debian, these files, and the certificate authorities added to this machine."""
+    """Return an archive with a minimal Debian, these files, and this machine's custom CA certificates."""
     with tempfile.TemporaryDirectory() as folder:
         reason = ""
         for number in range(DEBIAN_TRIES):
@@ -380,7 +379,7 @@ def on_debian(release: str, archive: bytes) -> bytes:
 
 
 def make(engine: docker.DockerClient, tag: str, recipe: Recipe) -> None:
-    """Import the image, test it, and then give it its name. Remove the older image if this script made it."""
+    """Import, test and tag the image. Remove the previous image if this script built it."""
     print(f"Making {tag} from {recipe.product} {recipe.version} ...", file=sys.stderr)
     before = find(engine, tag)
     old = before.id if before is not None and INPUTS in before.labels else None
@@ -406,7 +405,7 @@ def make(engine: docker.DockerClient, tag: str, recipe: Recipe) -> None:
 
 
 def try_out(engine: docker.DockerClient, image: str, recipe: Recipe) -> None:
-    """Test that the server starts in the image, with the same user and entry point as in the product."""
+    """Test that the server starts in the image, with the same user and entry point as in the package."""
     container = engine.containers.create(
         image, command=["--version"], entrypoint=[recipe.server], user=f"{UID}:{UID}", network_mode="none"
     )

@@ -2,7 +2,7 @@
 
 The servers are local processes, so that the picture needs no engine. They are deleted afterwards.
 """
-# ruff: noqa: INP001 - a script of a folder of scripts
+# ruff: noqa: INP001 - a standalone script
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ COMMAND = "valkey-bootstrap --nodes 6 --replicas 1"
 
 
 def run(command: str, home: str) -> str:
-    """Return what a command prints, with its colours. Clusters in the user's own home folder are left alone."""
+    """Return what a command prints, with its colours. Clusters in the user's own home directory are left alone."""
     settings = {"VALKEY_BOOTSTRAP_RUNTIME": "process", "FORCE_COLOR": "1", "PYTHONIOENCODING": "utf-8"}
     environment = {**os.environ, **settings, "HOME": home, "XDG_STATE_HOME": home}
     done = subprocess.run(

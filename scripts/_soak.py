@@ -1,8 +1,8 @@
-"""Forms many clusters, causes faults meanwhile, and checks each result without the product's own code.
+"""Forms many clusters while injecting faults, and verifies each result without the package's own code.
 
-Called by scripts/soak. tests/support/soak/soaking.py carries out a single run, also for the tests.
+Called by scripts/soak. tests/support/soak/soaking.py implements a single run, and is shared with the tests.
 """
-# ruff: noqa: INP001 - a script of a folder of scripts
+# ruff: noqa: INP001 - a standalone script
 
 from __future__ import annotations
 
@@ -66,12 +66,12 @@ class Summary:
 @click.option("--keep-going", is_flag=True, help="Go on after a wrong verdict.")
 @click.option("--list", "list_only", is_flag=True, help="Print the runs, and do nothing.")
 def main(*, seed: int | None, runs: int, first: int, max_nodes: int, list_only: bool, **limits: Any) -> None:
-    """Form clusters of local processes, one after the other, and judge each independently.
+    """Form clusters of local processes, one at a time, and verify each independently.
 
-    Sizes, versions, settings, the state of the servers before and the faults meanwhile are drawn from the seed and
-    the number of the run. Each run has to end ready, and to be so, or with an error that names a node to which
-    something was done; the same command again has to repair it. The first run of which that is not true ends the soak
-    with exit code 1, and its logs and views are kept.
+    The seed and the run number determine the size, version, settings, initial server state and injected faults. Each
+    run must either report a cluster that really is ready, or fail with an error that names a faulted node; rerunning
+    the command must then repair it. The first run that violates this stops the soak test with exit code 1, and its logs
+    and cluster views are kept.
     """
     seed = secrets.randbelow(1_000_000) if seed is None else seed
     versions = [version for version in VERSIONS if server_path(version)]
@@ -81,7 +81,7 @@ def main(*, seed: int | None, runs: int, first: int, max_nodes: int, list_only: 
         for scenario in scenarios:
             click.echo(f"{scenario.number:4}  {scenario}")
         return
-    # SIGTERM raises SystemExit, so that the servers are ended as well.
+    # SIGTERM raises SystemExit, so that the servers are stopped as well.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     sys.exit(1 if carry_out(scenarios, max_nodes, **limits) else 0)
 
@@ -103,7 +103,7 @@ def carry_out(scenarios: Iterable[Scenario], max_nodes: int, *, minutes: float, 
 
 
 def one(scenario: Scenario, summary: Summary, max_nodes: int) -> bool:
-    """Run one scenario, and return whether the verdict was right. If it was wrong, the folder of the run is kept."""
+    """Run one scenario, and return whether its verdict was correct. If not, the run's directory is kept."""
     click.echo(f"{scenario.number:4}  {scenario}", nl=False)
     folder = Path(tempfile.mkdtemp(prefix=f"valkey-bootstrap-soak-{scenario.seed}-{scenario.number}-"))
     try:
@@ -121,7 +121,7 @@ def one(scenario: Scenario, summary: Summary, max_nodes: int) -> bool:
     shutil.rmtree(folder)
     summary.add(scenario, outcome)
     planned = sum(map(len, scenario.faults))
-    # Some faults are planned for a moment after the command's end, or for one that never comes.
+    # Some faults are scheduled after the command exits, or for a phase that never starts.
     done = f", {len(outcome.done)} of {planned} done" if planned else ""
     click.echo(f"  ->  {', '.join(outcome.verdicts)}, {outcome.seconds:.1f} s{done}")
     return True

@@ -22,7 +22,7 @@ SPEC = ROOT / "bootstrap/planning/spec.py"
 
 
 def outdated(repository: str) -> dict[Path, str]:
-    """Return the files that do not name the published package or image, each with the text that does."""
+    """Return the updated content of each file that does not yet name the published package or image."""
     changes = {
         # The tag stays: it is the version of Valkey.
         r"(ghcr\.io/[\w./-]+|\bvalkey-bootstrap)(?=:\d+\.\d)": f"ghcr.io/{repository.lower()}",
@@ -45,7 +45,7 @@ def outdated(repository: str) -> dict[Path, str]:
 
 
 def prepare(tag: str, repository: str) -> None:
-    """Print the name and the tag of the default image and the release's notes, and give PyPI links that work there."""
+    """Print the default image's name and tag and the release notes, and make links absolute for PyPI."""
     version = tomllib.loads(PROJECT.read_text())["project"]["version"]
     if tag != f"v{version}":
         sys.exit(f"error: the tag is {tag}, and the version in pyproject.toml is {version}")
@@ -57,7 +57,7 @@ def prepare(tag: str, repository: str) -> None:
         names = ", ".join(str(path.relative_to(ROOT)) for path in files)
         sys.exit(f"error: wrong names in {names}\n\nhint: run `scripts/release.py names {repository}`, and commit")
 
-    # On PyPI, relative links lead nowhere.
+    # Relative links do not work on PyPI.
     page = f"https://github.com/{repository}"
     raw = f"https://raw.githubusercontent.com/{repository}/{tag}"
     text = re.sub(r"(!\[[^]]*\]\()(?!http)", rf"\1{raw}/", README.read_text())

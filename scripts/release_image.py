@@ -1,10 +1,10 @@
 #!/usr/bin/env python3
-"""Builds the images of a release, one for each line of servers.
+"""Builds the images of a release, one for each server release line.
 
 scripts/release_image.py lines
-    Prints the lines as JSON, for the matrix of a workflow.
+    Prints the release lines as JSON, for a workflow matrix.
 scripts/release_image.py build TAG IMAGE [BASE]
-    Builds the image of the line TAG under the name IMAGE, and proves it by a cluster. BASE replaces the official image.
+    Builds the image of release line TAG as IMAGE, and verifies it with a cluster. BASE replaces the official image.
 """
 # ruff: noqa: T201, S607 - it prints what a workflow needs, and runs the `docker` of the PATH
 
@@ -22,14 +22,14 @@ ROOT = Path(__file__).parents[1]
 
 
 class Line(NamedTuple):
-    """All releases of a server whose version begins alike."""
+    """The releases of a server that share a version prefix."""
 
     server: str
     version: str
 
     @property
     def tag(self) -> str:
-        """The tag of the image of a whole cluster."""
+        """The tag of the cluster image."""
         return self.version if self.server == "valkey" else f"{self.server}-{self.version}"
 
     @property
@@ -40,7 +40,7 @@ class Line(NamedTuple):
 
     @property
     def needs_consent(self) -> bool:
-        """Whether the owner has to switch publishing on. The licences of Redis have conditions for that."""
+        """Whether the owner must opt in to publishing, on which the Redis licences place conditions."""
         return self.server == "redis"
 
 
@@ -97,13 +97,13 @@ def prove(line: Line, image: str) -> None:
 
 
 def docker(*words: str) -> str:
-    """Run a command of Docker, and return its output."""
+    """Run a `docker` command, and return its output."""
     done = subprocess.run(["docker", *words], check=True, stdout=subprocess.PIPE, text=True, timeout=COMMAND_SECONDS)
     return done.stdout
 
 
 def build_and_prove(tag: str, image: str, base: str = "") -> None:
-    """Do what the command `build` does."""
+    """Run the `build` subcommand."""
     lines = {line.tag: line for line in LINES}
     if tag not in lines:
         sys.exit(f"error: there is no line {tag}\n\nhint: use one of {', '.join(lines)}")

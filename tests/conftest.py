@@ -13,7 +13,7 @@ from hypothesis.internal.constants_ast import Constants
 
 pytest.register_assert_rewrite("tests.support")
 
-# A shell or a profiler that runs the tests may ignore these signals. Programs that tests start would inherit that.
+# A shell or a profiler that runs the tests may ignore these signals. Subprocesses would inherit that.
 for _signum, _handler in (
     (signal.SIGINT, signal.default_int_handler),
     (signal.SIGHUP, signal.SIG_DFL),
@@ -26,7 +26,7 @@ for _signum, _handler in (
 # They would inherit blocked signals, too. To unblock these, a command has to start its servers in a slower way.
 signal.pthread_sigmask(signal.SIG_SETMASK, ())
 
-# By default, Python looks for garbage after every 700 objects, which takes a tenth of a worker's time.
+# By default, the garbage collector runs after every 700 allocations, which takes a tenth of a worker's time.
 gc.set_threshold(10_000)
 
 
@@ -35,7 +35,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_collection(session: pytest.Session) -> None:
-    """Let anyio run all asynchronous tests. Its setting for that is newer than the lowest version that is tried."""
+    """Run all async tests with anyio. Its config option for this is newer than the lowest version tested."""
     session.add_marker("anyio")
 
 
@@ -62,7 +62,7 @@ def _chosen(variant: pytest.Item, sampled: pytest.Mark) -> bool:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Several workers start with the tests that take longest."""
+    """Schedule the slowest tests first when there are several workers."""
     if getattr(config.option, "loadgroup", False) or hasattr(config, "workerinput"):
         weights: dict[str, int] = {}
         for item in items:
@@ -84,7 +84,7 @@ def _weight(item: pytest.Item) -> int:
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> Generator[None]:
-    """Say in the last lines how many tests were skipped, and why. pytest has a line for each place in the tests."""
+    """Summarize skipped tests by reason. pytest's own summary has a line for each source location."""
     yield
     skipped = Counter(report.longrepr[2] for report in terminalreporter.stats.get("skipped", ()))
     for reason, number in skipped.most_common():

@@ -1,4 +1,4 @@
-# Builds the image of one line of servers for both processors, proves it, and publishes it. release.yml calls this.
+# Builds, verifies and publishes the image of one server release line for both architectures. Called by release.yml.
 name: image
 on:
   workflow_call:
@@ -46,7 +46,7 @@ jobs:
         env:
           TOKEN: ${{ github.token }}
 
-  # The tag that users pull moves only when the images for both processors are proven.
+  # The tag that users pull moves only when the images for both architectures are verified.
   tag:
     needs: build
     if: inputs.push

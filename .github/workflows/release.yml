@@ -33,7 +33,7 @@ jobs:
           path: dist
           overwrite: true # when this job runs again
 
-  # The package names the image of one line, in the files that `export` prints. This job only proves that image.
+  # The files that `export` prints reference the image of one release line. This job only verifies that image.
   named-image:
     needs: package
     permissions:
@@ -45,7 +45,7 @@ jobs:
       line: ${{ needs.package.outputs.line }}
       push: false
 
-  # PyPI takes no version twice. So it comes after everything that can fail because of the code.
+  # PyPI accepts each version only once, so this job runs after everything that can fail because of the code.
   pypi:
     needs: [tests, package, named-image]
     runs-on: ubuntu-latest
@@ -61,7 +61,7 @@ jobs:
         with:
           skip-existing: true # when this job runs again
 
-  # Nothing waits for these jobs, so a line that fails holds back no other.
+  # Nothing depends on these jobs, so a failing release line does not block the others.
   images:
     name: image ${{ matrix.line.tag }}
     needs: [tests, package]

@@ -4,7 +4,7 @@ Run by scripts/bench. docs/benchmarks.md describes the measurements.
 
 - `witness` decides when a cluster is ready. `formation` is one measurement, and `series` repeats it. `cold` measures
   the whole command.
-- `fixture`, `resets` and `imports` measure what a test suite waits for, `reshard` moves of slots, `encrypted` TLS.
-- `churn` and `cancel` check that nothing is left of deleted clusters.
-- `results` prints the table and writes the JSON file, `picture` draws it.
+- `fixture`, `resets` and `imports` measure test suite overhead, `reshard` slot migration, and `encrypted` TLS.
+- `churn` and `cancel` check that deleted clusters leak no resources.
+- `results` prints the table and writes the JSON file, and `picture` plots it.
 """

@@ -1,4 +1,4 @@
-"""The command line of the measurements; see docs/benchmarks.md."""
+"""The benchmark CLI; see docs/benchmarks.md."""
 
 from __future__ import annotations
 
@@ -135,7 +135,7 @@ def page() -> None:
 
 @bench.command(name="machine")
 def machine_() -> None:
-    """Name the machine, the date and the programs that are measured."""
+    """Print the date, the hardware and the software versions."""
     about = machine.describe()
     server = machine.version_of(find_server(None).path, "--version")
     cli = machine.version_of(find_cli(None), "--version")
@@ -150,7 +150,7 @@ def machine_() -> None:
 @click.option("--base", default="valkey/valkey:9.1", show_default=True, metavar="IMAGE", help="What it was built on.")
 @runs_option
 def image(name: str, base: str, runs: int) -> None:
-    """Measure how soon the image of a whole cluster is healthy, its memory and its size."""
+    """Measure the cluster image's time to become healthy, its memory usage and its size."""
     for line in run_image(name, base, runs, tell):
         click.echo(line)
 
@@ -159,7 +159,7 @@ def image(name: str, base: str, runs: int) -> None:
 @click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
 @picture_option
 def draw(file: Path, picture: Path | None) -> None:
-    """Show and draw the results that --json wrote."""
+    """Print and plot the results that --json wrote."""
     show(read_results(file), picture)
 
 
@@ -169,7 +169,7 @@ def draw(file: Path, picture: Path | None) -> None:
 @runs_option
 @server_option
 def cold(nodes: int, kinds: tuple[Kind, ...], runs: int, server: str | None) -> None:
-    """Measure the whole command from nothing, and how much of it passes after the last server's start."""
+    """Measure `create` from a cold start, and how long it takes after the last server has started."""
     for line in run_cold(kinds, nodes, runs, find_server(server).path, tell):
         click.echo(line)
 
@@ -179,7 +179,7 @@ def cold(nodes: int, kinds: tuple[Kind, ...], runs: int, server: str | None) -> 
 @runs_option
 @click.option("--server", metavar="PATH", help="A server with TLS.  [default: redis-server of the PATH]")
 def tls(nodes: list[int], runs: int, server: str | None) -> None:
-    """Measure the whole command with TLS and without, in turn."""
+    """Measure `create` end to end, alternately with and without TLS."""
     found = server or shutil.which("redis-server")
     if found is None:
         raise Failure("there is no redis-server", "give a server with TLS by --server PATH")
@@ -197,7 +197,7 @@ def tls(nodes: list[int], runs: int, server: str | None) -> None:
 @server_option
 @image_option
 def cancel(moments: int, seed: int, first: int, nodes: int, kinds: tuple[Kind, ...], **rest: Any) -> None:
-    """Cancel the asynchronous API at random moments; exit code 1 when something is left."""
+    """Cancel async API calls at random moments; exit with 1 if anything leaks."""
     at_once = rest.pop("at_once")
     drawn = [Moment.draw(seed, number) for number in range(first, first + moments)]
     good = True
@@ -225,7 +225,7 @@ def fixture(runs: int, server: str | None) -> None:
 @server_option
 @image_option
 def reset(kinds: tuple[Kind, ...], runs: int, **where: str | None) -> None:
-    """Measure resets with nothing broken, and after a primary was killed, beside the servers' own failover."""
+    """Measure resets of a healthy cluster and after a primary was killed, compared with automatic failover."""
     for line in run_resets(list(_specs(kinds, **where)), runs, tell):
         click.echo(line)
 
@@ -233,7 +233,7 @@ def reset(kinds: tuple[Kind, ...], runs: int, **where: str | None) -> None:
 @bench.command(name="import")
 @click.option("--rounds", type=click.IntRange(min=1), default=20, show_default=True, help="How often.")
 def import_(rounds: int) -> None:
-    """Measure what importing the package costs, and what its plugin costs pytest."""
+    """Measure the package's import time, and the overhead of its pytest plugin."""
     for line in run_imports(rounds, tell):
         click.echo(line)
 
@@ -246,7 +246,7 @@ def import_(rounds: int) -> None:
 @server_option
 @cli_option
 def reshard(keys: str, replicas: int, slots_at_once: int | None, runs: int, **programs: str | None) -> None:
-    """Measure how long 4096 slots take to another primary, beside valkey-cli and the server's own job."""
+    """Measure migrating 4096 slots, compared with valkey-cli and a bare server-side migration job."""
     server = find_server(programs["server"]).path
     cli = find_cli(programs["cli"])
     moves = [Move(int(count), replicas, slots_at_once, server, cli) for count in keys.split(",")]
@@ -260,7 +260,7 @@ def reshard(keys: str, replicas: int, slots_at_once: int | None, runs: int, **pr
 @server_option
 @cli_option
 def reshard_command(keys: int, runs: int, server: str | None, cli: str | None) -> None:
-    """Measure the whole command `reshard` beside valkey-cli with atomic slot migration, on Valkey 9."""
+    """Measure `reshard` end to end on Valkey 9, compared with valkey-cli using atomic slot migration."""
     for line in run_commands(find_server(server).path, find_cli(cli), keys, runs, tell):
         click.echo(line)
 
@@ -269,7 +269,7 @@ def reshard_command(keys: int, runs: int, server: str | None, cli: str | None) -
 @click.option("--rounds", type=click.IntRange(min=1), default=20, show_default=True, help="How often.")
 @server_option
 def status(rounds: int, server: str | None) -> None:
-    """Measure the whole command `status` for six local nodes, beside `python -c 'import redis'`."""
+    """Measure `status` end to end for six local nodes, compared with `python -c 'import redis'`."""
     for line in run_status(rounds, find_server(server).path, tell):
         click.echo(line)
 
@@ -278,7 +278,7 @@ def status(rounds: int, server: str | None) -> None:
 @click.option("--rounds", type=click.IntRange(min=1), default=5, show_default=True, help="How often.")
 @server_option
 def sentinel(rounds: int, server: str | None) -> None:
-    """Measure how soon a primary under Sentinels could fail over, beside the usual set-up by hand."""
+    """Measure how soon a Sentinel group is ready to fail over, compared with a typical manual setup."""
     for line in run_sentinel(rounds, find_server(server).path):
         click.echo(line)
 
@@ -290,7 +290,7 @@ def sentinel(rounds: int, server: str | None) -> None:
 @server_option
 @click.option("--without-cli", is_flag=True, help="Leave out the comparisons with valkey-cli, which take minutes.")
 def data(keys: int, runs: int, without_cli: bool, cli: str | None, server: str | None) -> None:
-    """Measure `create --from`, `load` and `save` beside valkey-cli, and a reset that loads data."""
+    """Measure `create --from`, `load` and `save` against valkey-cli, and a reset that loads data."""
     program = find_server(server).path
     lines = run_loading(program, keys, runs)
     if not without_cli:
@@ -307,7 +307,7 @@ def data(keys: int, runs: int, without_cli: bool, cli: str | None, server: str |
 @server_option
 @image_option
 def churn(count: int, processes: int, seed: int, kinds: tuple[Kind, ...], **where: str | None) -> None:
-    """Make and delete clusters from several processes at once; exit code 1 when one fails or something is left."""
+    """Create and delete clusters from concurrent processes; exit with 1 if one fails or anything leaks."""
     specs = list(_specs(kinds, **where))
     if not specs:
         raise Failure("no runtime can be used here", "see the lines above")
@@ -318,7 +318,7 @@ def churn(count: int, processes: int, seed: int, kinds: tuple[Kind, ...], **wher
 
 
 def _specs(kinds: Sequence[Kind], server: str | None, image: str | None) -> Iterator[tuple[Kind, ClusterSpec]]:
-    """Return the runtimes that can be used here, each with a specification for its clusters."""
+    """Yield each available runtime with a spec for its clusters."""
     for kind in kinds:
         if reason := missing(kind, image):
             tell(f"{kind}: not measured: {reason}")
@@ -329,7 +329,7 @@ def _specs(kinds: Sequence[Kind], server: str | None, image: str | None) -> Iter
 
 
 def show(results: Results, picture: Path | None) -> None:
-    """Print a table for each case, and draw the picture if a file is given."""
+    """Print a table for each case, and plot the results if a file is given."""
     for case in results.cases:
         click.echo(f"{title(case, results.about)}, seconds:")
         for line in table(results, case):
@@ -350,7 +350,7 @@ def find_cli(given: str | None) -> str:
 
 
 def tell(line: str) -> None:
-    """Print a line about the progress on stderr."""
+    """Print a progress message to stderr."""
     click.echo(line, err=True)
 
 

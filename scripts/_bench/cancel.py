@@ -1,4 +1,4 @@
-"""Cancels calls of the asynchronous API at random moments, and checks that nothing is left."""
+"""Cancels async API calls at random moments, and checks that nothing leaks."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ Way = Literal["scope", "task"]
 WAYS: tuple[Way, ...] = get_args(Way)
 
 BEYOND = 1.2
-"""The latest moment, as a share of the time that an uncancelled call takes."""
+"""The latest cancellation, as a fraction of the duration of an uncancelled call."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,10 +38,10 @@ class Moment:
     """When and how a call is cancelled.
 
     Args:
-        number: the number of the moment in the series.
-        call: the cancelled call: ``create``, ``cluster`` with its block, or ``leave`` for the end of that block.
-        way: ``scope`` cancels a scope of anyio, ``task`` calls `asyncio.Task.cancel`, as `asyncio.timeout` does.
-        part: the moment, as a share of the time that an uncancelled call takes.
+        number: the position in the series.
+        call: the cancelled call: ``create``, ``cluster`` with its block, or ``leave`` for the exit from that block.
+        way: ``scope`` cancels an anyio scope, ``task`` calls `asyncio.Task.cancel`, as `asyncio.timeout` does.
+        part: the delay, as a fraction of the duration of an uncancelled call.
     """
 
     number: int
@@ -51,7 +51,7 @@ class Moment:
 
     @classmethod
     def draw(cls, seed: int, number: int) -> Moment:
-        """Draw a moment. The same seed and number give the same moment."""
+        """Generate a random point. The same seed and number give the same point."""
         drawn = random.Random(f"{seed}-{number}")  # noqa: S311 - the same seed must give the same numbers
         call = drawn.choices(CALLS, weights=(2, 2, 1))[0]
         return cls(number, call, drawn.choice(WAYS), drawn.uniform(0, BEYOND))
@@ -63,9 +63,9 @@ class Outcome:
 
     Args:
         moment: when and how the call was cancelled.
-        seconds: from the cancellation until the call ended; 0 if it had ended before.
+        seconds: from the cancellation until the call finished; 0 if it had already finished.
         after: the last event before the cancellation.
-        left: what was left of the cluster.
+        left: the leaked resources.
         error: an exception other than the cancellation, "" if there was none.
     """
 
@@ -121,7 +121,7 @@ class _Trial:
         return found
 
     async def _work(self) -> valkey_bootstrap.Cluster | None:
-        """Make the call. Return the cluster if it stays after the call."""
+        """Make the call. Return the cluster if it outlives the call."""
         with self._scope:
             if self.moment.call == "create":
                 self._begun.set()
@@ -152,14 +152,14 @@ async def whole(spec: ClusterSpec) -> Whole:
 def run_cancel(
     kind: Kind, spec: ClusterSpec, moments: Sequence[Moment], at_once: int, tell: Callable[[str], None]
 ) -> tuple[list[str], bool]:
-    """Return the lines of the result, and whether no call failed or left anything.
+    """Return the table rows, and whether no call failed or leaked anything.
 
     Args:
         kind: the runtime.
-        spec: the specification of the clusters. Their names and the state root are set here.
+        spec: the cluster spec. Its name and state root are overridden.
         moments: when the calls are cancelled.
-        at_once: how many calls run at the same time, each with its own cluster.
-        tell: called with a line for each moment with a problem.
+        concurrency: how many calls run concurrently, each with its own cluster.
+        log: called with a message for each problem.
     """
     with tempfile.TemporaryDirectory(prefix="valkey-bench-") as folder:
         root = Path(folder) / "state"

@@ -1,4 +1,4 @@
-"""Runs a command as a child process, and measures its time, processor time and memory."""
+"""Runs a command as a child process, and measures its wall time, CPU time and memory."""
 
 from __future__ import annotations
 
@@ -16,24 +16,24 @@ import psutil
 _PEAK = re.compile(r"VmHWM:\s+(\d+) kB")
 _ERROR = re.compile(r"^error:|\[ERR\]")
 LOOK_SECONDS = 0.005
-"""The time between two checks whether the command has ended and how much memory it uses."""
+"""The polling interval for the command's exit status and memory usage."""
 
 
 class Child:
     """A command whose output goes to files.
 
-    ``began`` and ``ended`` are the times of its start and its end (`time.monotonic`). ``ended`` is None while it runs.
-    ``began_at`` is the start in seconds since the epoch. ``created`` is the start as the system reports it, and can be
-    compared with that of other processes. After the end, ``code`` is the exit code, negative for a signal, and
-    ``cpu_seconds`` is the processor time, including that of child processes.
+    ``began`` and ``ended`` are its start and exit times (`time.monotonic`). ``ended`` is None while it runs.
+    ``began_at`` is the start in seconds since the epoch. ``created`` is the start as the OS reports it, and can be
+    compared with that of other processes. After it exits, ``code`` is the exit code, negative for a signal, and
+    ``cpu_seconds`` is the CPU time, including child processes.
 
-    ``peak_kib`` is the most memory that the command used. Without ``/proc`` it comes from the resource usage. That is
-    never less than the memory of the process that started the command (``exec_mmap`` in Linux's exec.c).
+    ``peak_kib`` is the peak memory usage. Without ``/proc`` it comes from rusage, which never reports less than the
+    memory of the parent process (``exec_mmap`` in Linux's exec.c).
 
     Args:
         arguments: the command line.
-        environment: the whole environment of the command.
-        folder: the folder for the files ``stdout`` and ``stderr``.
+        environment: the command's complete environment.
+        directory: where the files ``stdout`` and ``stderr`` are written.
     """
 
     def __init__(self, arguments: Sequence[str], environment: Mapping[str, str], folder: Path) -> None:
@@ -54,11 +54,11 @@ class Child:
         self._waiter.start()
 
     def join(self, seconds: float) -> None:
-        """Wait until the command has ended, but at most this long."""
+        """Wait up to `seconds` for the command to exit."""
         self._waiter.join(seconds)
 
     def stop(self) -> None:
-        """Kill the command if it still runs, and wait for its end."""
+        """Kill the command if it is still running, and wait for it to exit."""
         if self.ended is None:
             self._process.kill()
         self._waiter.join()

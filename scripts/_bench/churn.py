@@ -26,9 +26,9 @@ from valkey_bootstrap import ClusterSpec
 from valkey_bootstrap.concurrency import run_concurrently
 
 LANES = 2
-"""How many clusters one process has at the same time."""
+"""The number of concurrent clusters per process."""
 HOLD_SECONDS = 1.0
-"""How long a cluster exists at most before it is deleted."""
+"""The maximum lifetime of a cluster."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,7 +74,7 @@ class Lived:
 
 
 def draw(seed: int, count: int, specs: Sequence[tuple[Kind, ClusterSpec]], root: str) -> list[Life]:
-    """Draw clusters of 1 to 6 nodes, some with replicas. Each runtime gets the same number of clusters."""
+    """Generate random clusters of 1 to 6 nodes, some with replicas, split evenly among the runtimes."""
     drawn = random.Random(seed)  # noqa: S311 - the same seed must give the same numbers
     suffix = secrets.token_hex(3)
     found = []
@@ -89,7 +89,7 @@ def draw(seed: int, count: int, specs: Sequence[tuple[Kind, ClusterSpec]], root:
 
 
 def live_all(lives: Sequence[Life]) -> list[Lived]:
-    """Create and delete the clusters of one process, `LANES` at a time."""
+    """Create and delete the clusters of one process, `CONCURRENCY` at a time."""
     return anyio.run(_live_all, lives)
 
 
@@ -123,7 +123,7 @@ async def _live(life: Life) -> Lived:
 
 
 async def _remove(lives: Iterable[Life]) -> None:
-    """Delete clusters that were left, after they were reported."""
+    """Delete leaked clusters once they have been reported."""
     for life in lives:
         with suppress(valkey_bootstrap.BootstrapError):
             await valkey_bootstrap.delete(life.spec.name, runtime=life.kind, state_root=life.spec.state_root)
@@ -132,14 +132,14 @@ async def _remove(lives: Iterable[Life]) -> None:
 def run_churn(
     specs: Sequence[tuple[Kind, ClusterSpec]], count: int, processes: int, seed: int, tell: Callable[[str], None]
 ) -> tuple[list[str], bool]:
-    """Return the lines of the result, and whether no cluster failed, collided with another or was left.
+    """Return the table rows, and whether no cluster failed, collided with another or leaked.
 
     Args:
-        specs: each runtime, with the specification that its clusters have in common.
+        specs: each runtime, with the base spec of its clusters.
         count: the number of clusters.
         processes: the number of processes that create them.
-        seed: the seed for sizes and moments.
-        tell: called with a line for each problem.
+        seed: the random seed for sizes and delays.
+        log: called with a message for each problem.
     """
     began = time.monotonic()
     with tempfile.TemporaryDirectory(prefix="valkey-bench-") as folder:
@@ -172,7 +172,7 @@ def run_churn(
 
 
 def collisions(lived: Iterable[Lived]) -> list[str]:
-    """Return a line for each two clusters that had a port in common at the same time."""
+    """Return a message for each pair of clusters that used the same port at the same time."""
     return [
         f"{one.name} and {other.name}: both had ports {sorted(shared)}"
         for one, other in combinations(lived, 2)
@@ -182,7 +182,7 @@ def collisions(lived: Iterable[Lived]) -> list[str]:
 
 
 def most_at_once(lived: Iterable[Lived]) -> int:
-    """Return how many clusters existed at the same time, including unfinished ones."""
+    """Return the peak number of concurrent clusters, including unfinished ones."""
     steps = sorted((at, change) for each in lived for at, change in ((each.began, 1), (each.ended, -1)))
     most = now = 0
     for _, change in steps:

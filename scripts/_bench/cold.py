@@ -33,13 +33,13 @@ KINDS: tuple[Kind, ...] = get_args(Kind)
 
 @dataclass(frozen=True, slots=True)
 class Cold:
-    """The result of one run. Seconds count from the start of the command.
+    """The timings of one run, in seconds since the command started.
 
     Args:
         last_start: when the last server started. In a container, this is the time of its first log line.
-        ready: when the last clock of the witness stopped.
-        exit: when the command ended.
-        printed: the seconds that the command itself reports. They leave out the start of Python.
+        ready: when the last readiness clock stopped.
+        exit: when the command exited.
+        printed: the duration that the command itself reports, which excludes Python's startup.
     """
 
     last_start: float
@@ -96,7 +96,7 @@ def measure_cold(kind: Kind, shape: Shape, server: str) -> Cold:
     """Measure one run of the whole command.
 
     Raises:
-        Failure: the command did not create a cluster that is ready.
+        BenchmarkError: the command did not create a cluster that is ready.
     """
     with tempfile.TemporaryDirectory(prefix="valkey-bench-") as folder:
         command = Command(kind, shape, server, Path(folder) / "state")
@@ -123,7 +123,7 @@ def _follow(child: Child, command: Command) -> Cold:
 
 
 def _addresses(child: Child, nodes: int) -> list[Address]:
-    """Wait until the command reports that every server has answered, and return the reported addresses."""
+    """Wait until the command reports that every server has responded, and return the reported addresses."""
     end = child.began + LIMIT
     while time.monotonic() < end:
         events = [json.loads(line) for line in child.stderr.read_text().splitlines(keepends=True) if line[-1:] == "\n"]
@@ -141,7 +141,7 @@ def _not_made(child: Child) -> Failure:
 
 
 def _last_process(command: Command, child: Child) -> float:
-    # The system reports all start times by one clock, which counts hundredths of a second.
+    # The OS reports all start times on the same clock, with a resolution of 10 ms.
     files = (command.root / command.name).glob(f"*/{PROCESS_FILE}")
     servers = [psutil.Process(int(json.loads(file.read_text())["pid"])) for file in files]
     return max(server.create_time() for server in servers) - child.created
@@ -155,8 +155,8 @@ def _last_container(command: Command, child: Child) -> float:
     engine = docker.from_env()
     try:
         found = engine.containers.list(filters={"label": f"{CLUSTER}={command.name}"})
-        # A server writes its first log line at once, and the engine adds the time. The engine's start time for the
-        # container is some hundredths of a second later.
+        # A server writes its first log line immediately, and the engine timestamps it. The start time that the engine
+        # reports for the container is tens of milliseconds later.
         first = [container.logs(timestamps=True).partition(b" ")[0].decode() for container in found]
         return max(map(_timestamp, first)) - child.began_at
     finally:
@@ -193,7 +193,7 @@ def missing(kind: Kind, image: str | None = None) -> str:
 
 
 def run_cold(kinds: Sequence[Kind], nodes: int, runs: int, server: str, tell: Callable[[str], None]) -> list[str]:
-    """Measure the runtimes that can be used here, and return the lines of the table, in seconds."""
+    """Benchmark the available runtimes, and return the table rows, in seconds."""
     lines = [f"{'runtime':8} {'last start':18} {'until ready':18} {'ready':18} {'exit':18} printed"]
     machine.allow_files(nodes)
     for kind in kinds:

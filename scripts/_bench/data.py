@@ -1,4 +1,4 @@
-"""Measures how long data takes into a cluster of six local nodes and out of it, beside valkey-cli."""
+"""Measures loading and saving the data of a six-node local cluster, compared with valkey-cli."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ SEEDED = 1000
 
 
 def run_data(server: str, cli: str, keys: int) -> Iterator[str]:
-    """Yield the lines of the table. Whole processes are measured, once each, on servers with their defaults."""
+    """Yield the table rows. Each command is timed once, end to end, on servers with default settings."""
     yield f"{'seconds':34} {'ours':>7} {'valkey-cli':>11} {'ours is faster':>15}"
     with tempfile.TemporaryDirectory(prefix="valkey-bench-") as folder:
         spec = ClusterSpec(name="bench-data", runtime="process", base_port="auto", server=server, state_root=folder)
@@ -41,13 +41,13 @@ def run_data(server: str, cli: str, keys: int) -> Iterator[str]:
             file = Path(folder, "commands.txt")
             file.write_text("".join(f"{kinds[number % 3].format(number)}\n" for number in range(COMMANDS)))
             ports = [node.addresses.host.port for node in cluster.nodes[:3]]
-            # `--pipe` follows no redirection. So every primary gets the whole file, and refuses the others' keys.
+            # `--pipe` does not follow redirects, so every primary gets the whole file and rejects the others' keys.
             theirs = _side_by_side(f"{cli} -p {port} --pipe <{file} 2>&1" for port in ports)
             yield row(f"a file of {COMMANDS} commands", f"load {file}", theirs, COMMANDS)
             with _standalone(server, folder, keys) as source:
                 theirs = f"{cli} --cluster import {first} --cluster-from {source} --cluster-copy"
                 yield row(f"a server with {keys} keys", f"load {source}", theirs, keys)
-            # Otherwise the servers let valkey-cli wait five seconds for its snapshot.
+            # Otherwise valkey-cli has to wait five seconds for its RDB snapshot.
             cluster.call("CONFIG", "SET", "repl-diskless-sync-delay", "0")
             theirs = _side_by_side(f"{cli} -p {port} --rdb {folder}/{port}.rdb" for port in ports)
             yield row(f"saving {keys} keys", f"save {folder}/saved.d", theirs, keys, empty=False)
@@ -63,7 +63,7 @@ def run_data(server: str, cli: str, keys: int) -> Iterator[str]:
 
 
 def _side_by_side(commands: Iterable[str]) -> str:
-    """Return a line for the shell that runs all commands at once, and waits for them."""
+    """Return a shell command that runs all commands concurrently and waits for them."""
     return "".join(f"{command} >/dev/null & " for command in commands) + "wait"
 
 
@@ -78,7 +78,7 @@ def _reset_milliseconds(cluster: blocking.Cluster) -> float:
 
 @contextmanager
 def _standalone(server: str, folder: str, keys: int) -> Iterator[str]:
-    """Provide the address of a server without cluster mode that has so many small keys."""
+    """Yield the address of a standalone server that holds `keys` small keys."""
     with plain_server(server, folder) as client:
         fill_with_strings(client, keys)
         yield f"127.0.0.1:{client.get_connection_kwargs()['port']}"

@@ -17,10 +17,10 @@ from scripts._bench.results import spread
 
 
 def measure(nodes: int, server: str, *, tls: bool) -> float:
-    """Create a cluster of local processes, and return the seconds until the command ended.
+    """Create a cluster of local processes, and return the seconds until the command exited.
 
     Raises:
-        Failure: the command did not create a healthy cluster.
+        BenchmarkError: the command did not create a healthy cluster.
     """
     with tempfile.TemporaryDirectory(prefix="valkey-bench-") as folder:
         which = ["--runtime", "process", "--state-root", f"{folder}/state", "--name", f"bench-{os.getpid()}"]
@@ -50,7 +50,7 @@ def measure(nodes: int, server: str, *, tls: bool) -> float:
 
 
 def run_encrypted(sizes: Sequence[int], runs: int, server: str, tell: Callable[[str], None]) -> list[str]:
-    """Return the lines of the table: seconds, and the ratio of each pair of runs."""
+    """Return the table rows: seconds, and the ratio of each pair of runs."""
     lines = [f"{'nodes':6} {'plain':20} {'TLS':20} TLS/plain"]
     for nodes in sizes:
         machine.allow_files(nodes)

@@ -1,4 +1,4 @@
-"""The error that ends a measurement."""
+"""The error that aborts a benchmark."""
 
 from __future__ import annotations
 

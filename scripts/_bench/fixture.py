@@ -83,13 +83,13 @@ def measure_fixture(server: str) -> Waited:
     """Run a suite with one test, on local processes.
 
     Raises:
-        Failure: the test failed.
+        BenchmarkError: the test failed.
     """
     with tempfile.TemporaryDirectory(prefix="valkey-bench-") as name:
         folder = Path(name)
         (folder / "conftest.py").write_text(CONFTEST)
         (folder / "test_it.py").write_text(SUITE)
-        # Each flag has its value after `=`: pytest would take a separate path for that of tests.
+        # Use `--flag=value`: pytest would treat a separate argument as a test path.
         where = ("--valkey-runtime=process", f"--valkey-server={server}")
         line = [
             sys.executable,
@@ -115,7 +115,7 @@ def measure_fixture(server: str) -> Waited:
 
 
 def run_fixture(runs: int, server: str, tell: Callable[[str], None]) -> list[str]:
-    """Return the lines of the table, in seconds."""
+    """Return the table rows, in seconds."""
     found = []
     for turn in range(runs):
         found.append(run := measure_fixture(server))

@@ -22,9 +22,9 @@ Tool = Literal["ours", "valkey-cli"]
 TOOLS: tuple[Tool, ...] = get_args(Tool)
 
 LIMIT = 120.0
-"""Seconds after which a run is given up."""
+"""The timeout of a run, in seconds."""
 LIMIT_AFTER_FAILURE = 15.0
-"""Seconds that the witness still looks after a tool has failed."""
+"""How long polling continues after a tool has failed, in seconds."""
 LOG_WORDS = ("Ignore stale message", "possibly failing", "FAIL message", "as failing")
 
 
@@ -36,7 +36,7 @@ class Setting:
         server: the path of the server.
         cli: the path of valkey-cli.
         up_seconds: how long servers have run before the tool starts, in the case ``up``.
-        server_settings: further lines of the servers' configuration, the same for both tools.
+        server_settings: extra lines of the servers' configuration, the same for both tools.
     """
 
     server: str
@@ -47,27 +47,27 @@ class Setting:
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """The result of one run. Seconds count from the start of the tool. None means that something did not happen.
+    """The result of one run. Times are seconds since the tool started, or None if the event did not happen.
 
     Args:
         case: whether the servers had run for a while, or were just started.
         nodes: the number of nodes.
         tool: the tool that formed the cluster.
-        clocks: the seconds of each clock; see `scripts._bench.witness`.
-        ready: the seconds of the last clock.
-        exit: when the tool ended.
-        exit_code: the tool's exit code. None if it was killed after `LIMIT`.
-        cpu_seconds: the processor time of the tool.
-        peak_kib: the most memory that the tool used.
-        client_bytes: the bytes that the tool sent to all servers and received from them; see `Link.client_bytes`.
+        clocks: when each clock stopped; see `scripts._bench.witness`.
+        ready: when the last clock stopped.
+        exit: when the tool exited.
+        exit_code: the tool's exit code. None if it was killed after `TIMEOUT`.
+        cpu_seconds: the tool's CPU time.
+        peak_kib: the tool's peak memory usage.
+        client_bytes: the bytes that the tool exchanged with all servers; see `MeteredConnection.client_bytes`.
         flagged: how many nodes reported another one as failing, or possibly failing.
-        fell_back: how often the condition of a clock that had stopped was no longer true at the last check.
+        fell_back: how often the condition of a stopped clock no longer held at the final check.
         left: clock -> how many nodes did not meet its condition at the end.
-        logs: text in `LOG_WORDS` -> how many lines of the servers' logs have it.
+        logs: string in `LOG_PATTERNS` -> how many server log lines contain it.
         answered: seconds from the last server's first reply to the start of the tool.
-        load: the machine's load average over a minute, before the run.
-        witness_cpu_seconds: the processor time of the witness during the run.
-        complaint: the error of a tool that failed, in one line.
+        load: the one-minute load average before the run.
+        witness_cpu_seconds: the readiness monitor's CPU time during the run.
+        complaint: the one-line error message of a tool that failed.
     """
 
     case: Case
@@ -91,12 +91,12 @@ class Run:
 
     @property
     def good(self) -> bool:
-        """Whether the tool succeeded, and the cluster is ready by the witness."""
+        """Whether the tool succeeded, and the monitor found the cluster ready."""
         return self.exit_code == 0 and self.ready is not None
 
     @property
     def fail_flags(self) -> bool:
-        """Whether a node reported another one as failing, to the witness or in its log."""
+        """Whether a node reported another one as failing, to the monitor or in its log."""
         return bool(self.flagged or sum(self.logs.values()) - self.logs.get("Ignore stale message", 0))
 
 
@@ -147,7 +147,7 @@ def measure(case: Case, nodes: int, tool: Tool, setting: Setting) -> Run:
 
 
 def watch(child: Child, witness: Witness, shape: Shape) -> None:
-    """Let the witness look until the tool has ended and the cluster is ready, or until the time is up."""
+    """Poll until the tool has exited and the cluster is ready, or until the timeout."""
     end = child.began + LIMIT
     while time.monotonic() < end:
         looked = time.monotonic()
@@ -172,12 +172,12 @@ def command(tool: Tool, servers: Servers, shape: Shape, setting: Setting) -> Seq
 
 
 def product(*arguments: str) -> list[str]:
-    """Return a command line of this project."""
+    """Return a valkey-bootstrap command line."""
     return [sys.executable, "-P", "-m", "valkey_bootstrap", *arguments]
 
 
 def environment() -> dict[str, str]:
-    """Return the environment of this process, without the variables that the product reads."""
+    """Return this process's environment without the ``VALKEY_BOOTSTRAP`` variables."""
     return {name: value for name, value in os.environ.items() if not name.startswith("VALKEY_BOOTSTRAP")}
 
 

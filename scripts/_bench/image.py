@@ -1,4 +1,4 @@
-"""Measures how soon the image of a whole cluster is healthy, and what it takes of memory and disk."""
+"""Measures the cluster image's time to become healthy, and its memory and disk usage."""
 
 from __future__ import annotations
 
@@ -20,17 +20,17 @@ _MEGABYTE = 1e6
 
 
 class Start(NamedTuple):
-    """Seconds from the request for a container until Docker calls it healthy, and its memory at that time."""
+    """The seconds from requesting a container until Docker reports it healthy, and its memory usage at that time."""
 
     seconds: float
     megabytes: float
 
 
 def run_image(image: str, base: str, runs: int, tell: Callable[[str], None]) -> list[str]:
-    """Start the image several times, and return the lines of the table.
+    """Start the image several times, and return the table rows.
 
     Raises:
-        Failure: there is no engine, it lacks one of the images, or a container did not become healthy.
+        BenchmarkError: there is no engine, it lacks one of the images, or a container did not become healthy.
     """
     try:
         with closing(docker.from_env()) as engine:

@@ -27,7 +27,7 @@ CASES: Mapping[str, tuple[str, Sequence[str]]] = {
 
 
 def run_imports(rounds: int, tell: Callable[[str], None]) -> list[str]:
-    """Measure all cases in turn, and return the lines of the table, in milliseconds."""
+    """Measure all cases in interleaved rounds, and return the table rows, in milliseconds."""
     took: dict[str, list[float]] = {case: [] for case in CASES}
     with tempfile.TemporaryDirectory(prefix="valkey-bench-") as folder:
         Path(folder, "test_nothing.py").write_text("def test_nothing():\n    pass\n")

@@ -1,4 +1,4 @@
-"""Finds what is left of deleted clusters, by asking the system and the engine without the product's code."""
+"""Finds resources leaked by deleted clusters, by querying the OS and the engine without the package's code."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from valkey_bootstrap.runtimes.file_locks import default_root
 
 BUS = 10000
 SETTLE_SECONDS = 1.0
-"""The time until a second look. Only what is found both times counts, since something may just be ending."""
+"""The delay before a second scan. Only resources found by both count, since some may still be shutting down."""
 
 
 class Leftovers:
@@ -43,7 +43,7 @@ class Leftovers:
             self._engine.close()
 
     def of(self, name: str, ports: Iterable[int]) -> list[str]:
-        """Return what is left of one cluster. `ports` are the data ports that it had."""
+        """Return the resources that one cluster leaked. `ports` are its former data ports."""
         if not (found := set(self._look(name, ports := list(ports)))):
             return []
         time.sleep(SETTLE_SECONDS)
@@ -56,7 +56,7 @@ class Leftovers:
     def _look(self, name: str, ports: Iterable[int]) -> Iterator[str]:
         yield from self._processes(self._root / name)
         yield from _entries(self._root, name)
-        # Locks and passwords of clusters in containers are kept in the user's own folder.
+        # Locks and passwords of container clusters are stored in the user's default state root.
         yield from _entries(default_root(), name)
         yield from (f"port {port}" for each in ports for port in (each, each + BUS) if _bound(port))
         yield from self._objects(name)
@@ -84,7 +84,7 @@ class Leftovers:
 
 
 def _entries(folder: Path, name: str) -> Iterator[str]:
-    """Return files and folders whose names contain a cluster's name: its folder, its lock, and an unfinished folder."""
+    """Yield the entries whose names contain a cluster's name: its directory, its lock, and an unfinished directory."""
     if folder.is_dir():
         yield from (f"file {each.name}" for each in folder.iterdir() if name in each.name)
 

@@ -1,4 +1,4 @@
-"""A connection to one server that counts every byte, and costs the server little."""
+"""A low-overhead server connection that counts every byte."""
 
 from __future__ import annotations
 
@@ -19,16 +19,16 @@ ANSWER_SECONDS = 20.0
 
 
 class Link:
-    """A connection of the witness.
+    """A connection used by the readiness monitor.
 
-    ``sent`` and ``received`` count its bytes. `client_bytes` subtracts them from the numbers of the server.
+    ``sent`` and ``received`` count its bytes. `client_bytes` subtracts them from the server's totals.
 
     Args:
         address: the server's address.
-        within: for how many seconds a refused connection is tried again.
+        within: how long a refused connection is retried, in seconds.
 
     Raises:
-        Failure: no server listens there.
+        BenchmarkError: no server listens there.
     """
 
     def __init__(self, address: Address, *, within: float) -> None:
@@ -38,17 +38,17 @@ class Link:
         self._asked: Sequence[Question] = ()
 
     def send(self, questions: Sequence[Question]) -> None:
-        """Send each question once. CLUSTER SLOTS must be the last, since its reply does not begin with its length."""
+        """Send each query once. CLUSTER SLOTS must come last, since its reply has no length prefix."""
         self._asked = questions
         message = b"".join(f"{question}\r\n".encode() for question in questions) + _END
         self.sent += len(message)
         self._socket.sendall(message)
 
     def receive(self) -> Answers:
-        """Return the replies to the sent questions. An error gives an empty reply.
+        """Return the replies to the pending queries. An error yields an empty reply.
 
         Raises:
-            Failure: the server closed the connection, or does not answer.
+            BenchmarkError: the server closed the connection, or does not respond.
         """
         buffer = bytearray()
         while not buffer.endswith(_ENDED):
@@ -63,7 +63,7 @@ class Link:
         return dict(zip(self._asked, _split(bytes(buffer[: -len(_ENDED)]), len(self._asked)), strict=True))
 
     def ask(self, *questions: Question) -> Answers:
-        """Send questions, and return the replies."""
+        """Send queries, and return the replies."""
         self.send(questions)
         return self.receive()
 

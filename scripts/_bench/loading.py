@@ -1,4 +1,4 @@
-"""Measures `create --from`: against a plain server that starts on the same snapshot, and between kinds of commands."""
+"""Measures `create --from` against a plain server loading the same RDB snapshot, and across command types."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ _LINES = {"SET": "SET key:{0} value", "XADD": "XADD events * n {0}", "INCR": "IN
 
 
 def run_loading(server: str, keys: int, runs: int) -> Iterator[str]:
-    """Yield the lines of the table. A file has a fifth as many commands as `keys`, and a value ten times the bytes."""
+    """Yield the table rows. Command files have ``keys / 5`` lines, and the large value has ``10 * keys`` bytes."""
     yield f"{'create --nodes 6 --from':44} {'seconds':>8} {'MB':>5} {'against':>8} {'ratio':>6}"
     with tempfile.TemporaryDirectory(prefix="valkey-bench-") as name:
         folder = Path(name)
@@ -67,14 +67,14 @@ def run_loading(server: str, keys: int, runs: int) -> Iterator[str]:
 
 
 def _row(title: str, server: str, source: Path, yardstick: Callable[[], float], runs: int) -> str:
-    """Measure both in turns, since the speed of a machine changes."""
+    """Alternate between the command and its baseline, since machine speed drifts."""
     rounds = [(*_create(server, source), yardstick()) for _ in range(runs)]
     seconds, megabytes, against = map(median, zip(*rounds, strict=True))
     return f"{title:44} {seconds:8.2f} {megabytes:5.0f} {against:8.2f} {seconds / against:6.1f}"
 
 
 def _create(server: str, source: Path) -> tuple[float, float]:
-    """Return the seconds of the whole command, and the most megabytes that it had in memory."""
+    """Return the command's duration in seconds, and its peak memory usage in megabytes."""
     state = str(source.parent / "state")
     argv = [*COMMAND, "create", "bench-data", "--nodes", "6", "--runtime", "process", "--base-port", "auto", "--quiet"]
     argv += ["--server", server, "--from", str(source), "--state-root", state]
@@ -111,7 +111,7 @@ def _fill_with_all_kinds(client: redis.Redis, keys: int) -> None:
 
 @contextmanager
 def plain_server(server: str, folder: str) -> Iterator[redis.Redis]:
-    """Provide the client of a server without cluster mode, as soon as it has loaded the snapshot in a folder."""
+    """Yield a client for a standalone server, once it has loaded the RDB snapshot in `directory`."""
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
     flags = ["--bind", "127.0.0.1", "--port", str(port), "--dir", folder, "--save", "", "--enable-debug-command", "yes"]

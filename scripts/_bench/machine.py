@@ -19,9 +19,9 @@ from scripts._bench.failures import Failure
 
 CONNTRACK = Path("/proc/sys/net/netfilter")
 ROOM = 0.8
-"""How full the kernel's table of connections may become."""
+"""How full the kernel's conntrack table may become."""
 ROOM_SECONDS = 180.0
-"""How long to wait for room in the table. A closed connection stays in it for 120 s."""
+"""How long to wait for free conntrack entries. A closed connection stays in the table for 120 s."""
 
 
 def connections_of(nodes: int) -> int:
@@ -33,13 +33,13 @@ def connections_of(nodes: int) -> int:
 
 
 def await_room(nodes: int, tell: Callable[[str], None], folder: Path = CONNTRACK) -> None:
-    """Wait until the kernel's table of connections has room for one run.
+    """Wait until the kernel's conntrack table has capacity for one run.
 
-    If the table is full, the kernel drops packets that open connections. Then runs take ten times longer, which is the
-    fault of no tool. The table exists only if a firewall tracks connections, as Docker's does.
+    If the table is full, the kernel drops packets that open connections, and runs take ten times longer regardless of
+    the tool. The table exists only if a firewall tracks connections, as Docker's does.
 
     Raises:
-        Failure: the table is too small, or there was no room within `ROOM_SECONDS`.
+        BenchmarkError: the table is too small, or stayed too full for `CONNTRACK_WAIT_SECONDS`.
     """
     end, reported = time.monotonic() + ROOM_SECONDS, False
     while (table := _read_table(folder)) is not None:
@@ -68,9 +68,9 @@ def allow_files(nodes: int) -> None:
     """Raise the limit of open files if it is too low. Servers and tools inherit it.
 
     Raises:
-        Failure: the hard limit is too low.
+        BenchmarkError: the hard limit is too low.
     """
-    # A server has two links to every other server, some files, and its clients. The tool and the witness have one
+    # A server has two links to every other server, some files, and its clients. The tool and the monitor have one
     # connection to each server.
     wanted = 4 * nodes + 256
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -85,7 +85,7 @@ def limit_cores(cores: int) -> None:
     """Restrict this process to some of its cores. Servers and tools inherit that.
 
     Raises:
-        Failure: the system has no CPU affinity, or fewer cores.
+        BenchmarkError: the system has no CPU affinity, or fewer cores.
     """
     if sys.platform != "linux":
         raise Failure("--cores needs Linux", "leave it out")
@@ -96,10 +96,10 @@ def limit_cores(cores: int) -> None:
 
 
 def version_of(*command: str) -> str:
-    """Return the version that a program prints, such as ``9.1.2``.
+    """Return the version that a binary prints, such as ``9.1.2``.
 
     Raises:
-        Failure: the program cannot be run, or prints no version.
+        BenchmarkError: the binary cannot be run, or prints no version.
     """
     try:
         done = subprocess.run(command, capture_output=True, text=True, timeout=20, check=True)
@@ -127,7 +127,7 @@ def describe() -> dict[str, str | int]:
 
 
 def name_processor() -> str:
-    """Return the processor's model, as far as the system tells it."""
+    """Return the CPU model, or the architecture if the OS does not report one."""
     try:
         found = re.search(r"^model name\s*: (.+)", Path("/proc/cpuinfo").read_text(), re.MULTILINE)
     except OSError:

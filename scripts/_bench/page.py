@@ -1,6 +1,6 @@
-"""Measures all that docs/benchmarks.md shows, in one run, and writes the results into that page.
+"""Runs all benchmarks in docs/benchmarks.md, and writes the results into that page.
 
-The page is the list of measurements: a block that begins with ``$ scripts/bench`` has a command, and then its output.
+The page defines the benchmarks: each block that begins with ``$ scripts/bench`` holds a command and its output.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ def run_page(tell: Callable[[str], None]) -> None:
     """Run all measurements, and rewrite the page. After a failure it stays as it is, so that it never mixes runs.
 
     Raises:
-        Failure: a measurement has failed.
+        BenchmarkError: a measurement has failed.
     """
 
     def measure(arguments: str) -> str:

@@ -1,4 +1,4 @@
-"""Draws a series of formations: the seconds until ready by the number of nodes."""
+"""Plots the time until a cluster is ready against the number of nodes."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ TICKS = (0.1, 0.2, 0.5, 1, 2, 5, 10, 20, 50, 100)
 
 
 def draw(results: Results, path: Path) -> None:
-    """Draw all cases side by side. The file name's ending, such as svg or png, decides the format."""
+    """Plot each case in its own panel. The file extension, such as svg or png, selects the format."""
     import matplotlib as mpl
 
     mpl.use("agg")

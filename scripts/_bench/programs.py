@@ -1,4 +1,4 @@
-"""Runs a whole program as users do, and measures it."""
+"""Runs a command end to end, as users do, and times it."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from scripts._bench.formation import environment
 
 COMMAND = (str(Path(sys.executable).with_name("valkey-bootstrap")),)
 LIMIT = 600.0
-"""Seconds that a program may take."""
+"""The timeout of a command, in seconds."""
 
 
 class Took(NamedTuple):
@@ -24,7 +24,7 @@ class Took(NamedTuple):
 
 
 def run_program(argv: Sequence[str], state_root: str) -> Took:
-    """Run a program to its end. Python keeps compiled modules, as it has them for an installed package."""
+    """Run a command to completion. Bytecode caching is enabled, to match an installed package."""
     variables = {**environment(), "VALKEY_BOOTSTRAP_STATE_ROOT": state_root}
     variables.pop("PYTHONDONTWRITEBYTECODE", None)
     began, used = time.monotonic(), _cpu_of_children()

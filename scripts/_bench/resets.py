@@ -20,13 +20,13 @@ LOOK_SECONDS = 0.02
 
 @dataclass(frozen=True, slots=True)
 class Turn:
-    """The seconds of one turn. Those after a kill count from the call that kills the primary.
+    """The timings of one round, in seconds. Those after a kill start at the call that kills the primary.
 
     Args:
         idle: a reset of a healthy cluster.
-        own: until the servers had failed over by themselves, and reported ok.
+        own: until the servers had failed over automatically, and reported ok.
         after: until a reset after this failover was complete.
-        at_once: until a reset right after another kill was complete.
+        at_once: until a reset immediately after another kill was complete.
     """
 
     idle: float
@@ -36,7 +36,7 @@ class Turn:
 
 
 def measure_reset(cluster: blocking.Cluster) -> Turn:
-    """Measure one turn on a cluster, which is restored afterwards."""
+    """Measure one round on a cluster, which is restored afterwards."""
     _reset(cluster)
     began = time.monotonic()
     cluster.reset()
@@ -98,7 +98,7 @@ def _insist(cluster: blocking.Cluster) -> None:
 
 
 def run_resets(specs: Sequence[tuple[Kind, ClusterSpec]], runs: int, tell: Callable[[str], None]) -> list[str]:
-    """Return the lines of the table, in seconds. Each runtime uses one cluster for all turns."""
+    """Return the table rows, in seconds. Each runtime uses one cluster for all rounds."""
     titles = ("idle", "own failover", "then reset", "reset at once", "at once/own")
     lines = [f"{'runtime':8} {' '.join(f'{title:20}' for title in titles)}".rstrip()]
     for kind, spec in specs:

@@ -1,4 +1,4 @@
-"""Measures how long it takes to move slots: with this project, with valkey-cli, and by the server's own job alone."""
+"""Measures slot migration with this project, with valkey-cli, and with a bare server-side migration job."""
 
 from __future__ import annotations
 
@@ -34,14 +34,14 @@ Tool = Literal["ours", "valkey-cli", "one job"]
 
 SLOTS = 4096
 COMMAND_SLOTS = 2000
-"""The slots that whole commands move. Their keys are spread over all slots of the cluster."""
+"""The number of slots moved in the end-to-end benchmark, whose keys are spread over all slots."""
 KEYS_AT_ONCE = 1000
-"""The keys that valkey-cli sends with one command before Valkey 9. With its default of 10, it is slower."""
+"""The number of keys that valkey-cli sends per command before Valkey 9. Its default of 10 is slower."""
 
 
 @dataclass(frozen=True, slots=True)
 class Move:
-    """A move to measure: its keys, the replicas of each of the two primaries, and the paths of the programs."""
+    """A migration to measure: the number of keys, the replicas of each of the two primaries, and the binaries."""
 
     keys: int
     replicas: int
@@ -51,13 +51,13 @@ class Move:
 
     @property
     def is_atomic(self) -> bool:
-        """Whether the servers can move slots by their own jobs."""
+        """Whether the servers support atomic slot migration."""
         return _version(self.server) >= (9,)
 
 
 @dataclass(frozen=True, slots=True)
 class Turn:
-    """The result of one move: its seconds, and the milliseconds of each request that a client made meanwhile."""
+    """The result of one migration: its duration, and the latency of each concurrent request in milliseconds."""
 
     tool: Tool
     keys: int
@@ -127,7 +127,7 @@ def _use(ports: Sequence[int], stop: Event, results: Connection) -> None:
 
 @contextmanager
 def client_of(ports: Sequence[int]) -> Iterator[Callable[[], tuple[list[float], int]]]:
-    """Run a client in its own process. The provided function ends it, and returns its times and errors."""
+    """Run a client in its own process. The yielded function stops it, and returns its latencies and error count."""
     context = multiprocessing.get_context("spawn")
     stop, (ours, theirs) = context.Event(), context.Pipe()
     process = context.Process(target=_use, args=(ports, stop, theirs), daemon=True)
@@ -233,7 +233,7 @@ def _insist(ports: Sequence[int], keys: int) -> None:
 
 
 def run_reshard(moves: Sequence[Move], runs: int, tell: Callable[[str], None]) -> list[str]:
-    """Measure each move with all tools in turn, and return the lines of the table."""
+    """Measure each migration with all tools, interleaved, and return the table rows."""
     lines = [f"{'keys':>8}  {'tool':10}  {'seconds':20} {'ours is faster':15} p50/p99/max ms   errors"]
     for move in moves:
         tools: list[Tool] = ["ours", "valkey-cli"]
@@ -253,7 +253,7 @@ def run_reshard(moves: Sequence[Move], runs: int, tell: Callable[[str], None]) -
 
 
 def _row(turns: Sequence[Turn], ours: float) -> str:
-    """Return the line for the turns of one tool. `ours` is the seconds that this project took."""
+    """Return the table row for one tool. `ours` is this project's time in seconds."""
     seconds = [turn.seconds for turn in turns]
     requests = [request for turn in turns for request in turn.requests]
     errors = sum(turn.errors for turn in turns)
@@ -264,7 +264,7 @@ def _row(turns: Sequence[Turn], ours: float) -> str:
 
 
 def run_commands(server: str, cli: str, keys: int, runs: int, tell: Callable[[str], None]) -> list[str]:
-    """Measure whole processes: `reshard`, and valkey-cli with the servers' own jobs. Both need Valkey 9."""
+    """Time `reshard` and valkey-cli with atomic slot migration, end to end. Both need Valkey 9."""
     _require_atomic_migration(cli)
     tools = ("valkey-bootstrap reshard", "valkey-cli, atomic")
     took: dict[str, list[Took]] = {tool: [] for tool in tools}

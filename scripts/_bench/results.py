@@ -1,4 +1,4 @@
-"""Prints results as a table, and stores them in a JSON file, which can be drawn later."""
+"""Prints results as a table, and stores them in a JSON file for later plotting."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ from scripts._bench.witness import CLOCKS
 FORMAT_VERSION = 1
 
 FLOORS: Mapping[Case, float] = {"up": 0.5, "start": 2.0}
-"""The least seconds that any tool can take, because of delays in the servers (cluster_legacy.c).
+"""The lower bound for any tool, in seconds, caused by delays in the servers (cluster_legacy.c).
 
-A primary without a majority reports ok only CLUSTER_MIN_REJOIN_DELAY after it got one. A primary that was just started
-reports ok only after CLUSTER_WRITABLE_DELAY.
+A primary without a majority reports ok only CLUSTER_MIN_REJOIN_DELAY after it gains one. A primary that was just
+started reports ok only after CLUSTER_WRITABLE_DELAY.
 """
 
 
@@ -58,7 +58,7 @@ def read_results(path: Path) -> Results:
     """Return the results from a file that `Results.write` wrote.
 
     Raises:
-        Failure: the file cannot be read, or has another format.
+        BenchmarkError: the file cannot be read, or has another format.
     """
     try:
         document = json.loads(path.read_text())
@@ -70,7 +70,7 @@ def read_results(path: Path) -> Results:
 
 @dataclass(frozen=True, slots=True)
 class Spread:
-    """Median, least and most."""
+    """The median, minimum and maximum."""
 
     median: float
     least: float

@@ -1,4 +1,4 @@
-"""Measures how soon a primary with two replicas and three Sentinels could fail over: by this tool, and by hand."""
+"""Measures how soon a primary, two replicas and three Sentinels can fail over, with this tool and set up manually."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ POLL_SECONDS = 0.02
 
 
 class Ports(NamedTuple):
-    """The ports of the servers, that of the primary first, and those of the Sentinels."""
+    """The server ports, primary first, and the Sentinel ports."""
 
     servers: Sequence[int]
     sentinels: Sequence[int]
 
 
 def run_sentinel(rounds: int, server: str) -> list[str]:
-    """Start both set-ups in turn as local processes, and return the lines of the table."""
+    """Alternate between both setups, using local processes, and return the table rows."""
     ours = []
     theirs = []
     for _ in range(rounds):
@@ -48,7 +48,7 @@ def run_sentinel(rounds: int, server: str) -> list[str]:
 
 
 def _by_this_tool(server: str, folder: str) -> tuple[float, Ports]:
-    """Return the time of the whole command and of the witness, and the ports, which are free again."""
+    """Return the time of the command plus the readiness check, and the ports, which are free again."""
     flags = ("--mode", "sentinel", "--replicas", "2", "--runtime", "process", "--server", server, "--base-port", "auto")
     try:
         took = run_program((*COMMAND, "create", NAME, *flags), folder)
@@ -63,7 +63,7 @@ def _by_this_tool(server: str, folder: str) -> tuple[float, Ports]:
 
 
 def _by_hand(server: str, folder: Path, ports: Ports) -> float:
-    """Start all nodes at once with the shortest files that work, as compose files do."""
+    """Start all nodes concurrently with minimal config files, as Compose files do."""
     primary, *replicas = ports.servers
     lines = {primary: ""}
     lines |= dict.fromkeys(replicas, f"replicaof {HOST} {primary}")

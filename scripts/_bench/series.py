@@ -1,4 +1,4 @@
-"""Repeats the measurement of `formation` for each case and number of nodes, with both tools in turn."""
+"""Repeats the `formation` benchmark for each case and cluster size, alternating between the tools."""
 
 from __future__ import annotations
 
@@ -31,15 +31,15 @@ class Series:
 
 
 def run_series(series: Series, tell: Callable[[str], None], add: Callable[[Results], None]) -> Results:
-    """Measure everything.
+    """Run all benchmarks of a series.
 
     Args:
-        series: the measurements to make.
-        tell: called with a line for each run.
-        add: called with all results after each run, so that they are not lost if a later run fails.
+        series: the benchmarks to run.
+        log: called with a message for each run.
+        save: called with all results after each run, so that they are not lost if a later run fails.
 
     Raises:
-        Failure: the machine does not allow the measurement, or servers did not start.
+        BenchmarkError: the machine cannot run the benchmark, or servers did not start.
     """
     machine.allow_files(max(series.nodes))
     about = describe(series)
@@ -71,5 +71,5 @@ def describe(series: Series) -> dict[str, object]:
 
 
 def _in_turn(tools: Sequence[Tool], turn: int) -> Sequence[Tool]:
-    """Return the tools in an order that changes with each turn, so that none always runs after the other."""
+    """Reverse the order of the tools in every other round, so that neither always runs second."""
     return tools if turn % 2 == 0 else tools[::-1]

@@ -1,4 +1,4 @@
-"""Starts servers in the same way as the product, but does not form a cluster of them."""
+"""Starts servers as `create` does, without forming a cluster."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class Servers:
     """Running servers that form no cluster yet. The process runtime has recorded them under the name `NAME`.
 
     Args:
-        root: the state root, which is a temporary folder.
+        root: the state root, which is a temporary directory.
         plan: the plan, with the servers' names and ports.
     """
 
@@ -47,10 +47,10 @@ class Servers:
         return [node.addresses.control for node in self.plan.nodes]
 
     def connect(self) -> list[Link]:
-        """Connect to every server, and return the connections when all servers have answered PING.
+        """Connect to every server, and return the connections once all have responded to PING.
 
         Raises:
-            Failure: a server did not answer within `START_SECONDS`.
+            BenchmarkError: a server did not respond within `START_SECONDS`.
         """
         links = [Link(address, within=START_SECONDS) for address in self.addresses]
         for link in links:
@@ -66,12 +66,12 @@ class Servers:
 
 @contextmanager
 def fresh_servers(shape: Shape, server: str, settings: Mapping[str, str]) -> Iterator[Servers]:
-    """Run servers during a block, in a temporary folder. Afterwards delete them and the folder.
+    """Run servers during a block, in a temporary directory. Afterwards delete them and the directory.
 
     Args:
-        shape: the numbers of nodes and replicas.
+        layout: the numbers of nodes and replicas.
         server: the path of the server binary.
-        settings: further settings of all servers.
+        settings: extra settings of all servers.
     """
     with tempfile.TemporaryDirectory(prefix="valkey-bench-") as folder:
         runtime = ProcessRuntime(folder, server=server)

@@ -1,4 +1,4 @@
-"""Measures how soon `status` answers, as a multiple of the time that Python needs to import redis-py."""
+"""Measures how long `status` takes, as a multiple of the time that Python needs to import redis-py."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ CASES = {
 
 
 def run_status(rounds: int, server: str, tell: Callable[[str], None]) -> list[str]:
-    """Run all cases in turn for six local nodes, and return the lines of the table."""
+    """Run all cases in interleaved rounds against six local nodes, and return the table rows."""
     took: dict[str, list[Took]] = {case: [] for case in CASES}
     with (
         tempfile.TemporaryDirectory(prefix="valkey-bench-") as folder,

@@ -10,7 +10,7 @@ There are four clocks. All start when the tool's process is started. Each stops 
 ``listed``  every node lists every node in CLUSTER SLOTS, replicas included: that is where clients learn of them
 ==========  =====================================================================================================
 
-The cluster is ready when the last clock stops. To keep the load on the servers low, a node is asked only about the
+The cluster is ready when the last clock stops. To keep the load on the servers low, a node is queried only for the
 conditions that it does not meet yet. CLUSTER NODES is sent only when its CLUSTER INFO has the expected numbers, and
 CLUSTER SLOTS only after that.
 """
@@ -48,12 +48,12 @@ class Shape:
 
     @classmethod
     def of(cls, nodes: int) -> Shape:
-        """Return the shape for this many nodes. From 6 on, each primary has a replica, and a node left over is one."""
+        """Return the layout for this many nodes. From 6 on, each primary has a replica, and an odd node is another."""
         return cls(nodes, nodes - nodes // 2 if nodes >= 6 else 0)
 
     @property
     def replicas_each(self) -> int:
-        """The number of replicas of each primary, as both tools take it."""
+        """The number of replicas per primary, as passed to both tools."""
         return 1 if self.replicas else 0
 
 
@@ -66,7 +66,7 @@ class View:
 
 
 def poll_seconds(nodes: int) -> float:
-    """Return the seconds between two looks. A look at N nodes reads N * N lines, so large clusters get fewer."""
+    """Return the polling interval. Polling N nodes reads N * N lines, so large clusters are polled less often."""
     if nodes <= 48:
         return 0.02
     return 0.1 if nodes <= 100 else 0.25
@@ -80,7 +80,7 @@ class Witness:
 
     Args:
         links: a connection to each server.
-        shape: the expected numbers of nodes and replicas.
+        layout: the expected numbers of nodes and replicas.
         began: when the tool was started (`time.monotonic`).
     """
 
@@ -106,7 +106,7 @@ class Witness:
         return {clock: len(nodes) for clock, nodes in self._waiting.items() if nodes}
 
     def look(self) -> None:
-        """Ask each node once about the conditions that it does not meet yet."""
+        """Query each node once for the conditions that it does not meet yet."""
         promising = []
         for node, answers in self._ask({node: self._questions(node) for node in range(len(self._links))}):
             if self._judge(node, answers):
@@ -116,7 +116,7 @@ class Witness:
         self._compare()
 
     def look_again(self) -> bool:
-        """Check all conditions again, and return whether all are still true. Otherwise their clocks run on."""
+        """Recheck all conditions, and return whether all still hold. The clocks of those that do not are resumed."""
         kept = self._last
         self._restart()
         for node, answers in self._ask(dict.fromkeys(range(len(self._links)), EVERYTHING)):
@@ -140,7 +140,7 @@ class Witness:
         self._up: set[int] = set()
 
     def _ask(self, questions: Mapping[int, Sequence[Question]]) -> Iterator[tuple[int, Answers]]:
-        """Send all questions before the first reply is read."""
+        """Send all queries before reading the first reply."""
         for node, asked in questions.items():
             if asked:
                 self._links[node].send(asked)
@@ -159,7 +159,7 @@ class Witness:
         return questions
 
     def _judge(self, node: int, answers: Answers) -> bool:
-        """Update the clocks, and return whether the node should be asked for its view of all nodes."""
+        """Update the clocks, and return whether to query the node's CLUSTER NODES."""
         if b"master_link_status:up" in answers.get("INFO replication", b""):
             self._up.add(node)
             self._right("links", node)
@@ -190,7 +190,7 @@ class Witness:
                 self._waiting["links"].discard(node)
 
     def _compare(self) -> None:
-        """When all views are complete, ask the nodes again whose views differ from most others."""
+        """Once all views are complete, mark the nodes that differ from the most common view for another poll."""
         if self._waiting["roles"]:
             return
         counts = Counter(view.lines for view in self._views.values())
@@ -205,7 +205,7 @@ class Witness:
 
 
 def read_view(text: bytes, shape: Shape) -> View | None:
-    """Parse a node's CLUSTER NODES. Return None unless it is complete and has the expected shape."""
+    """Parse a node's CLUSTER NODES. Return None unless it is complete and has the expected layout."""
     if b"handshake" in text or b"noaddr" in text or b"fail" in text:
         return None
     if text.count(b"\n") != shape.nodes or text.count(b"slave") != shape.replicas:
@@ -225,7 +225,7 @@ def read_view(text: bytes, shape: Shape) -> View | None:
 
 
 def _width(slots: bytes) -> int:
-    """Return how many slots a text such as ``0-5460`` or ``7`` stands for. A migrating slot, in brackets, gives 0."""
+    """Return the size of a slot range such as ``0-5460`` or ``7``. A migrating slot, in brackets, counts as 0."""
     if slots.startswith(b"["):
         return 0
     first, _, last = slots.partition(b"-")

@@ -1,1 +1,1 @@
-"""Makes the pages of the manual that have to be complete: all flags, and all error codes. Run by scripts/reference."""
+"""Generates the reference pages for all flags and all error codes. Run by scripts/reference."""

@@ -1,8 +1,8 @@
-"""Finds the error codes and the doctor's causes in the source, and compares them with what the manual explains.
+"""Finds the error codes and the doctor's causes in the source, and compares them with the documentation.
 
-Most codes stand where they are raised, as ``code="..."``. Others, and many causes, stand in tables. So that these are
-found however the tables look, every word with a hyphen in the folders of `WITH_TABLES` counts, and so does a single
-word that stands in a tuple beside a sentence. `other_words` in codes.toml has those that are something else.
+Most codes appear where they are raised, as ``code="..."``. Others, and many causes, are in tables. To find these in any
+kind of table, every hyphenated word in the packages of `WITH_TABLES` is a candidate, and so is a single word followed
+by a sentence in a tuple. `other_words` in codes.toml lists the false positives.
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ MEANINGS: dict[str, str] = KNOWN["meanings"]
 WITH_TABLES = ("doctor", "operations", "reconcile")
 WORD = re.compile(r"[a-z]+(-[a-z]+)*")
 COMPOSED = re.compile(r"^server-|-taken$|-port-blocked$")
-"""The source puts such names together, as in f"server-{cause}"."""
+"""Matches names that the source builds dynamically, as in f"server-{cause}"."""
 
 
 @cache
 def _syntax() -> list[tuple[str, ast.AST]]:
-    """Return every piece of the package's source, each with the name of its top folder."""
+    """Return every AST node of the package, each with the name of its top-level subpackage or module."""
     package = PROJECT / "bootstrap"
     files = {path: path.relative_to(package).parts[0] for path in package.rglob("*.py")}
     return [(folder, node) for path, folder in files.items() for node in ast.walk(ast.parse(path.read_text()))]
@@ -60,7 +60,7 @@ def exit_codes() -> dict[str, set[int]]:
     """Return every error code with its exit codes. These come from the classes that are raised, and from codes.toml."""
     for module in walk_packages(valkey_bootstrap.__path__, "valkey_bootstrap."):
         if not module.name.endswith("__main__"):
-            import_module(module.name)  # it may define a class of errors
+            import_module(module.name)  # it may define an exception class
     classes = {each.__name__: each.exit_code for each in _with_subclasses(BootstrapError)}
     found = defaultdict[str, set[int]](set)
     for each in _with_subclasses(BootstrapError):
@@ -84,7 +84,7 @@ def causes() -> list[str]:
 
 
 def _names(node: ast.AST) -> Iterator[str]:
-    """Return the words in a piece of source that may be a code or a cause."""
+    """Yield the strings in an AST node that may be a code or a cause."""
     match node:
         case ast.Constant(str(text)) if "-" in text:
             yield text
@@ -99,7 +99,7 @@ def _names(node: ast.AST) -> Iterator[str]:
 
 
 def problems() -> list[str]:
-    """Return what the manual does not explain, and what it explains although the program no longer has it."""
+    """Return a message for each code or cause that is undocumented, or documented but no longer in the source."""
     toml, explained_causes = "scripts/_reference/codes.toml", causes()
     explained = {*MEANINGS, *explained_causes}
     found = [f"explain the error code {code} in {toml}" for code in exit_codes() if code not in MEANINGS]

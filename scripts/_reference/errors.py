@@ -1,4 +1,4 @@
-"""Makes docs/errors.md from the error codes in the source, and their meanings in codes.toml."""
+"""Generates docs/errors.md from the error codes in the source, and their meanings in codes.toml."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Makes docs/flags.md from the help of the commands."""
+"""Generates docs/flags.md from the commands' help."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ def _row(option: click.Option, context: click.Context) -> str:
     meaning, _, default = (option.help or "").partition("  [default: ")
     if not default and value and isinstance(option.default, str | float):
         default = str(option.default)
-    # Further variables are names of earlier versions.
+    # Any other environment variables are legacy names.
     variable = option.envvar if isinstance(option.envvar, str) else next(iter(option.envvar or ()), "")
     cells = (
         f"`{', '.join(option.opts)}{value}`",

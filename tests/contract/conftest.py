@@ -1,4 +1,4 @@
-"""The contract tests run on servers in memory, on local processes, and on containers."""
+"""The contract tests run on in-memory servers, on local processes, and on containers."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ async def world(
         made = World(ProcessRuntime(tmp_path / "s"), real)
     else:
         request.getfixturevalue("engine_images")
-        # The folder in which secrets are stored.
+        # The directory in which secrets are stored.
         monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
         # Names are unique on an engine, and other tests use it at the same time.
         name = f"t{os.getpid()}-{next(_numbers)}"

@@ -32,7 +32,7 @@ if not hasattr(RedisCluster, "aclose"):
 
 @pytest.fixture(scope="module", autouse=True)
 def beside_other_workers() -> Iterator[None]:
-    """Let clusters that tests create in this process keep off the ports of other workers, and poll less often."""
+    """Keep clusters created in this process off other workers' ports, and poll less often."""
     with pytest.MonkeyPatch.context() as patched:
         patched.setattr("valkey_bootstrap.planning.ports._random_bases", own_bases)
         patched.setattr("valkey_bootstrap.reconcile.loop.FASTEST_POLL", FASTEST_POLL)
@@ -40,7 +40,7 @@ def beside_other_workers() -> Iterator[None]:
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    """Every test of this folder starts servers or other programs. `scripts/test processes` finds it by this marker."""
+    """Mark every test in this directory for `scripts/test processes`: all of them start servers or other processes."""
     item.add_marker(pytest.mark.servers)
 
 
@@ -65,7 +65,7 @@ def default_ports() -> Iterator[None]:
 
 @pytest.fixture(params=VERSIONS, scope="session")
 def server(request: pytest.FixtureRequest) -> str:
-    """Each of the three servers in turn."""
+    """The path of each of the three server binaries."""
     return find_server(request.param)
 
 
@@ -88,7 +88,7 @@ def command(tmp_path: Path) -> Iterator[Command]:
 
 @pytest.fixture(scope="module")
 def shared_command(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Command]:
-    """The same for a whole module."""
+    """Like `command`, but module-scoped."""
     made = Command(tmp_path_factory.mktemp("shared") / "state")
     yield made
     end_servers(made)
@@ -151,7 +151,7 @@ def blockbuster() -> Iterator[None]:
 
 @pytest.fixture(scope="session")
 def host_name() -> Iterator[str]:
-    """A name that leads to this machine's loopback interface, in /etc/hosts for as long as the tests run."""
+    """A host name that resolves to the loopback address, added to /etc/hosts for the test session."""
     from tests.support.engine.containers import mapped_name
 
     require_root()
@@ -162,7 +162,7 @@ def host_name() -> Iterator[str]:
 
 @pytest.fixture
 def standalone(tmp_path):
-    """A function that starts a server without cluster mode, and returns its client. It saves to `tmp_path`."""
+    """A function that starts a standalone server, and returns its client. It saves to `tmp_path`."""
     started = []
 
     def start(version="valkey-9.1", *settings, password=None):

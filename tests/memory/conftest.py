@@ -1,4 +1,4 @@
-"""Fixtures for tests of the command line on servers in memory."""
+"""Fixtures for CLI tests against in-memory servers."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from valkey_bootstrap.testing import FAKE_SERVER, FakeServers
 
 @pytest.fixture
 def in_memory(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Callable[[ServerInfo], Memory]:
-    """Return a function that makes a command line on servers in memory. They report the given server software."""
+    """Return a factory for a CLI whose in-memory servers report the given server software."""
     for name in list(os.environ):
         if name.startswith("VALKEY_"):
             monkeypatch.delenv(name)
@@ -44,7 +44,7 @@ def command(in_memory: Callable[[ServerInfo], Memory]) -> Memory:
 
 @pytest.fixture
 def no_pause(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let the doctor ask unhealthy servers again at once. In memory, everything that ends by itself has ended."""
+    """Make the doctor re-query unhealthy servers immediately. In memory, all transient states have already passed."""
     monkeypatch.setattr("valkey_bootstrap.doctor.gather.SETTLE_SECONDS", 0)
     monkeypatch.setattr("valkey_bootstrap.doctor.gather.GOSSIP_SECONDS", {"unknown": 0, "belief": 0})
     monkeypatch.setattr("valkey_bootstrap.doctor.watch_full_sync.LOOK_SECONDS", 0)

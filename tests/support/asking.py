@@ -1,4 +1,4 @@
-"""Asks a server directly, without the code of the package."""
+"""Queries a server directly, without the package's code."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import redis
 
 
 def ask(port: int, *command: str | int, password: str | None = None) -> Any:
-    """A server's reply to one command, over a connection of its own."""
+    """Send one command over a new connection, and return the reply."""
     with redis.Redis(host="127.0.0.1", port=port, password=password, decode_responses=True, protocol=2) as client:
         return client.execute_command(*command)
 

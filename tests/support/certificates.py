@@ -1,4 +1,4 @@
-"""Certificates of users: good ones, and those that nodes do not accept."""
+"""User-supplied certificates: valid ones, and ones that nodes reject."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ SERVER, CLIENT = ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUT
 
 
 class Owner:
-    """A certificate and its key. Without an issuer, it has signed itself."""
+    """A certificate and its key. Without an issuer, it is self-signed."""
 
     def __init__(
         self, name: str, issuer: Owner | None = None, *, usage: Sequence[x509.ObjectIdentifier] = (), days: int = 9,
@@ -55,4 +55,4 @@ REFUSED = {
     "only for servers": Owner("server", ROOT, usage=[SERVER]),
     "only for clients": Owner("client", ROOT, usage=[CLIENT]),
 }
-"""Certificates that nodes with the authority `ROOT` do not accept."""
+"""Certificates that are rejected by nodes whose CA is `ROOT`."""

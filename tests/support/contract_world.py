@@ -72,7 +72,7 @@ class World:
         return build_plan(counted_spec(plan.spec, kept.nodes), site, kept=kept)
 
     async def amended(self, plan: Plan, **changes: Any) -> Plan:
-        """Change a plan as `replanned` does, record it, and return it bound."""
+        """Change a plan as `replanned` does, record it, and return it with its symbols filled in."""
         while True:
             changed = await self.replanned(plan, **changes)
             try:
@@ -94,11 +94,11 @@ class World:
             await self.launch(plan.name, node)
 
     async def launch(self, name: str, node: PlannedNode) -> None:
-        """Start a node without waiting for its answer."""
+        """Start a node without waiting for it to respond."""
         await self.runtime.start(name, node, {CONFIG_FILE: render_config(node)})
 
     async def start(self, plan: Plan, index: int) -> None:
-        """Start a node, and wait until it answers."""
+        """Start a node, and wait until it responds."""
         node = plan.nodes[index]
         await self.launch(plan.name, node)
         async with self.client(node.addresses.control) as client:
@@ -146,7 +146,7 @@ class World:
         return self.node(index) in (await self.record()).running
 
     def ports(self, plan: Plan) -> list[int]:
-        """Return the ports of this machine that a cluster takes."""
+        """Return the host ports that a cluster uses."""
         if plan.network is None:
             there = [node.addresses for node in plan.nodes]
             return [*(each.control.port for each in there), *(each.bus_port for each in there)]
@@ -154,7 +154,7 @@ class World:
 
     @contextmanager
     def occupied(self, port: int) -> Iterator[None]:
-        """Let another program have the port during the block."""
+        """Occupy the port during the block, as another process would."""
         if isinstance(self.runtime, FakeRuntime):
             self.runtime.taken_ports[port] = "a test"
             yield
@@ -165,7 +165,7 @@ class World:
 
 
 async def view_of(world: World, plan: Plan, index: int) -> NodeView:
-    """Return what a node says now."""
+    """Poll a node, and return its view."""
     async with world.client(plan.nodes[index].addresses.control) as client:
         view = await client.poll()
     assert isinstance(view, NodeView), view

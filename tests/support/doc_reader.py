@@ -1,4 +1,4 @@
-"""A reader of the documentation, who runs its commands and examples."""
+"""Runs the commands and examples of the documentation, as a reader would."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ EXAMPLES = PROJECT / "examples"
 
 @dataclass(frozen=True, slots=True)
 class Reader:
-    """Runs commands in a separate folder, which is also the home folder, and without a container engine."""
+    """Runs commands in a separate directory, which is also the home directory, and without a container engine."""
 
     folder: Path
 
@@ -31,7 +31,7 @@ class Reader:
         return self.folder / "state" / "valkey-bootstrap"
 
     def env(self, more: Mapping[str, str] | None = None) -> dict[str, str]:
-        """The environment of the commands, with further variables. The package and its command can be used in it."""
+        """Return the commands' environment, with extra variables. The package and its CLI are available in it."""
         clean = {name: text for name, text in os.environ.items() if not name.startswith(("VALKEY_", "PYTEST_"))}
         own = {
             "HOME": str(self.folder),
@@ -48,19 +48,19 @@ class Reader:
     def run(
         self, *argv: str | Path, cwd: Path | None = None, more: Mapping[str, str] | None = None
     ) -> subprocess.CompletedProcess[str]:
-        """Run a command to its end."""
+        """Run a command to completion."""
         return subprocess.run(
             argv, cwd=cwd or self.folder, env=self.env(more), capture_output=True, text=True, timeout=360, check=False
         )
 
     def copy(self, example: str) -> Path:
-        """Copy an example into the reader's folder, without the rest of the repository."""
+        """Copy an example into the reader's directory, without the rest of the repository."""
         return Path(shutil.copytree(EXAMPLES / example, self.folder / example))
 
 
 @contextmanager
 def reading(folder: Path) -> Iterator[Reader]:
-    """Give a reader, and check afterwards that no cluster is left."""
+    """Yield a reader, and check afterwards that no cluster is left."""
     made = Reader(folder)
     command = folder / "bin" / "valkey-bootstrap"
     command.parent.mkdir()
@@ -78,7 +78,7 @@ def reading(folder: Path) -> Iterator[Reader]:
 def run_suite(
     reader: Reader, folder: Path, *args: str, more: Mapping[str, str] | None = None
 ) -> subprocess.CompletedProcess[str]:
-    # The plugins by name: the project may not be installed, and what else is installed is not part of the example.
+    # Load plugins by name: the project may not be installed, and other installed plugins are not part of the example.
     plugins = ("valkey_bootstrap.pytest_plugin", "anyio.pytest_plugin", "pytest_asyncio.plugin", "xdist")
     named = [word for plugin in plugins for word in ("-p", plugin)]
     return reader.run(

@@ -1,4 +1,4 @@
-"""Asks the doctor about one cluster, and tries the repairs that it prints."""
+"""Runs the doctor on one cluster, and tries the repairs that it prints."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class Case:
         return done.stdout
 
     def found(self, *flags: str) -> dict[tuple[str | None, str], dict[str, Any]]:
-        """The findings by node and cause. The exit code must fit them."""
+        """Return the findings by node and cause. The exit code must be consistent with them."""
         done = self.command("doctor", *self.where, *flags, "--output", "json")
         assert done.returncode in (0, 7), done.stderr
         document = json.loads(done.stdout)
@@ -47,11 +47,11 @@ class Case:
         self.repaired(cause, self.compare(cause, title, alone=alone, wait=wait))
 
     def compare(self, cause: str, title: str, *, alone: bool = False, wait: bool = False) -> str:
-        """Compare the finding with golden/findings.md, which has its node, and return it as it was printed.
+        """Compare the finding, including its node, with golden/findings.md, and return it as printed.
 
         Args:
             alone: there must be no other error.
-            wait: ask again until that is so. Otherwise the doctor has to find it at once.
+            wait: retry until that is the case. Otherwise the doctor must report it on the first run.
         """
 
         def fits(printed: str) -> bool:
@@ -64,11 +64,11 @@ class Case:
         return finding
 
     def placeholders(self) -> dict[str, str]:
-        """What differs from run to run -> what stands for it in golden/findings.md."""
+        """Map values that vary between runs to their placeholders in golden/findings.md."""
         return {str(self.command.root): "/state"}
 
     def repaired(self, cause: str, printed: str = "") -> None:
-        """Run the commands that the finding advises, while there is another cluster, and wait until it is gone."""
+        """Run the suggested commands while a second cluster exists, and wait until the finding disappears."""
         if cause not in BY_HAND:
             self.command.ok("create", "other", "--nodes", 1, "--replicas", 0, "--base-port", "auto")
             inside = into(self.command.pid) if isinstance(self.command, Inside) else ()

@@ -14,13 +14,13 @@ from tests.support.network.free_ports import free_block
 from tests.support.waiting import until
 
 Announce = Callable[[int], Iterable[str]]
-"""Port of a server -> further settings for it: name, value, name, value."""
+"""Port of a server -> extra settings for it: name, value, name, value."""
 
 PORT_TRIES = 5
 
 
 class Server:
-    """One server on 127.0.0.1, in a folder of its own."""
+    """One server on 127.0.0.1, in a directory of its own."""
 
     def __init__(self, port: int, folder: Path, argv: list[str], password: str | None = None) -> None:
         self.port, self.folder = port, folder
@@ -42,7 +42,7 @@ class Server:
             return subprocess.Popen(self._argv, stdout=log, stderr=log)
 
     def await_start(self) -> bool:
-        """Wait until the server answers or has ended. Return whether it runs."""
+        """Wait until the server responds or exits. Return whether it is running."""
 
         def decided() -> bool:
             try:
@@ -71,7 +71,7 @@ class Server:
 
 
 class Servers:
-    """Starts servers below a folder, and ends them all."""
+    """Starts servers under a directory, and kills them on `close`."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -80,7 +80,7 @@ class Servers:
     def start(
         self, *settings: str, binary: str = "", cluster: bool = True, announce: Announce = lambda _: ()
     ) -> Server:
-        """Start a server with settings given as words: name, value, name, value."""
+        """Start a server with settings given as alternating names and values."""
         password = settings[settings.index("requirepass") + 1] if "requirepass" in settings else None
         for _ in range(PORT_TRIES):
             port = free_block(1)
@@ -92,7 +92,7 @@ class Servers:
                     str(folder), "--save", "", "--cluster-enabled", "yes" if cluster else "no", *words]  # fmt: skip
             server = Server(port, folder, argv, password)
             self.started.append(server)
-            # The server ends if another process has taken the port meanwhile. Then try another port.
+            # The server exits if another process has taken the port meanwhile. Then try another port.
             if server.await_start():
                 return server
         raise AssertionError(f"the server does not start:\n{server.log.read_text()}")
@@ -110,6 +110,6 @@ class Servers:
         return sentinel
 
     def close(self) -> None:
-        """End all of them."""
+        """Kill all servers."""
         for server in self.started:
             server.end()

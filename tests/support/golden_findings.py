@@ -79,19 +79,19 @@ BY_HAND = {
 
 
 def run_repair(printed: str, cause: str, env: Mapping[str, str], inside: Sequence[str] = ()) -> None:
-    """Run the commands of a printed finding, as they are printed.
+    """Run the commands of a finding exactly as printed.
 
     Args:
         printed: the finding as the doctor printed it.
         cause: its cause.
-        env: the environment of the doctor.
-        inside: the command that runs others in the network of the doctor.
+        env: the doctor's environment.
+        inside: the command prefix that enters the doctor's network namespace.
     """
     repair = "\n".join(line for line in printed.splitlines() if line.startswith("    repair "))
     commands = re.findall(r"`((?:\S*python\S* -m|valkey-bootstrap|kill|docker) [^`]+)`", repair)
     assert commands, f"the repair of {cause} names no command, and `BY_HAND` does not say why: {repair}"
     for text in commands:
-        # `python` is that of the tests, in the folder with the package.
+        # Use the tests' own `python`, in the directory that contains the package.
         path = f"{Path(sys.executable).parent}{os.pathsep}{env.get('PATH', '')}"
         done = run_line(text, env={**env, "PATH": path}, cwd=PROJECT, inside=inside)
         assert done.returncode == 0, f"{text}\n{done.stdout}"

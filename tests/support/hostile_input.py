@@ -1,6 +1,6 @@
-"""Passes nonsense to everything that reads text from outside. Readers may only raise the errors that are caught here.
+"""Passes malformed input to every parser of external data. Parsers may raise only the errors caught here.
 
-Shared by the tests with Hypothesis and by `scripts/fuzz`, which is guided by coverage.
+Shared by the Hypothesis tests and the coverage-guided `scripts/fuzz`.
 """
 
 from __future__ import annotations
@@ -38,11 +38,11 @@ NODES = f"""\
 {"b" * 40} 127.0.0.1:7001@17001 slave {"a" * 40} 0 0 1 connected
 """
 REPLICA = make_view(INFO, "ok", NODES.replace("myself,", "").replace("slave", "myself,slave"), [], [])
-"""A sensible replica of the server that sends nonsense."""
+"""A well-behaved replica of the server that sends malformed replies."""
 
 
 def judged(view: object) -> None:
-    """Judge a view that was made of nonsense, like any other."""
+    """Run the usual health checks on a view built from malformed input."""
     if isinstance(view, NodeView):
         views = {"a": view, "b": REPLICA}
         agreement = check_converged(views)
@@ -52,7 +52,7 @@ def judged(view: object) -> None:
 
 
 def nodes(text: str) -> None:
-    """CLUSTER NODES of an otherwise sensible server."""
+    """Parse CLUSTER NODES from an otherwise well-behaved server."""
     try:
         judged(make_view(INFO, "ok", text, [], []))
     except ValueError:
@@ -60,7 +60,7 @@ def nodes(text: str) -> None:
 
 
 def slots(reply: Any) -> None:
-    """CLUSTER SLOTS of an otherwise sensible server."""
+    """Parse CLUSTER SLOTS from an otherwise well-behaved server."""
     try:
         judged(make_view(INFO, "ok", NODES, reply, reply))
     except ValueError:
@@ -68,17 +68,17 @@ def slots(reply: Any) -> None:
 
 
 def info(text: str) -> None:
-    """INFO and CLUSTER INFO of an otherwise sensible server."""
+    """Parse INFO and CLUSTER INFO from an otherwise well-behaved server."""
     judged(read_poll([text, "", "", "cluster_enabled:1", text, NODES, [], []]))
 
 
 def details(reply: Any) -> None:
-    """Replies to the doctor's questions."""
+    """Parse replies to the doctor's queries."""
     make_node_details([reply, reply, reply])
 
 
 def record(text: str) -> None:
-    """A record, in a file or in labels."""
+    """Parse a record from a file or from labels."""
     with suppress(ValueError):
         load_record(text, runtime="fuzz", folder="")
     with suppress(ValueError):
@@ -92,7 +92,7 @@ def record(text: str) -> None:
 
 
 def specification(text: str) -> None:
-    """What people write into a file."""
+    """Parse a user's spec file."""
     try:
         found = json.loads(text)
     except (ValueError, RecursionError):
@@ -106,7 +106,7 @@ def specification(text: str) -> None:
 
 
 def words(text: str) -> None:
-    """Texts of which single words are read."""
+    """Run the parsers that extract single tokens from a string."""
     server_of_tag(text)
     in_hosts_file(text, "name")
     read_sign(text)
@@ -129,7 +129,7 @@ REPLIES: Mapping[str, Callable[[Any], None]] = {"slots": slots, "details": detai
 
 def read_data(content: bytes) -> str:
     """Read a file of data, and pack its keys. Return whether it was ``read`` or ``refused``."""
-    # The length decides, so that a fuzzer reaches both ways of reading keys.
+    # Select the key reader by input length, so that a fuzzer reaches both.
     worth_from = len(content) % 2 * 2**40
     with TemporaryFile() as file, patch("valkey_bootstrap.data.snapshot.WORTH_FROM_BYTES", worth_from):
         file.write(content)

@@ -10,5 +10,5 @@ PART = 1 if THOROUGH else 4
 
 
 def examples(number: int) -> settings:
-    """Return settings for this many new examples in a thorough run. Any other run tries the same ones, a quarter."""
+    """Return settings for `number` random examples in a thorough run, or a fixed set a quarter that size otherwise."""
     return settings(deadline=None, derandomize=PART > 1, max_examples=number // PART)

@@ -23,7 +23,7 @@ class _JumpingSelector(selectors.DefaultSelector):
         self._loop = loop
 
     def select(self, timeout=None):
-        # The threads are looked at first: one that has ended by then has already woken the loop.
+        # Check the threads first: one that has exited by then has already woken the loop.
         working = any(thread.name == "valkey-bootstrap" for thread in threading.enumerate())
         events = super().select(0)
         if events or timeout == 0:

@@ -1,4 +1,4 @@
-"""Finds what tests need on this machine. A test that lacks something is skipped, or fails if the run demands it."""
+"""Finds test prerequisites. A test that lacks one is skipped, or fails if the run requires it."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ THOROUGH = bool(os.environ.get("VALKEY_BOOTSTRAP_TESTS_THOROUGH"))
 """Whether this is a run of `scripts/test all`."""
 
 PROGRAMS = PROJECT / ".programs"
-"""The folder into which `scripts/programs` installs the servers."""
+"""The directory into which `scripts/programs` installs the servers."""
 
 REMEDIES = {
     "servers": "scripts/programs installs it",
@@ -27,7 +27,7 @@ REMEDIES = {
     "docker": "scripts/engine says why, and as root it starts one",
     "root": "run the tests as root",
 }
-"""What brings each thing that a machine may lack."""
+"""How to obtain each missing prerequisite."""
 
 VERSIONS = ("valkey-9.1", "valkey-8.1", "redis-7.0")
 FURTHER_VERSIONS = ("valkey-9.0", "redis-8.8")
@@ -46,7 +46,7 @@ def skip_or_fail(need: str, reason: str) -> NoReturn:
 
 
 def program(name: str, need: str) -> str:
-    """The path of a program; a test without it is skipped, or fails."""
+    """Return the path of a binary, or skip or fail the test if it is missing."""
     path = shutil.which(name)
     if path is None:
         skip_or_fail(need, f"no {name}")
@@ -67,7 +67,7 @@ def cli_path() -> str | None:
 
 
 def find_server(version: str) -> str:
-    """The path of a server of that version; a test without one is skipped, or fails."""
+    """Return the path of a server of that version, or skip or fail the test if it is missing."""
     path = server_path(version)
     if path is None:
         skip_or_fail("further" if version in FURTHER_VERSIONS else "servers", f"no {version}")

@@ -16,7 +16,7 @@ def commands_of(found):
 
 
 def paste_all(command, *where):
-    """Return the report. Each of its commands must stand there once, and succeed."""
+    """Run the suggested commands, and return the report. Each command must appear only once, and succeed."""
     found = report(command, *where)
     lines = commands_of(found)
     assert lines, found["findings"]

@@ -1,8 +1,8 @@
-"""Folders of the checkout."""
+"""Directories in the checkout."""
 
 from pathlib import Path
 
 PROJECT = Path(__file__).parents[2]
 
 GOLDEN = PROJECT / "tests" / "integration" / "golden"
-"""Output of commands, as tests expect it."""
+"""The expected output of commands."""

@@ -33,5 +33,5 @@ def member(
 
 
 def identity_of_nodes(nodes: Iterable[PlannedNode]) -> list[tuple[Any, ...]]:
-    """Return what is equal for each node in all plans of the same cluster."""
+    """Return each node's fields that are the same in all plans of a cluster."""
     return [(n.name, n.index, n.port, n.host, n.zone, n.primary, n.slots, n.addresses.outward) for n in nodes]

@@ -1,4 +1,4 @@
-"""A module for servers that does nothing."""
+"""A no-op server module."""
 
 from __future__ import annotations
 

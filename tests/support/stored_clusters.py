@@ -1,4 +1,4 @@
-"""Puts back the clusters and folders that released versions stored. `tests/released/store.py` made them."""
+"""Restores the clusters and directories stored by released versions. `tests/released/store.py` created them."""
 
 from __future__ import annotations
 
@@ -19,30 +19,30 @@ from tests.support.waiting import until
 
 FOLDER = PROJECT / "tests" / "released" / "clusters"
 SAVED = FOLDER.with_name("saved")
-"""The folders of `save`."""
+"""The directories written by `save`."""
 
 MADE_IN = Path("/tmp/valkey-bootstrap")
-"""The folder in which the clusters were made. Their records have paths below it."""
+"""The directory in which the clusters were created. Their records contain paths under it."""
 
 NAME = "stored"
 KEYS = {f"key{number}": b"%d" % number for number in range(20)}
 SEED = "".join(f"SET {key} {value.decode()}\n" for key, value in KEYS.items())
-"""The seed data that was at MADE_IN/seed."""
+"""The seed data that was at ORIGINAL_ROOT/seed."""
 
 PASSWORD = "first"
 NEW_PASSWORD = "second"
 READER = ("reader", "third")
-"""A further user of the ACL file, and its password."""
+"""An additional user of the ACL file, and its password."""
 
 UPGRADE = ("valkey-8.1", "valkey-9.1")
-"""The servers before and after an upgrade. Each was at MADE_IN/VERSION/valkey-server."""
+"""The servers before and after an upgrade. Each was at ORIGINAL_ROOT/VERSION/valkey-server."""
 
 
 def restore(stored: Path, root: Path, *, record_format: int = 1) -> None:
-    """Put a stored cluster back: below a state root, or into the engine.
+    """Restore a stored cluster, under a state root or into the engine.
 
     Args:
-        record_format: the number that a record of format 1 gets.
+        record_format: the format version to write into records of format 1.
     """
     if has_containers(stored):
         _restore_containers(stored, record_format)

@@ -58,7 +58,7 @@ class Tls:
         return redis.Redis(port=port, ssl=True, ssl_ca_certs=ca, password=self.password, decode_responses=True)
 
     def shown(self, port: int) -> bytes:
-        """The certificate that a server shows."""
+        """Return the certificate that a server presents."""
         return ssl.get_server_certificate(("127.0.0.1", port)).encode()
 
     def show(self, index: int, pair: tuple[bytes, bytes]) -> None:

@@ -21,7 +21,7 @@ def until(look: Callable[[], Any], seconds: float = 60, *, accept: Callable[[Any
         if accept(answer):
             return answer
         assert began < end, f"not within {seconds} s; the last result:\n{answer}"
-        # Many calls run a command. A longer pause leaves processor time to what is awaited and to other tests.
+        # Many probes run a command. A longer pause leaves CPU time for the awaited work and for other tests.
         time.sleep(min(max(0.05, 3 * (time.monotonic() - began)), 0.5))
 
 
@@ -33,7 +33,7 @@ def errors_until(process: prefork.Process, word: str) -> None:
 
 
 def await_end(processes: Iterable[psutil.Process]) -> None:
-    """Wait until processes have ended. A zombie has ended, too."""
+    """Wait until processes have exited. Zombies count as exited."""
     for process in processes:
         until(partial(_ended, process))
 

@@ -31,7 +31,7 @@ from redis.exceptions import RedisError
 from tests.support.paths import PROJECT
 
 END_SECONDS = 90
-"""Seconds that the client may take to end."""
+"""How long the client may take to exit."""
 
 # redis-py's cluster client raises an AttributeError if it has just removed the node from its list.
 _FAILED = (RedisError, OSError, AttributeError)
@@ -43,22 +43,22 @@ READ_AGAIN_SECONDS = 30
 """Seconds for which keys are read at the end. Those that could not be read by then are reported."""
 
 REPLY_SECONDS = 2
-"""Seconds until a request is repeated. redis-py repeats it ten times, which must fit into `END_SECONDS`."""
+"""The timeout of a request. redis-py retries ten times, which must fit into `EXIT_SECONDS`."""
 
 
 @dataclass(frozen=True)
 class Verdict:
-    """What the client has counted.
+    """The client's counters.
 
     Args:
-        writes: acknowledged ones, except for the first write of each key, which precedes the block.
-        reads: answered ones.
+        writes: acknowledged writes, except for the first write of each key, which precedes the block.
+        reads: successful reads.
         lost: keys whose last acknowledged write was missing at the end.
         stale: reads that returned an older value than the last acknowledged one.
-        errors: requests that failed in spite of the client library's own retries.
+        errors: requests that failed despite the client library's own retries.
         unread: keys that could not be read at the end.
-        p50, p99, slowest: milliseconds of a request.
-        examples: messages about some of the errors and wrong values.
+        p50, p99, slowest: request latencies in milliseconds.
+        examples: sample messages about errors and wrong values.
     """
 
     writes: int
@@ -79,13 +79,13 @@ class Verdict:
 
 
 class Checker:
-    """Runs the client as a process while the `with` block runs.
+    """Runs the client in a subprocess for the duration of the `with` block.
 
     Args:
-        ports: on 127.0.0.1: of a node of a cluster, of all standalone servers, or of the Sentinels.
-        keys: how many in all, spread over the slots.
-        threads: how many threads use them.
-        options: of redis-py's client, such as ``password``, ``ssl`` and ``ssl_ca_certs``.
+        ports: the ports on 127.0.0.1 of one cluster node, of all standalone servers, or of the Sentinels.
+        keys: the total number of keys, spread over the slots.
+        threads: the number of client threads.
+        options: redis-py client options, such as ``password``, ``ssl`` and ``ssl_ca_certs``.
     """
 
     def __init__(
@@ -238,7 +238,7 @@ class _StandaloneClient:
         return self._execute("SET", name, value)
 
     def _execute(self, *command: str | int) -> Any:
-        # A demoted primary still answers reads, so the role is checked in the same transaction.
+        # A demoted primary still serves reads, so the role is checked in the same transaction.
         with self._servers[0].pipeline() as transaction:
             try:
                 (role, *_), reply = transaction.role().execute_command(*command).execute()
@@ -260,7 +260,7 @@ def _connect(mode: str, ports: Sequence[int], **options: Any) -> Any:
 
 
 def main() -> None:
-    """Run the client. The first line of stdin is its task, and the second line stops it."""
+    """Run the client. The first line of stdin is its configuration, and the second line stops it."""
     asked = json.loads(sys.stdin.readline())
     stop = threading.Event()
     users = [
@@ -277,7 +277,7 @@ def main() -> None:
     threads = [threading.Thread(target=user.run) for user in users]
     for thread in threads:
         thread.start()
-    print("ready", flush=True)  # noqa: T201 - this is how it talks
+    print("ready", flush=True)  # noqa: T201 - read by the parent process
     sys.stdin.readline()
     stop.set()
     for thread in threads:
@@ -294,7 +294,7 @@ def main() -> None:
         slowest=round(taken[-1], 2),
         examples=tuple(example for user in users for example in user.examples),
     )
-    print(json.dumps(asdict(verdict)))  # noqa: T201 - this is how it talks
+    print(json.dumps(asdict(verdict)))  # noqa: T201 - read by the parent process
 
 
 if __name__ == "__main__":

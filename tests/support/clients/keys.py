@@ -1,6 +1,7 @@
-"""Keys through a client library: LIBRARY HOST PORT PREFIX KEYS. Prints how many were read as they were written.
+"""Writes keys through a client library, and prints how many were read back correctly.
 
-KEYS_PASSWORD and KEYS_USER are the login, KEYS_CA the certificate of the authority where connections are encrypted.
+Usage: keys.py LIBRARY HOST PORT PREFIX KEYS. KEYS_PASSWORD and KEYS_USER hold the credentials, and KEYS_CA the path of
+the CA certificate if TLS is used.
 """
 
 from __future__ import annotations
@@ -21,13 +22,13 @@ TLS: dict[str, Any] = {"ssl": True, "ssl_ca_certs": os.environ["KEYS_CA"]} if "K
 
 
 def pairs(prefix: str, keys: int) -> Iterator[tuple[str, str]]:
-    """Names and values, in turn."""
+    """Yield each key with its value."""
     for number in range(keys):
         yield f"{prefix}:{number}", f"value of {number}"
 
 
 def by_cluster_client(client: Any, prefix: str, keys: int) -> int:
-    """Through redis-py or valkey-py, which have the same interface."""
+    """Write and read back the keys with redis-py or valkey-py, which have the same interface."""
     with client:
         for name, value in pairs(prefix, keys):
             assert client.set(name, value) is True
@@ -35,7 +36,7 @@ def by_cluster_client(client: Any, prefix: str, keys: int) -> int:
 
 
 async def by_glide(host: str, port: int, prefix: str, keys: int) -> int:
-    """Through valkey-glide."""
+    """Write and read back the keys with valkey-glide."""
     import glide
 
     # Otherwise the library prints to stdout when it has to wait.
@@ -52,7 +53,6 @@ async def by_glide(host: str, port: int, prefix: str, keys: int) -> int:
 
 
 def main() -> None:
-    """Write and read."""
     library, host, port, prefix, keys = sys.argv[1:]
     match library:
         case "redis-py":

@@ -1,4 +1,4 @@
-"""Programs that write and read keys through third-party client libraries."""
+"""Commands that write and read keys through third-party client libraries."""
 
 from __future__ import annotations
 
@@ -44,14 +44,14 @@ SNIPPETS = ("redis-py", "valkey-py", "glide", "node-redis", "ioredis", "iovalkey
 
 
 def snippet_command(library: str, text: str, python: str = os.path.realpath(sys.executable)) -> list[str]:
-    """The command that runs a snippet unchanged. For Node.js, its working folder must be `CLIENTS`."""
+    """The command that runs a snippet unchanged. For Node.js, its working directory must be `CLIENTS`."""
     if library in ("node-redis", "ioredis", "iovalkey"):
         return [node_program(), "-e", text]
     return [python, "-W", "error", "-c", text]
 
 
 def printed_by(argv: list[str], **variables: str) -> str:
-    """Run a program with further environment variables, and return its output. It must end with exit code 0."""
+    """Run a command with extra environment variables, and return its output. It must exit with 0."""
     path = os.pathsep.join(each for each in sys.path if each)
     env = {**os.environ, "PYTHONPATH": path, **variables}
     done = subprocess.run(argv, capture_output=True, text=True, timeout=90, check=False, env=env, cwd=CLIENTS)

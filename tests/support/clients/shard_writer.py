@@ -37,7 +37,7 @@ def write(host: str, password: str, key: str, begun: threading.Barrier, enough: 
     client, written, longest = None, 0, 0.0
     began = last = time.monotonic()
     while last < began + LONGEST_SECONDS and time.monotonic() < last + 300:
-        # Only a write that begins after the event ends the run, so a shard that is still silent counts.
+        # Only a write that starts after the event ends the run, so a shard that is still unresponsive is counted.
         final = enough.is_set()
         try:
             client = client or connect(host, password)

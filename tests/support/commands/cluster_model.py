@@ -1,9 +1,9 @@
-"""What a cluster in memory must have after any commands, and the check of four promises.
+"""Models the expected state of an in-memory cluster after any sequence of commands, and checks four invariants.
 
-1. No key is gone without the user's word.
-2. The state matches the servers.
+1. No key is lost without the user's consent.
+2. The stored state matches the servers.
 3. `status`, `wait` and `doctor` agree.
-4. The printed advice leads to a healthy cluster, with all keys and with the settings that `set` has confirmed.
+4. Following the printed advice yields a healthy cluster, with all keys and the settings that `set` has confirmed.
 """
 
 import json
@@ -31,7 +31,7 @@ SOURCES = {"seed": {f"key{number}": str(number) for number in range(8)}, "other"
 """The keys in two text files. The cluster is created from the first."""
 
 SECONDS = 8
-"""The timeout of commands. It is longer than an election, and short because every poll costs processor time."""
+"""The timeout of commands. It is longer than an election, and short because every poll costs CPU time."""
 
 WITHOUT_TIMEOUT = ("stop", "fill-memory", "hold-slot")
 REFUSALS = ("(unfinished)", "(fault-lasts)", "(two-passwords)")
@@ -40,7 +40,7 @@ ROUNDS_OF_ADVICE = 5
 
 @dataclass
 class Stage:
-    """Holds the world that commands run in, and the folder with the sources."""
+    """Holds the world that commands run in, and the directory with the sources."""
 
     folder: Path
     world: World = None
@@ -72,7 +72,7 @@ class ClusterModel:
         world = stage.world = World.new()
         creation = ("create", NAME, "--nodes", 6, "--replicas", 1, "--from")
         if half_loaded:
-            # This leaves what a kill before the last line leaves.
+            # This leaves the same state as a kill before the last line.
             world.fails(5, *creation, stage.write_source("seed", 'FUNCTION LOAD "#!lua name=a"\n' * 2), "--retain")
         else:
             world.ok(*creation, stage.write_source("seed"))
@@ -90,7 +90,7 @@ class ClusterModel:
     # Steps.
 
     def take(self, step, killed=None):
-        """Take one step, and return how it ended: ``done``, ``refused`` by the table, ``failed`` or ``killed``."""
+        """Run one step, and return its outcome: ``done``, ``refused`` by the state table, ``failed`` or ``killed``."""
         self.stage.world = self.world
         verb, *words = step.split()
         action = getattr(self, f"_{verb}", lambda *words: self._run(verb, *words))
@@ -176,12 +176,12 @@ class ClusterModel:
         return outcome
 
     def _expect_keys_of(self, source):
-        # Without append-only files, a crash may lose what was written since the last snapshot.
+        # Without AOF, a crash may lose the writes since the last RDB snapshot.
         if all(server.settings["appendonly"] == "yes" for server in self.world.servers):
             self.keys |= SOURCES[source]
 
     def _serve(self):
-        """Stop the servers, as the end of their container does, and run `serve` until the cluster is up."""
+        """Stop the servers, as stopping their container would, and run `serve` until the cluster is up."""
 
         async def serve():
             spec = ClusterSpec(name=NAME, runtime="process", settings=(await _record()).spec["settings"])
@@ -201,10 +201,10 @@ class ClusterModel:
         self.world.pass_time(ELECTION_SECONDS)
         return "done"
 
-    # Promises.
+    # Invariants.
 
     def check(self):
-        """Check all promises. That lets time pass and changes the cluster, so it happens to a copy."""
+        """Check all invariants. This advances time and changes the cluster, so it works on a copy."""
         world = self.stage.world = self.world.copy()
         world.waited = 0.0
         status = world.json("status", NAME)
@@ -214,7 +214,7 @@ class ClusterModel:
         if self._follow_the_advice(world, status) == "healthy":
             self._check_the_healthy_cluster(world)
         else:
-            # The commands of a text file cannot be repeated. So the advice is to begin anew.
+            # The commands of a text file cannot be replayed, so the advice is to start over.
             assert self.half_loaded, str(self)
 
     def _check_no_key_is_gone(self, world):
@@ -249,7 +249,7 @@ class ClusterModel:
         assert (diagnosis["faults"], diagnosis["unfinished"]) == (status["faults"], status["unfinished"]), str(self)
 
     def _follow_the_advice(self, world, status):
-        """Paste the command that a refusal names, or else `status`, or else the doctor, until all is well."""
+        """Run the command suggested by an error, or else by `status` or the doctor, until none is needed."""
         pasted = []
         advice = _first_advice(world, status)
         while advice is not None:
@@ -287,7 +287,7 @@ def _first_advice(world, status):
 
 
 def _next_advice(world, done):
-    """Return the command that follows on a pasted one."""
+    """Return the command to run after a suggested one."""
     hinted = _first_command(done.stderr.partition("hint: ")[2])
     if hinted is None:
         return _first_advice(world, world.json("status", NAME))

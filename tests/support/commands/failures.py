@@ -20,11 +20,11 @@ from valkey_bootstrap.operations.observe.timeout_causes import EVIDENCE_SECONDS
 from valkey_bootstrap.reconcile.tuning import RESTORE_SECONDS
 
 CLOSING_SECONDS = RESTORE_SECONDS + EVIDENCE_SECONDS + ROLLBACK_SECONDS
-"""Seconds that a command may take after its deadline to restore settings, find causes, and remove what it made."""
+"""How long a command may run past its deadline to restore settings, diagnose the failure and roll back."""
 
 
 PATIENT = ("--timeout", 3600)
-"""A deadline that no test waits for. If the command ends, it has noticed the cause by itself."""
+"""A timeout that no test waits for. If the command exits, it has detected the failure itself."""
 
 
 def refused(command: Command | Rig, code: int, *args: str | float | Path) -> str:
@@ -45,7 +45,7 @@ def listening(port: int) -> Iterator[None]:
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """How a command ended: its exit code, and its events after the moment."""
+    """A command's exit code, and its events after the trigger event."""
 
     code: int
     events: tuple[dict[str, Any], ...]
@@ -70,7 +70,7 @@ class Outcome:
 
 
 def at_moment(rig: Rig, moment: dict[str, Any], act: Callable[[], object], *args: str | float | Path) -> Outcome:
-    """Run a command, and act at the first event with these fields. The command is stopped meanwhile."""
+    """Run a command, and call `act` at the first event with these fields. The command is suspended meanwhile."""
     with rig.start(*args, "--progress", "json") as process:
         assert process.stderr is not None
         assert process.stdout is not None

@@ -1,4 +1,4 @@
-"""Runs the command line on servers in memory. A command takes milliseconds, and tests can inspect every server."""
+"""Runs the CLI against in-memory servers. A command takes milliseconds, and tests can inspect every server."""
 
 from __future__ import annotations
 
@@ -32,11 +32,11 @@ READING = {
     "GETSLOTMIGRATIONS",
     "DUMP",
 }
-"""The subcommands that change nothing. `READS` has the commands."""
+"""Read-only subcommands. `READ_COMMANDS` lists the top-level commands."""
 
 
 class Killed(BaseException):
-    """Ends a command as SIGKILL does: nothing that it does afterwards has any effect."""
+    """Aborts a command like SIGKILL: nothing that it does afterwards has any effect."""
 
 
 @dataclass
@@ -46,7 +46,7 @@ class Memory(Commands):
     servers: FakeServers
     runtime: FakeRuntime = field(init=False)
     left: int | None = None
-    """How many commands that change a server are still sent before the command line is killed."""
+    """How many more mutating server commands are sent before the CLI is killed."""
 
     def __post_init__(self) -> None:
         self.runtime = MortalRuntime(self)
@@ -62,7 +62,7 @@ class Memory(Commands):
         return CompletedProcess(argv, code, *(each.getvalue().decode() for each in written))
 
     def killed_after(self, changes: int, *args: str | float | Path) -> bool:
-        """Kill a command after it has sent this many commands that change a server. Return False if it ended before."""
+        """Kill a command after it has sent this many mutating server commands. Return False if it finished first."""
         self.left = changes
         try:
             done = self(*args)
@@ -86,7 +86,7 @@ class Memory(Commands):
         return [each for each in self.servers.journal if changes(each[1])]
 
     def connector(self, credentials: Credentials) -> Connect:
-        """Return the function that connects to servers with this login."""
+        """Return a function that connects to servers with these credentials."""
 
         async def connect(address: Address) -> NodeClient:
             return MortalClient(self, address, credentials)
@@ -131,7 +131,7 @@ class MortalClient(FakeClient):
             if most is not None:
                 self._memory.left = most - len(changing)
             return await super().send(*commands)
-        # The server still receives the commands before the one that is too many.
+        # The server still receives the commands that are within the limit.
         self._memory.left = 0
         await super().send(*commands[: changing[most]])
         raise Killed

@@ -1,4 +1,4 @@
-"""The interface with which tests call the command line, on servers in memory and on real ones."""
+"""The interface through which tests run the CLI, against in-memory or real servers."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from typing import Any, Protocol
 
 
 class Commands(Protocol):
-    """Runs commands of the command line. Each subclass defines in `__call__` how."""
+    """Runs CLI commands. Subclasses implement `__call__`."""
 
     def __call__(self, *args: str | float | Path, timeout: float = 120) -> CompletedProcess[str]:
-        """Run a command, and wait until it has ended."""
+        """Run a command, and wait for it to exit."""
         ...
 
     def ok(self, *args: str | float | Path) -> str:

@@ -1,4 +1,4 @@
-"""Servers in memory for the model test: with two versions, with elections, and with commands that die anywhere."""
+"""In-memory servers for the model test, with two versions, elections, and commands that can be killed at any point."""
 
 import copy
 from collections.abc import Callable
@@ -12,16 +12,16 @@ NEW = replace(FAKE_SERVER, path="/new/valkey-server")
 SERVERS = {server.path: server for server in (OLD, NEW)}
 
 ELECTION_SECONDS = 5.0
-"""How long a primary has to be dead until a replica takes over: the default node timeout."""
+"""How long a primary must be down before a replica is promoted: the default node timeout."""
 
 
 @dataclass
 class World(Memory):
-    """A command line whose every effect is a point at which it can be killed, also one on files and processes."""
+    """A CLI that can be killed at every side effect, including those on files and processes."""
 
     waited: float = 0.0
     doomed: Callable | None = None
-    """Gets the world, and says whether the command is killed before its next effect."""
+    """Called with the world. Returns whether to kill the command before its next side effect."""
 
     @classmethod
     def new(cls):
@@ -48,7 +48,7 @@ class World(Memory):
             self.left = 0
 
     def spend_effect(self):
-        """Count an effect on files or processes. Raises `Killed` if the command does not live to have it."""
+        """Count a side effect on files or processes. Raise `Killed` if the command is killed before it."""
         self.check_doom()
         self.check_alive()
         if self.left is not None:
@@ -57,7 +57,7 @@ class World(Memory):
     def attempt(self, action, killed=None):
         """Call a function, and return its result, or None if it was killed.
 
-        `killed` is a number of effects after which that happens, or a function for `doomed`.
+        `killed` is the number of side effects before the kill, or a predicate for `should_kill`.
         """
         if callable(killed):
             self.doomed = killed
@@ -123,7 +123,7 @@ class VersionedRuntime(MortalRuntime):
             return
         self._world.spend_effect()
         known = node.name in self.servers.simulation.nodes
-        # With a chosen server, `upgrade` puts its first node back, which then copies the data again.
+        # With an explicit server, `upgrade` is rolling back its first node, which then resyncs.
         if known and self.servers[node.name].version > self._surveyed.version and self._chosen is None:
             self.downgrades.append(node.name)
         await super().start(name, node, files, first=first or {})

@@ -1,4 +1,4 @@
-"""How fast servers and commands react in tests, which share the machine with each other."""
+"""Timeouts and polling intervals for tests, which share the machine with each other."""
 
 from __future__ import annotations
 
@@ -11,16 +11,16 @@ import psutil
 from valkey_bootstrap.reconcile import loop
 
 FAILOVER_TIMEOUT = 2000
-"""The node timeout where a failover is wanted. With less, a busy machine causes further ones, which change roles."""
+"""The node timeout for failover tests. With a lower one, a busy machine causes spurious failovers."""
 
 STAYS_FORGOTTEN = 60_000
-"""The node timeout where a node is forgotten. After each timeout it meets the others, and is known for a moment."""
+"""The node timeout for tests that forget a node. After each timeout it meets the others, and briefly reappears."""
 
 # Not `needs.THOROUGH`: commands import this module, and must not load pytest.
 FASTEST_POLL = loop.FASTEST_POLL if os.environ.get("VALKEY_BOOTSTRAP_TESTS_THOROUGH") else 0.09
-"""Seconds between two polls. At the product's pace, a command that waits takes a quarter of a core.
+"""The polling interval in seconds. At the default interval, a waiting command uses a quarter of a core.
 
-A thorough run keeps that pace, as do commands that a test starts in a shell.
+A thorough run keeps the default, as do commands that a test starts in a shell.
 """
 
 

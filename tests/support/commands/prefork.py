@@ -1,9 +1,9 @@
 """Runs the command line in processes that have imported it already.
 
-The imports take half a second of processor time, more than most commands need for their work, and the tests run
-thousands of commands. Each worker of a test run therefore keeps one process that has imported everything, and that
-process forks once for each command. The new process is like any other, with its own environment, folder, output,
-signals and exit code.
+The imports take half a second of CPU time, more than most commands need for their work, and the tests run thousands of
+commands. Each worker of a test run therefore keeps one process that has imported everything, and that process forks
+once for each command. The new process is like any other, with its own environment, directory, output, signals and exit
+code.
 
 Run as a module, this file is that process.
 """
@@ -39,7 +39,7 @@ COMMAND = (sys.executable, "-m", "valkey_bootstrap")
 """How the command line is started."""
 
 _NUMBERS = "i"
-"""The type code of the numbers that are sent about a process: its id when it starts, and its status when it ends."""
+"""The array type code for messages about a process: its PID when it starts, and its status when it exits."""
 
 
 class Forked:
@@ -49,9 +49,9 @@ class Forked:
         argv: the command line; it begins with `COMMAND`.
         env: its environment.
         stdout: an open file for its output; None for a pipe.
-        cwd: its working folder; None for that of this process.
-        network: the id of a process in whose network it runs; None for this machine's.
-        merged: its output goes to `stderr`, too, as on a terminal.
+        cwd: its working directory; None to inherit it.
+        network: the PID whose network namespace it joins; None for the host network.
+        merged: whether stdout is redirected to `stderr`, interleaving both as on a terminal.
     """
 
     def __init__(
@@ -104,7 +104,7 @@ class Forked:
     def send_signal(self, signum: int) -> None:
         """See `subprocess.Popen.send_signal`."""
         if self.poll() is None:
-            with suppress(ProcessLookupError):  # it has just ended
+            with suppress(ProcessLookupError):  # it has just exited
                 os.kill(self.pid, signum)
 
     def kill(self) -> None:
@@ -174,9 +174,9 @@ class Process(Protocol):
 
 
 def start(argv: Sequence[str], *, env: Mapping[str, str], stdout: IO[str] | None = None) -> Process:
-    """Start a command line; its outputs are pipes, but for stdout where a file is given.
+    """Start a command. stderr is a pipe, and so is stdout unless a file is given.
 
-    One that does not run `COMMAND`, or that sets something for Python itself, gets a new interpreter.
+    A command that is not `COMMAND`, or that changes a ``PYTHON*`` environment variable, is spawned instead of forked.
     """
     settings = {name for name, value in env.items() if name.startswith("PYTHON") and value != os.environ.get(name)}
     network, command = split_network(argv)
@@ -186,7 +186,7 @@ def start(argv: Sequence[str], *, env: Mapping[str, str], stdout: IO[str] | None
 
 
 def split_network(argv: Sequence[str]) -> tuple[int | None, Sequence[str]]:
-    """Return the process in whose network a command line runs, if it begins with `nsenter`, and its other words."""
+    """Split off an `nsenter` prefix, if any. Return its target PID and the remaining arguments."""
     match argv:
         case ["nsenter", "--target", pid, "--net", *command]:
             return int(pid), command
@@ -195,7 +195,7 @@ def split_network(argv: Sequence[str]) -> tuple[int | None, Sequence[str]]:
 
 
 def run(argv: Sequence[str], *, env: Mapping[str, str], timeout: float) -> subprocess.CompletedProcess[str]:
-    """Run a command line to its end, and give its output."""
+    """Run a command to completion, and capture its output."""
     with start(argv, env=env) as process:
         try:
             out, err = process.communicate(timeout=timeout)
@@ -213,7 +213,7 @@ def _pipe() -> tuple[IO[str], int]:
 
 @cache
 def _server() -> socket.socket:
-    """The connection to this worker's process that forks."""
+    """Return the connection to this worker's fork server."""
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     number = theirs.fileno()
     # Commands measure their coverage themselves.
@@ -230,7 +230,7 @@ def _end(process: subprocess.Popen[bytes], connection: socket.socket) -> None:
     process.wait(60)
 
 
-# What follows runs in the process that forks, and in its children.
+# The rest runs in the fork server and its children.
 
 
 def _serve(connection: socket.socket) -> None:
@@ -270,7 +270,7 @@ def _serve(connection: socket.socket) -> None:
 
 
 def _become(asked: dict[str, Any]) -> None:
-    """Give this process the surroundings that the command was asked to run in."""
+    """Set up this process's network namespace, output, environment and arguments as requested."""
     if asked["network"] is not None:
         _enter_network(asked["network"])
     if asked["merged"]:
@@ -296,7 +296,7 @@ def _enter_network(pid: int) -> None:
 
 
 def _tell_ended(running: dict[int, int]) -> None:
-    """Send the status of every command that has ended."""
+    """Send the status of every command that has exited."""
     for pid in list(running):
         found, status = os.waitpid(pid, os.WNOHANG)
         if found:
@@ -307,7 +307,7 @@ def _tell_ended(running: dict[int, int]) -> None:
 
 
 def _end_quickly(code: int) -> NoReturn:
-    """End as an interpreter does, but leave the memory to the system. Freeing it takes longer than most commands."""
+    """Exit as the interpreter does, but without freeing memory, which takes longer than most commands."""
     threading._shutdown()  # type: ignore[attr-defined]
     atexit._run_exitfuncs()
     for stream in (sys.stdout, sys.stderr):
@@ -315,7 +315,7 @@ def _end_quickly(code: int) -> NoReturn:
             try:
                 stream.flush()
             except OSError:
-                code = 120  # as the interpreter's own
+                code = 120  # as the interpreter does
     os._exit(code)
 
 
@@ -327,7 +327,7 @@ def _import_everything() -> None:
             importlib.import_module(module.name)
     importlib.import_module("anyio._backends._asyncio")  # imported only when an event loop starts
     gc.collect()
-    gc.freeze()  # memory that is never looked at again stays shared
+    gc.freeze()  # pages that the collector never touches stay shared
 
 
 if __name__ == "__main__":

@@ -18,16 +18,16 @@ from tests.support.waiting import await_end, until
 
 
 def _parent(process: psutil.Process) -> int | None:
-    """The id of a process's parent, None if the process has ended."""
+    """Return the parent's PID, or None if the process has exited."""
     with suppress(psutil.NoSuchProcess):
         return process.ppid()
     return None
 
 
 def folder_of(process: psutil.Process) -> Path:
-    """The folder of a server: that of its log, or else its working folder. For a process that has ended, it is /.
+    """Return a server's directory: that of its log, or else its working directory. Return / if it has exited.
 
-    A server that was just started has its log already, but still has the working folder of the command.
+    A server that was just started already has its log open, but still has the command's working directory.
     """
     with suppress(OSError):
         output = Path(f"/proc/{process.pid}/fd/1").readlink()
@@ -48,7 +48,7 @@ class Command(Commands):
     def env(self) -> dict[str, str]:
         """The environment of the process."""
         clean = {name: value for name, value in os.environ.items() if not name.startswith("VALKEY_BOOTSTRAP")}
-        # The command keeps logs of failed creations in the temporary folder. Here it is the test's own.
+        # The command keeps logs of failed creations in the temporary directory. Here it is the test's own.
         own = {
             "VALKEY_BOOTSTRAP_RUNTIME": "process",
             "VALKEY_BOOTSTRAP_STATE_ROOT": str(self.root),
@@ -63,7 +63,7 @@ class Command(Commands):
         return [*prefork.COMMAND, *map(str, args)]
 
     def __call__(self, *args: str | float | Path, timeout: float = 120) -> subprocess.CompletedProcess[str]:
-        """Run to the end."""
+        """Run a command to completion."""
         return prefork.run(self.argv(*args), env=self.env(), timeout=timeout)
 
     def start(self, *args: str | float | Path, stdout: IO[str] | None = None) -> prefork.Process:
@@ -71,7 +71,7 @@ class Command(Commands):
         return prefork.start(self.argv(*args), env=self.env(), stdout=stdout)
 
     def processes(self) -> list[psutil.Process]:
-        """The servers whose folders are below the state root, without the children that save their data."""
+        """The servers whose directories are below the state root, without the children that save their data."""
         below = str(self.root)
         found = {each.pid: each for each in psutil.process_iter() if str(folder_of(each)).startswith(below)}
         parents = {each: _parent(each) for each in found.values()}
@@ -83,8 +83,8 @@ class Command(Commands):
         return found
 
     def assert_nothing_left(self) -> None:
-        """No server, no file."""
-        # A child that saves the data of a killed server ends a moment later.
+        """Assert that no server or file remains."""
+        # The background save process of a killed server exits a moment later.
         until(lambda: not self.processes())
         assert not self.root.exists() or list(self.root.iterdir()) == []
 

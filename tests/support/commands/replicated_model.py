@@ -1,9 +1,9 @@
-"""What a primary with replicas must have after any commands, on real servers, and the check of four promises.
+"""Models the expected state of a real primary and its replicas after any commands, and checks four invariants.
 
-1. No key that all servers had is gone without the user's word.
-2. No two servers take writes.
-3. The advice of `status` leads to a healthy deployment.
-4. `status`, `wait` and `doctor` agree on that.
+1. No key that all servers had is lost without the user's consent.
+2. At most one server accepts writes.
+3. Following the advice of `status` yields a healthy deployment.
+4. `status`, `wait` and `doctor` agree that it is healthy.
 """
 
 import re
@@ -23,7 +23,7 @@ from valkey_bootstrap.runtimes.process import ProcessRuntime
 
 SECONDS = 40
 _NEVER = {"down-after-milliseconds": "600000"}
-"""Sentinels begin no election by themselves, so that a busy machine changes no sequence."""
+"""Disables automatic failover, so that a busy machine cannot change the sequence of events."""
 
 _OF_THE_RUNTIME = ("start", "control", "put", "amend", "store_state")
 _EFFECTS = ("REPLICAOF", "CLIENT", "CONFIG", "ACL", "FLUSHDB", "RESTORE")
@@ -97,7 +97,7 @@ class ReplicatedModel:
     # Steps.
 
     async def take(self, step, killed=None):
-        """Take a step, and return how it ended: ``done``, ``refused``, or ``killed`` after so many effects."""
+        """Run a step, and return its outcome: ``done``, ``refused``, or ``killed`` after `killed` side effects."""
         self.history.append(f"$ {step}, killed after {killed}")
         outcome = "done"
         if not step.startswith(_NO_COMMANDS):
@@ -145,7 +145,7 @@ class ReplicatedModel:
         await self.cluster.load(folder, replace=True)
 
     async def elect(self):
-        """Let a replica take over from a lost primary, and return as soon as one has."""
+        """Replace a lost primary with a replica, and return as soon as one is promoted."""
         status = await self.cluster.status()
         if status.primary is not None or len(status.agreement.of("silent")) != 1:
             return
@@ -163,10 +163,10 @@ class ReplicatedModel:
             with suppress(NodeFailed):
                 await runtime.control(self.cluster.name, node.name, "kill")
 
-    # Promises.
+    # Invariants.
 
     async def _write(self):
-        """Offer a new key to every server. It counts if all replicas confirm it."""
+        """Try to write a new key to every server. It must survive if all replicas acknowledge it."""
         deployment = self.cluster._deployment
         servers = await deployment.runtime.inspect(deployment.name)
         key = f"key{len(self.history)}"

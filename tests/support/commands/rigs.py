@@ -64,7 +64,7 @@ class Rig(Commands):
     def disturbed(self, *args, when, then):
         """Run a command, and act on its process at the first matching event. Return its exit code and its events.
 
-        The command is stopped meanwhile, so that it cannot end before.
+        The command is suspended meanwhile, so that it cannot exit first.
         """
         events, done = [], False
         with self.start(*args, "--progress", "json") as process:
@@ -79,7 +79,7 @@ class Rig(Commands):
             return process.wait(60), events
 
     def without(self, variable):
-        """The same rig without one of its variables, such as `BASE_PORT`."""
+        """Return a copy without one of its environment variables, such as `BASE_PORT`."""
         environment = dict(self.command.environment)
         del environment[f"VALKEY_BOOTSTRAP_{variable}"]
         return replace(self, command=replace(self.command, environment=environment))
@@ -204,7 +204,7 @@ class Processes(Rig):
         return {folder_of(each).name: each.pid for each in self.command.processes()}
 
     def kill(self, *nodes, signum=signal.SIGKILL):
-        """Send servers a signal, and wait until they have ended. Without names, all servers get it."""
+        """Signal servers, and wait for them to exit. Without names, signal all of them."""
         victims = [self.command.server(node) for node in nodes] or self.command.processes()
         for victim in victims:
             victim.send_signal(signum)
@@ -219,7 +219,7 @@ class Processes(Rig):
         return (self.folder / node / "server.log").read_text()
 
     def assert_only(self, nodes):
-        """Check that exactly these nodes have a server and a folder."""
+        """Check that exactly these nodes have a server and a directory."""
         assert len(self.command.processes()) == len(nodes)
         assert {path.name for path in self.folder.glob(f"{self.name}*")} == nodes
 
@@ -258,7 +258,7 @@ def has_keys(client):
 
 
 def assert_knows(known, nodes):
-    """Check that one node knows exactly these nodes, all of them healthy, and no half moved slot."""
+    """Check that one node knows exactly these nodes, all of them healthy, and has no open slot."""
     assert set(known) == {node["id"] for node in nodes.values()}
     for line in known.values():
         assert line.flags <= {"myself", "master", "slave", "nofailover"}
@@ -310,7 +310,7 @@ def fields(events, name, field):
 
 
 def begins(phase, done=0):
-    """Match the beginning of a phase, or the event that this much of it is done."""
+    """Match the start of a phase or, with `done`, a progress event that has reached that count."""
 
     def fits(event):
         if event.get("phase") != phase:

@@ -1,4 +1,4 @@
-"""Runs lines that the command or the manual prints, as a user who pastes them into a shell."""
+"""Runs commands from the CLI's output or the documentation, as if a user pasted them into a shell."""
 
 from __future__ import annotations
 
@@ -13,18 +13,18 @@ from tests.support.commands import prefork
 SECONDS = 360
 
 _PLAIN_CALL = re.compile(r"(?:valkey-bootstrap|python -m valkey_bootstrap) ((?:[\w ./:=,@+-]|'[^']*')*)")
-"""A call of this program in which a shell would only split the words and remove quotes."""
+"""A CLI invocation that needs only word splitting and quote removal from a shell."""
 
 
 def run_line(
     line: str, *, env: Mapping[str, str], cwd: Path, inside: Sequence[str] = ()
 ) -> subprocess.CompletedProcess[str]:
-    """Run a line to its end. The result's `stdout` has all that a terminal would show.
+    """Run a line to completion. The result's `stdout` holds everything that a terminal would show.
 
-    A plain call of this program is forked, which saves the half second that its imports take.
+    A plain CLI invocation is forked, which saves half a second of imports.
 
     Args:
-        inside: the command that runs others in another network.
+        inside: a command prefix that enters another network namespace.
     """
     call = _PLAIN_CALL.fullmatch(line)
     if call is None:

@@ -38,7 +38,7 @@ CLIENT = "valkey-bootstrap-test.client"
 """Label of the containers in which clients run. Its value is the cluster's name."""
 HOSTS = Path("/etc/hosts")
 STRATEGIES = ("fixed-address", "gateway", "host-name")
-"""The announcing strategies with which clients in other containers can connect, too."""
+"""The announce strategies with which clients in other containers can connect, too."""
 _numbers = itertools.count()
 
 
@@ -101,7 +101,7 @@ class Containers(Rig):
         return {each.name: each.attrs["State"]["Pid"] for each in self.containers() if each.status == "running"}
 
     def kill(self, *nodes, signum=signal.SIGKILL):
-        """Send servers a signal, and wait until they have ended. Without names, all servers get it."""
+        """Signal servers, and wait for them to exit. Without names, signal all of them."""
         victims = [self.engine.containers.get(node) for node in nodes or self.running()]
         for victim in victims:
             victim.kill(int(signum))
@@ -149,7 +149,7 @@ class Containers(Rig):
         return name
 
     def left(self) -> list[str]:
-        """The names of the cluster's containers, networks and volumes, and of any network with the name of its own."""
+        """Return the names of the cluster's containers, networks and volumes, and any network called `network_name`."""
         api = self.engine.api
         mine = {"label": f"{CLUSTER}={self.name}"}
         networks = [*api.networks(filters=mine), *api.networks(names=[self.network_name])]
@@ -157,12 +157,12 @@ class Containers(Rig):
         return sorted({*names, *self.volumes(), *(str(each.name) for each in self.containers())})
 
     def assert_nothing_left(self) -> None:
-        """No container, no network, no volume."""
+        """Assert that no container, network or volume remains."""
         assert self.left() == []
 
 
 def make(engine: docker.DockerClient, root: Path, version: str = "valkey-9.1", **environment: str) -> Containers:
-    """A command with a unique cluster name."""
+    """Return a rig with a unique cluster name."""
     worker = os.environ.get("PYTEST_XDIST_WORKER", "gw")
     # The name ends with a letter, so that a node's name is the cluster's name followed by the index.
     name = f"t{os.getpid()}-{worker}-{next(_numbers)}x"
@@ -195,8 +195,8 @@ def remove(containers: Containers) -> None:
         api.remove_network(network["Id"])
 
 
-# The images contain only a server. Clients in containers use this machine's programs and libraries, which are mounted.
-# The folder of the programs may be a link, which several checkouts share.
+# The images contain only a server, so client containers mount the host's binaries and libraries. `PROGRAMS` may be a
+# symlink to a directory that several checkouts share.
 _SYSTEM = ("/usr", "/lib", "/lib64", "/bin", "/etc/alternatives", sys.prefix, sys.base_prefix)
 MOUNTS = [str(path) for path in (*_SYSTEM, PROJECT, PROGRAMS.resolve()) if Path(path).exists()]
 
@@ -210,15 +210,15 @@ def run_inside(
     variables: Mapping[str, str] | None = None,
     mounts: Iterable[str] = (),
 ) -> str:
-    """Run a program of this machine in a new container, and return its output. It must end with exit code 0.
+    """Run a host binary in a new container, and return its output. It must exit with 0.
 
     Args:
-        containers: whose image it runs in.
-        argv: the program, by its path.
+        containers: the rig whose image is used.
+        argv: the path of the binary, and its arguments.
         network: the network, None for the engine's default one.
         hosts: host name -> address, for the container's /etc/hosts.
-        variables: of its environment.
-        mounts: further folders of this machine to mount.
+        variables: extra environment variables.
+        mounts: extra host directories to mount.
     """
     binds = {path: {"bind": path, "mode": "ro"} for path in (*MOUNTS, *mounts)}
     output: bytes = containers.engine.containers.run(
@@ -242,12 +242,12 @@ def run_inside(
 
 
 def python_inside(containers: Containers, source: str, **where: Any) -> Any:
-    """Run a Python program with this machine's redis-py in a new container, and return its JSON output."""
+    """Run a Python snippet with the host's redis-py in a new container, and return its JSON output."""
     return json.loads(run_inside(containers, [os.path.realpath(sys.executable), "-c", source], **where))
 
 
 def docker_cli(*args: str, lines: str | None = None, timeout: float = 120) -> str:
-    """Run the docker command, and return its output with stderr. It must end with exit code 0."""
+    """Run the docker command, and return its output with stderr. It must exit with 0."""
     done = subprocess.run(
         [program("docker", "docker"), *args], input=lines, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
         timeout=timeout, check=False,
@@ -266,8 +266,8 @@ def cli_inside(
     """Run the command line client of the nodes' image in a new container, and return its output.
 
     Args:
-        containers: whose image it is.
-        words: its arguments.
+        containers: the rig whose image is used.
+        args: the client's arguments.
         lines: its input.
         network: the network, None for the engine's default one.
         hosts: host name -> address, for the container's /etc/hosts.
@@ -286,7 +286,7 @@ def cli_of(version: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Announced:
-    """An announcing strategy: its flags, and the networks from which clients in containers can connect.
+    """An announce strategy: its flags, and the networks from which clients in containers can connect.
 
     Args:
         strategy: its name.
@@ -312,7 +312,7 @@ class Announced:
 
 
 def announced_by(strategy: str | None, request: pytest.FixtureRequest) -> Announced:
-    """The strategy. If it announces a host name, this is a name of this machine."""
+    """Return the strategy. If it announces a host name, that name resolves to this machine."""
     return Announced(strategy, request.getfixturevalue("host_name") if strategy == "host-name" else "")
 
 
@@ -390,7 +390,7 @@ def at_terminal(line: str, *conversation: tuple[str, str], env: Mapping[str, str
                     said += new
                 code = process.wait(timeout)
             except BaseException:
-                # Ctrl-C and Ctrl-D: if only the docker command is killed, the client in the container runs on.
+                # Ctrl-C and Ctrl-D: killing only `docker` would leave the client running in the container.
                 os.write(ours, b"\x03\x04")
                 with suppress(subprocess.TimeoutExpired):
                     process.wait(5)
@@ -404,7 +404,7 @@ def at_terminal(line: str, *conversation: tuple[str, str], env: Mapping[str, str
 
 
 def _read_terminal(terminal: int, end: float) -> bytes:
-    """Read the next output. Return nothing if all programs at the terminal have ended, or at the deadline."""
+    """Read the next output. Return b"" if all processes on the terminal have exited, or at the deadline."""
     ready, _, _ = select.select([terminal], [], [], max(0.0, end - time.monotonic()))
     if not ready:
         return b""
@@ -412,6 +412,6 @@ def _read_terminal(terminal: int, end: float) -> bytes:
         new = os.read(terminal, 4096)
     except OSError:
         return b""
-    # Programs find out the width of a terminal by asking for the position of its cursor.
+    # Applications detect the terminal width by querying the cursor position.
     os.write(terminal, b"\x1b[24;80R" * new.count(b"\x1b[6n"))
     return new

@@ -11,13 +11,13 @@ from tests.support.needs import cli_path, find_server, require_root
 from tests.support.server_module import build_module
 
 BASE = "valkey-bootstrap-test:debian"
-"""Stands for the official image of Valkey, which cannot be pulled everywhere."""
+"""A stand-in for the official Valkey image, which cannot be pulled everywhere."""
 IMAGE = "valkey-bootstrap-test:cluster"
 ALPINE_BUNDLE = "valkey-bootstrap-test:alpine-bundle"
 
 
 def make_base(tag: str, version: str) -> str:
-    """Make a Debian with a server, which stands for its official image."""
+    """Build a Debian image with a server, as a stand-in for its official image."""
     require_root()
     programs = filter(None, (find_server(version), cli_path()))
     command = [str(PROJECT / "scripts" / "engine"), "image", "--debian", tag, *programs]
@@ -36,7 +36,7 @@ def build_image() -> str:
 
 
 def build_alpine_bundle(folder: Path) -> str:
-    """Make an image that is like valkey-bundle:alpine: BusyBox, an entry point, and modules that this would load."""
+    """Build an image like valkey-bundle:alpine, with BusyBox, an entry point, and modules for it to load."""
     module = build_module(folder)
     (folder / "Dockerfile").write_text(f"""\
 FROM {BASE}

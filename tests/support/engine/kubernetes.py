@@ -1,6 +1,6 @@
-"""A real Kubernetes on this machine. The control plane and each of its machines have namespaces of their own.
+"""A real Kubernetes cluster on this machine. The control plane and each worker machine have their own namespaces.
 
-Nothing leads out of their network, and all of them end with the tests, even if these are killed. It needs root.
+Their network is isolated, and all of them exit with the tests, even if the tests are killed. Requires root.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ ZONES = {1: "north", 2: "south", 3: "west"}
 PAUSE = "valkey-bootstrap-test:pause"
 """The image of the container that holds the namespaces of a pod."""
 _PAUSE = ["sh", "-c", "trap exit TERM; sleep infinity & wait"]
-"""As the real program does, the shell collects processes that have lost their parent."""
+"""Like the real pause binary, the shell reaps orphaned processes."""
 ENVIRONMENT = {"PATH": f"{INSTALLED / 'bin'}:{Path(sys.executable).parent}:/usr/sbin:/usr/bin:/sbin:/bin"}
 
 _API_SERVER = f"""
@@ -41,8 +41,8 @@ kube-apiserver --etcd-servers http://127.0.0.1:2379 --advertise-address {PLANE} 
     --service-account-signing-key-file api.key --kubelet-preferred-address-types InternalIP >api.log 2>&1 &
 """
 
-# With a proxy and a resolver of its own, the control plane reaches Services as a pod would. No power cut hits it.
-# The resolver keeps answers for 30 seconds, as that of many clusters does.
+# With its own proxy and resolver, the control plane reaches Services as a pod would, and power cuts do not affect it.
+# The resolver caches replies for 30 seconds, as in many clusters.
 _CONTROLLERS = f"""
 for n in 1 2 3; do ip route add 10.202.$n.0/24 via 10.201.0.$n; done
 ip route add 10.203.0.0/16 dev switch
@@ -82,7 +82,7 @@ kubelet --config kubelet.json --kubeconfig ../config --root-dir "$PWD/kubelet" -
 
 
 class Host:
-    """Runs a script in new namespaces. Everything in them ends with `end`, or with this process."""
+    """Runs a script in new namespaces. Everything in them is killed by `end`, or when this process exits."""
 
     def __init__(self, folder: Path, script: str, **variables: str) -> None:
         unshare = ["unshare", "--net", "--mount", "--uts", "--ipc", "--pid", "--fork", "--kill-child", "--mount-proc"]
@@ -120,11 +120,11 @@ class Kubernetes:
         self._plane = Host(folder, _API_SERVER + _CONTROLLERS * machines, **self.environment)
 
     def inside(self, *argv: str) -> list[str]:
-        """The command that runs a program beside the control plane."""
+        """Wrap a command so that it runs in the control plane's namespaces."""
         return ["nsenter", f"--target={self._plane.first.pid}", "--net", "--mount", f"--wdns={self.folder}", *argv]
 
     def run(self, script: str, stdin: str = "") -> subprocess.CompletedProcess[str]:
-        """Run shell commands beside the control plane, until one fails."""
+        """Run shell commands in the control plane's namespaces, stopping at the first failure."""
         command = self.inside("bash", "-ec", script)
         return subprocess.run(
             command, input=stdin, env=self.environment, capture_output=True, text=True, timeout=600, check=False
@@ -144,7 +144,7 @@ class Kubernetes:
         self._ip(f"link add port{number} master switch up type veth peer name cable netns {machine.first.pid}")
 
     def cut_power(self, number: int) -> None:
-        """Kill a machine. The others get no last packet from it. Its disks keep what was written to them."""
+        """Kill a machine without letting it send a final packet. Its disks keep their data."""
         self._ip(f"link delete port{number}")
         self._machines.pop(number).end()
         until(lambda: _remove(self._cgroups(number)))
@@ -158,7 +158,7 @@ class Kubernetes:
         return [root / f"{self._cgroup}-{number}" for root in roots]
 
     def add_disks(self, count: int) -> None:
-        """Add volumes that every machine can mount, as those of a cloud are."""
+        """Add volumes that every machine can mount, like cloud disks."""
         disks = []
         for name in (f"disk-{secrets.token_hex(4)}" for _ in range(count)):
             (self.folder / name).mkdir()
@@ -203,7 +203,7 @@ cni = {{bin_dir = "{INSTALLED}/lib/cni", conf_dir = "{folder}/cni"}}
 
 
 def _remove(cgroups: Sequence[Path]) -> bool:
-    """Remove control groups with those below them. That fails while their last processes are ending."""
+    """Remove cgroups recursively, and return whether all are gone. This fails while their processes are exiting."""
     for cgroup in cgroups:
         for folder, _, _ in os.walk(cgroup, topdown=False):
             with suppress(OSError):

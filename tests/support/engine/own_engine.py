@@ -47,13 +47,13 @@ HOSTNAME = "b1946ac92492"
 
 
 def into(pid: int) -> tuple[str, ...]:
-    """The words before a command line that run it in the network of a process."""
+    """Return the command prefix that enters a process's network namespace."""
     return ("nsenter", "--target", str(pid), "--net")
 
 
 @dataclass(frozen=True, slots=True)
 class Inside(Command):
-    """The command in the network of a process."""
+    """Runs the CLI in a process's network namespace."""
 
     pid: int = 0
 
@@ -66,7 +66,7 @@ class OwnEngine:
     """An engine that keeps its data in memory.
 
     Args:
-        folder: for its socket and its log; a short path.
+        directory: for its socket and its log; a short path.
         pid: the first process of its namespaces.
     """
 
@@ -82,7 +82,7 @@ class OwnEngine:
         return f"valkey-bootstrap-{self.folder.name}"
 
     def start(self) -> None:
-        """Start the engine, after the previous process has ended, and wait until it answers."""
+        """Start the engine once the previous process has exited, and wait until it responds."""
         if self._process is not None:
             self._process.wait(60)
         # On this machine's network, it would delete the bridge and rules of the machine's own engine.
@@ -95,7 +95,7 @@ class OwnEngine:
             *("--exec-root", f"{self.folder}/exec"),
             *("--pidfile", f"{self.folder}/pid"),
             *("--host", self.host),
-            # For clients on the network of `plugged`. Without that, only the loopback interface exists.
+            # For clients on the network of `attach_to_network`. Otherwise only the loopback interface exists.
             *("--host", f"tcp://0.0.0.0:{PORT}", "--tls=false"),
             *("--cgroup-parent", f"/{self.cgroup}"),
             # With the systemd driver, the parent would have to be a slice.
@@ -125,13 +125,13 @@ class OwnEngine:
         subprocess.run(["nsenter", "--target", str(self.pid), "--uts", "hostname", name], check=True, timeout=60)
 
     def end(self, signum: signal.Signals = signal.SIGKILL) -> None:
-        """Send the engine a signal. By default it is killed, as in a crash: its containers run on."""
+        """Signal the engine. By default it is killed, as in a crash: its containers keep running."""
         assert self._process is not None
         (dockerd,) = psutil.Process(self._process.pid).children()
         dockerd.send_signal(signum)
 
     def ensure(self) -> None:
-        """Start it, if it has ended."""
+        """Restart the engine if it has exited."""
         assert self._process is not None
         if self._process.poll() is not None:
             self.start()
@@ -172,29 +172,29 @@ class OwnEngine:
                     each.rmdir()
 
     def in_its_mounts(self, *argv: str) -> str:
-        """Run a program that sees the files of the engine, and return its output."""
+        """Run a command in the engine's mount namespace, and return its output."""
         return subprocess.run(
             ["nsenter", "--target", str(self.pid), "--mount", *argv], check=True, capture_output=True, text=True
         ).stdout
 
     def containers(self, root: Path) -> Containers:
-        """The command for a cluster of this engine, on the engine's own network."""
+        """Return a rig that uses this engine, from within its network namespace."""
         made = make(self.client, root, DOCKER_HOST=self.host)
         return Containers(Inside(root, made.command.environment, self.pid), made.name, self.client)
 
 
 @contextmanager
 def own_engine(engine: docker.DockerClient, *, size: str = "300m") -> Iterator[OwnEngine]:
-    """An engine with the image of Valkey 9.1; root only.
+    """Yield an engine that has the Valkey 9.1 image. Requires root.
 
     Args:
-        engine: the machine's engine, from which the image is copied.
-        size: of the file system for its data, as mount takes it.
+        engine: the host's engine, from which the image is copied.
+        size: the size of its data file system, in the syntax of `mount`.
     """
     require_root()
     for name in ("dockerd", "unshare", "nsenter"):
         program(name, "docker")
-    # The path of a socket has at most 108 characters, and the engine makes some in subfolders.
+    # Socket paths are limited to 108 characters, and the engine creates some in subdirectories.
     folder = Path(tempfile.mkdtemp(prefix="vb", dir="/tmp"))
     for name in ("data", "exec"):
         (folder / name).mkdir()
@@ -216,7 +216,7 @@ def own_engine(engine: docker.DockerClient, *, size: str = "300m") -> Iterator[O
                 yield own
             finally:
                 child.kill()
-                # The first process of a namespace ends after all others. Until then, their control groups are busy.
+                # The init process of a namespace exits last. Until then, the cgroups are busy.
                 first.wait(60)
                 own.close()
         finally:
@@ -226,7 +226,7 @@ def own_engine(engine: docker.DockerClient, *, size: str = "300m") -> Iterator[O
 
 @contextmanager
 def plugged(own: OwnEngine, network: Network) -> Iterator[str]:
-    """Connect the engine to a network of the machine's engine, as with Docker in Docker. Gives its address there."""
+    """Attach the engine to a network of the host's engine, as with Docker in Docker. Yield its address there."""
     network.reload()
     subnet = ip_network(network.attrs["IPAM"]["Config"][0]["Subnet"])
     # The machine's engine gives its containers the lowest addresses.

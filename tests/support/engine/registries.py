@@ -36,11 +36,11 @@ FILLER = 6_000_000
 
 @dataclass(frozen=True, slots=True)
 class Registry:
-    """A registry at 127.0.0.1 of this machine, or of another network.
+    """A registry on 127.0.0.1, on the host or in another network namespace.
 
     Args:
         port: where it listens.
-        inside: the words before a command line that run it in that network. Empty for this machine.
+        inside: the command prefix that enters that namespace. Empty for the host.
     """
 
     port: int
@@ -52,7 +52,7 @@ class Registry:
 
     @contextmanager
     def stalling(self, after: int) -> Iterator[tuple[Registry, Callable[[], None]]]:
-        """Give the registry behind a proxy that stalls after this many bytes, and a function that waits for a stall."""
+        """Yield the registry behind a proxy that stalls after `after` bytes, and a function that awaits the stall."""
         port = free_block(1)
         argv = [*self.inside, sys.executable, str(_PROXY), str(port), str(self.port), str(after)]
         with running(argv, stdout=subprocess.PIPE) as process:
@@ -95,7 +95,7 @@ def _answers(port: int, inside: Sequence[str]) -> bool:
 
 @contextmanager
 def running(argv: Sequence[str], **options: Any) -> Iterator[subprocess.Popen[bytes]]:
-    """A program that is killed at the end of the block."""
+    """Run a process, and kill it at the end of the block."""
     with subprocess.Popen(argv, stdin=subprocess.DEVNULL, **options) as process:
         try:
             yield process
@@ -122,7 +122,7 @@ def push_new(engine: docker.DockerClient, image: str) -> None:
 
 
 def make_image(engine: docker.DockerClient, image: str, archive: bytes, *changes: str) -> None:
-    """Make an image of one layer, with further instructions as in a Dockerfile."""
+    """Make an image of one layer, with extra instructions as in a Dockerfile."""
     repository, _, tag = image.rpartition(":")
     told = engine.api.import_image_from_data(archive, repository=repository, tag=tag, changes=list(changes))
     assert "error" not in json.loads(told.splitlines()[-1]), told

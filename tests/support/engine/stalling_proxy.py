@@ -1,7 +1,6 @@
-"""A TCP proxy that stalls, as a separate program. Its arguments are PORT UPSTREAM BYTES, with both ports on 127.0.0.1.
+"""A standalone TCP proxy that stalls. Its arguments are PORT UPSTREAM BYTES, with both ports on 127.0.0.1.
 
-The proxy forwards at most this many bytes of each connection's answers. Then it sends nothing, and keeps the connection
-open.
+The proxy forwards at most BYTES response bytes per connection. Then it sends nothing, and keeps the connection open.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ async def main(port: int, upstream: int, limit: int) -> None:
             await asyncio.gather(pump(reader, questions), pump(answers, writer, limit))
 
     server = await asyncio.start_server(serve, "127.0.0.1", port)
-    print("ready", flush=True)  # noqa: T201 - for who started it
+    print("ready", flush=True)  # noqa: T201 - read by the parent process
     await server.serve_forever()
 
 

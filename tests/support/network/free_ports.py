@@ -10,10 +10,10 @@ _handed_out: set[int] = set()
 
 
 def free_block(count: int, low: int = 7400) -> int:
-    """Return the first of some free ports in a row. The bus ports, 10000 above them, are free, too.
+    """Return the first of `count` consecutive free ports whose bus ports, 10000 higher, are also free.
 
-    Each worker of pytest-xdist has its own share of the 2400 ports from `low` on. By default, these ports are below
-    those that `--base-port auto` takes.
+    Each pytest-xdist worker has its own share of the 2400 ports starting at `low`. By default, these are below the
+    ports that `--base-port auto` uses.
     """
     share = own_share(range(low, low + 2400))
     for base in share[: len(share) - count + 1]:

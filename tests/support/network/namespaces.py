@@ -1,4 +1,4 @@
-"""Separate networks for tests, in which packets can be lost or blocked."""
+"""Network namespaces for tests, in which packets can be dropped or blocked."""
 
 from __future__ import annotations
 
@@ -25,10 +25,10 @@ read -r _ || true
 
 @contextmanager
 def own_network(setup: str) -> Iterator[int]:
-    """Create a network namespace, and give the id of a process in it, for `into` and `Inside`. Root only.
+    """Create a network namespace, and yield a PID in it for `netns_prefix` and `NetnsCommand`. Requires root.
 
     Args:
-        setup: shell commands that prepare the network with firewall rules. If they fail, the test is skipped or fails.
+        setup: shell commands that set up its firewall rules. If they fail, the test is skipped or fails.
     """
     require_root()
     for name in ("unshare", "nsenter", "ip", "iptables"):
@@ -48,7 +48,7 @@ def own_network(setup: str) -> Iterator[int]:
 
 
 def run_in(pid: int, *argv: str, lines: str = "", cwd: Path | None = None) -> str:
-    """Run a program in the network of a process, and return its output. It must end with exit code 0."""
+    """Run a command in a process's network namespace, and return its output. It must exit with 0."""
     done = subprocess.run(
         [*into(pid), *argv], input=lines, capture_output=True, text=True, timeout=120, check=False, cwd=cwd
     )
@@ -57,6 +57,6 @@ def run_in(pid: int, *argv: str, lines: str = "", cwd: Path | None = None) -> st
 
 
 def judge_in(pid: int, cluster: judge.ExpectedCluster) -> Sequence[str]:
-    """Run the judge in the network of a process, and return what it finds."""
+    """Run `verify_cluster` in a process's network namespace, and return the problems."""
     found: list[str] = json.loads(run_in(pid, sys.executable, judge.__file__, lines=cluster.to_json()))
     return found

@@ -1,6 +1,6 @@
 """Gives each worker of a test run ports of its own.
 
-The clusters of a test are in a folder of their own, so other tests do not know them. Without this, another cluster
+The clusters of a test are in a directory of their own, so other tests do not know them. Without this, another cluster
 could take the ports of a stopped one before it starts again.
 """
 
@@ -16,7 +16,7 @@ _all_bases = ports._random_bases
 
 
 def own_share(whole: range) -> range:
-    """Return the part of some ports that belongs to this worker."""
+    """Return this worker's share of a port range."""
     workers = int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
     # A worker that replaces a crashed one gets a new number.
     worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw")) % workers
@@ -25,8 +25,8 @@ def own_share(whole: range) -> range:
 
 
 def own_bases(nodes: int, site: Site) -> Iterator[int]:
-    """Return the first ports that a cluster with `--base-port auto` may get. This replaces `_random_bases`."""
-    # From 17400 on are the bus ports of `free_block`, and from 20000 on those of these clusters.
+    """Return the candidate base ports for `--base-port auto`. This replaces `_random_bases`."""
+    # The bus ports of `free_block` start at 17400, and those of these clusters at 20000.
     everywhere = [base for base in sorted(_all_bases(nodes, site)) if base + nodes <= 17400]
     share = own_share(range(everywhere[0], everywhere[-1] + 1))
     mine = [base for base in everywhere if base in share and base + nodes <= share.stop] or everywhere

@@ -1,8 +1,8 @@
-"""Relays TCP connections, as a separate program. Its argument is the delay of each direction in seconds.
+"""A standalone TCP relay. Its argument is the delay in each direction, in seconds.
 
-The program reads commands from stdin, and ends when stdin does. ``open UPSTREAM`` prints a new port, which is relayed
-to the port UPSTREAM of 127.0.0.1. ``swallow PORT`` drops all data at a relayed port. ``pass PORT`` relays data again,
-and closes the connections that have lost some.
+It reads commands from stdin until EOF. ``open UPSTREAM`` prints a new port, which is relayed to port UPSTREAM on
+127.0.0.1. ``swallow PORT`` drops all data on a relayed port. ``pass PORT`` resumes relaying, and closes the connections
+that have lost data.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import Self
 
 
 class Relay:
-    """Runs the program while the `with` block runs."""
+    """Runs the relay in a subprocess for the duration of the `with` block."""
 
     def __init__(self, delay: float = 0.0) -> None:
         self._process = subprocess.Popen(
@@ -131,7 +131,7 @@ async def main(delay: float) -> None:
                 ports[port].let_pass()
             case _:
                 raise ValueError(line)
-        print(port, flush=True)  # noqa: T201 - for who asked
+        print(port, flush=True)  # noqa: T201 - read by the parent process
 
 
 if __name__ == "__main__":

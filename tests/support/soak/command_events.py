@@ -22,7 +22,7 @@ class CommandEvents:
         self._news = threading.Condition()
 
     def read(self, lines: Iterable[str]) -> None:
-        """Read the lines of the command until it ends."""
+        """Read the command's output until it exits."""
         for line in lines:
             with self._news:
                 try:
@@ -41,7 +41,7 @@ class CommandEvents:
         return next((at for at, event in list(self.events) if wanted <= event.items()), None)
 
     def await_phase(self, phases: Collection[str]) -> float | None:
-        """Wait until one of these phases begins, and return the time. Return None if the command ends before."""
+        """Wait until one of these phases starts, and return the time. Return None if the command exits first."""
         with self._news:
             while (found := self._phase(phases)) is None and not self.ended.is_set():
                 self._news.wait()
@@ -54,5 +54,5 @@ class CommandEvents:
 
     @property
     def error(self) -> dict[str, Any] | None:
-        """The error that it ended with, if there is one."""
+        """The command's error event, if any."""
         return next((event for _, event in self.events if event["event"] == "error"), None)

@@ -1,4 +1,4 @@
-"""Causes the faults of the soak test while a command runs."""
+"""Injects the faults of the soak test while a command runs."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.support.soak.worlds import World
 
 @dataclass(slots=True)
 class Done:
-    """A fault that was caused, with its beginning and end by the monotonic clock."""
+    """An injected fault, with its start and end on the monotonic clock."""
 
     fault: Fault
     began: float
@@ -28,12 +28,12 @@ class Done:
     """The next command repairs it."""
 
     def meets(self, begin: float, end: float) -> bool:
-        """Whether the fault lasted at some time of this interval."""
+        """Return whether the fault was active at any time in this interval."""
         return self.began < end and self.ended > begin
 
 
 class FaultInjector:
-    """Causes faults, each in its own thread, while commands work on the servers of one world."""
+    """Injects faults, each in its own thread, while commands run against the servers of one world."""
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -42,11 +42,11 @@ class FaultInjector:
         self.done: list[Done] = []
 
     def arm(self, faults: Sequence[Fault], told: CommandEvents, interrupt: Callable[[], object]) -> None:
-        """Cause each fault at its moment. A fault is left out if the command ends before.
+        """Schedule each fault. A fault is skipped if the command exits first.
 
         Args:
-            faults: for one command.
-            told: the events of the command.
+            faults: the faults for one command.
+            events: the command's events.
             interrupt: kills the command.
         """
         for done in self.done:
@@ -80,7 +80,7 @@ class FaultInjector:
             raise failure
 
     def during(self, begin: float, end: float) -> list[Fault]:
-        """The faults of nodes that lasted at some time of this interval."""
+        """Return the node faults that were active at any time in this interval."""
         return [done.fault for done in self.done if done.fault.kind != "interrupt" and done.meets(begin, end)]
 
     def _run(self, fault: Fault, told: CommandEvents, work: Callable[[Done], object]) -> None:
@@ -95,7 +95,7 @@ class FaultInjector:
                 return
             self.done.append(done := Done(fault, time.monotonic()))
             work(done)
-        except BaseException as failure:  # noqa: BLE001 - raised again where the run is
+        except BaseException as failure:  # noqa: BLE001 - re-raised by `await_end`
             self._failures.append(failure)
 
     def _swallow_until(self, done: Done, told: CommandEvents) -> None:

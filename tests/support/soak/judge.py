@@ -1,7 +1,7 @@
-"""Checks independently whether a cluster is ready, with its own sockets and parsers, and no code of the package.
+"""Independently verifies that a cluster is ready, with its own sockets and parsers and none of the package's code.
 
-As a program, the judge reads an `ExpectedCluster` as JSON from stdin, and prints a JSON list of everything that is
-wrong. So it can run inside a network namespace.
+Run as a script, it reads an `ExpectedCluster` as JSON from stdin, and prints a JSON list of problems. This lets it run
+inside a network namespace.
 """
 
 from __future__ import annotations
@@ -33,13 +33,13 @@ class Refused(Exception):
 
 @dataclass(frozen=True, slots=True)
 class ExpectedNode:
-    """One node as it should be.
+    """The expected state of one node.
 
     Args:
-        name: for messages.
-        port: where the judge connects to it, on 127.0.0.1.
+        name: the name used in messages.
+        port: the port to connect to, on 127.0.0.1.
         announced: the port by which the other nodes must know it.
-        settings: the values that it is configured with; a setting that its version does not know is missing.
+        settings: its configured values, omitting settings that its version does not support.
     """
 
     name: str
@@ -50,13 +50,13 @@ class ExpectedNode:
 
 @dataclass(frozen=True, slots=True)
 class ExpectedCluster:
-    """The cluster as it should be: all nodes, and the number of replicas of each shard, in any order."""
+    """The expected state of a cluster: all nodes, and the number of replicas of each shard, in any order."""
 
     nodes: tuple[ExpectedNode, ...]
     replicas: tuple[int, ...]
 
     def to_json(self) -> str:
-        """Return the input for the judge as a program."""
+        """Return the input for running this module as a script."""
         return json.dumps(asdict(self))
 
     @classmethod
@@ -81,12 +81,12 @@ class Wire:
         self._socket.close()
 
     def send(self, *words: str | float) -> None:
-        """A command, without waiting for its reply."""
+        """Send a command without waiting for its reply."""
         parts = [str(word).encode() for word in words]
         self._socket.sendall(b"*%d\r\n" % len(parts) + b"".join(b"$%d\r\n%s\r\n" % (len(p), p) for p in parts))
 
     def ask(self, *words: str | float) -> Any:
-        """A command and its reply; raises `Refused` for an error."""
+        """Send a command, and return its reply. Raise `ErrorReply` for an error."""
         self.send(*words)
         return self._read()
 
@@ -149,7 +149,7 @@ class Report:
 
 
 def read_report(node: ExpectedNode) -> Report:
-    """Read the report of one node. Raises OSError if it does not answer, and `Refused` if it returns an error."""
+    """Query one node. Raise OSError if it does not respond, and `ErrorReply` if it returns an error."""
     with Wire(node.port) as wire:
         nodes = wire.ask("CLUSTER", "NODES")
         answers = [wire.ask("CONFIG", "GET", name) for name in WATCHED]
@@ -167,7 +167,7 @@ def read_report(node: ExpectedNode) -> Report:
 
 
 def configured(port: int) -> dict[str, str]:
-    """The values of the watched settings that a server has now."""
+    """Return a server's current values of `CHECKED_SETTINGS`."""
     with Wire(port) as wire:
         answers = [wire.ask("CONFIG", "GET", name) for name in WATCHED]
     return {answer[0]: answer[1] for answer in answers if answer}
@@ -186,7 +186,7 @@ def _fields(text: str) -> dict[str, str]:
 
 
 def judge(cluster: ExpectedCluster) -> tuple[str, ...]:
-    """Return everything that is wrong with the cluster, and nothing if it is ready."""
+    """Return all problems with the cluster; an empty result means that it is ready."""
     reports = []
     for node in cluster.nodes:
         try:

@@ -1,4 +1,4 @@
-"""The runs of the soak test. Each is drawn from a seed and a number, so that it can be repeated."""
+"""The scenarios of the soak test. Each is generated from a seed and a number, so that it can be reproduced."""
 
 from __future__ import annotations
 
@@ -28,14 +28,14 @@ PHASES = ("survey", "start", "slots", "meet", "replicas", "agree", "proof")
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """A fault of a node, or of the command, while the command runs.
+    """A fault injected into a node, or into the command, while the command runs.
 
     Args:
-        kind: what is done.
+        kind: the type of fault.
         node: the index of the node.
-        phase: it is done after this phase or a later one has begun.
-        delay: seconds after that.
-        seconds: how long it lasts.
+        phase: the fault is injected once this phase or a later one has started.
+        delay: seconds from the start of that phase.
+        seconds: the fault's duration.
     """
 
     kind: Kind
@@ -57,19 +57,19 @@ class Fault:
 
 @dataclass(frozen=True, slots=True)
 class Scenario:
-    """One run.
+    """The parameters of one run.
 
     Args:
-        seed: the run was drawn from the seed and the number.
-        number: which run of the seed it is.
-        start: where the command begins.
-        version: of the servers.
-        nodes: how many.
-        replicas: of each primary.
-        age: seconds between the preparation of servers and the command that is judged, if the start has both.
-        settings: of the servers, in addition to those of every run.
-        retain: whether `create` keeps what it made when it fails.
-        faults: those of the first command, of the second, and so on. If necessary, commands without faults follow.
+        seed: the random seed. Together with `number`, it determines the scenario.
+        number: the run number.
+        start: the initial state.
+        version: the server version.
+        nodes: the number of nodes.
+        replicas: the number of replicas per primary.
+        age: seconds between preparing the servers and running the command under test, if `start` prepares any.
+        settings: server settings, in addition to those of every run.
+        retain: whether `create` keeps its resources when it fails.
+        faults: the faults of each successive command. If necessary, commands without faults follow.
     """
 
     seed: int
@@ -90,7 +90,7 @@ class Scenario:
 
     @property
     def shards(self) -> tuple[int, ...]:
-        """The number of replicas of each shard. Left over nodes become further replicas of the first shards."""
+        """The number of replicas of each shard. Left over nodes become extra replicas of the first shards."""
         primaries, left = divmod(self.nodes, self.replicas + 1)
         counts = [self.replicas] * primaries
         for extra in range(left):
@@ -103,18 +103,18 @@ class Scenario:
 
 
 def calm(start: Start, version: str, nodes: int, replicas: int) -> Scenario:
-    """A run without faults."""
+    """Return a scenario without faults."""
     return Scenario(0, 0, start, version, nodes, replicas, age=0.0, settings=(), retain=False, faults=())
 
 
 def draw(seed: int, number: int, versions: Sequence[str], *, most: int = 30) -> Scenario:
-    """Draw the run with this number.
+    """Generate the scenario with this number.
 
     Args:
-        seed: any number.
-        number: of the run.
+        seed: the random seed.
+        number: the run number.
         versions: the server versions that are installed.
-        most: the highest number of nodes.
+        most: the maximum number of nodes.
     """
     dice = random.Random(f"{seed}:{number}")
     start = dice.choice(get_args(Start))
@@ -165,7 +165,7 @@ def _fault(dice: random.Random, kind: Kind, start: Start, nodes: int) -> Fault:
         kind=kind,
         node=-1 if kind == "interrupt" else dice.randrange(nodes),
         phase=dice.choice((*phases, "slots", "meet", "meet", "replicas")),
-        # Phases are short: most moments are soon after their beginning.
+        # Phases are short, so short delays are the most likely.
         delay=round(0.6 * dice.random() * dice.random(), 3),
         seconds=round(dice.uniform(0.2, 3.0), 2),
     )

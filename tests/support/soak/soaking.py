@@ -1,4 +1,4 @@
-"""One run of the soak: servers, a command, faults meanwhile, and a judge afterwards."""
+"""One run of the soak test: runs a command while injecting faults, then verifies the cluster."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ from tests.support.soak.scenarios import Fault, Scenario
 from tests.support.soak.worlds import TIMEOUT, Created, Given, World
 
 HARD_LIMIT = TIMEOUT + CLOSING_SECONDS + 5
-"""Seconds after which a command must have ended. The last five are for its start, before its time begins."""
+"""Seconds after which a command must have exited. The extra five cover its startup, before its timeout begins."""
 
 LATER = 1.0
-"""Seconds after which a ready cluster is judged again, since some errors appear only later."""
+"""Seconds after which a ready cluster is verified again, since some errors appear only later."""
 
 READ_DELAY = 0.1
 """Seconds that may pass until an event is read."""
@@ -39,12 +39,12 @@ class Wrong(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """How a run without errors ended.
+    """The result of a run that passed.
 
     Args:
-        verdicts: of its commands, in turn: ``ready``, ``interrupted``, or the code of the error.
-        done: the faults that were caused.
-        seconds: that the last command took.
+        verdicts: the result of each command, in order: ``ready``, ``interrupted``, or an error code.
+        done: the faults that were injected.
+        seconds: the duration of the last command.
     """
 
     verdicts: tuple[str, ...]
@@ -53,10 +53,10 @@ class Outcome:
 
 
 def soak(scenario: Scenario, folder: Path) -> Outcome:
-    """Carry out a run in an empty folder, where its logs stay. No process of the run is left.
+    """Run a scenario in an empty directory, where its logs are kept. No process is left running.
 
     Raises:
-        Wrong: a verdict was wrong.
+        SoakFailure: a verdict was wrong.
     """
     with closing(Given(scenario, folder) if scenario.forms else Created(scenario, folder)) as world:
         run = _Run(scenario, world, folder)
@@ -75,12 +75,12 @@ def insist(
     """Check that a cluster that was reported as ready is ready, and still is a little later.
 
     Args:
-        cluster: the cluster as it should be.
-        logs: of its servers.
-        judge: the function that judges it.
+        cluster: the expected state.
+        logs: the server logs.
+        verify: returns the cluster's problems.
 
     Raises:
-        Wrong: it is not ready.
+        SoakFailure: it is not ready.
     """
     sizes = {log: log.stat().st_size for log in logs}
     if len(sizes) != len(cluster.nodes):
@@ -121,7 +121,7 @@ class _Run:
             if verdict == "ready":
                 if not self._disturbed(told):
                     break
-                # A fault came after the command's last check, or lasted until then. Repeat the command.
+                # A fault was active during or after the command's last check. Repeat the command.
                 rounds = []
         insist(self.world.expected_cluster(), self.world.logs())
         self.world.clear()
@@ -129,7 +129,7 @@ class _Run:
         return Outcome(tuple(self.verdicts), done, told.finished - told.began)
 
     def _age(self) -> None:
-        """Prepare the servers on which the judged command starts."""
+        """Prepare the servers for the command under test."""
         match self.scenario.start:
             case "create-late":
                 slots = Fault("interrupt", -1, "slots", 0.0, 0.0)
@@ -147,7 +147,7 @@ class _Run:
         time.sleep(self.scenario.age)
 
     def _command(self, faults: Sequence[Fault]) -> CommandEvents:
-        """Run the command to its end, or until `HARD_LIMIT`."""
+        """Run the command to completion, or until `HARD_LIMIT`."""
         told = CommandEvents()
         self.commands += 1
         with (
@@ -174,7 +174,7 @@ class _Run:
         return told
 
     def _made_here(self, told: CommandEvents) -> bool:
-        """Whether the command began with nothing, so that it has to leave nothing when it fails."""
+        """Return whether the command started from scratch, and so must leave nothing behind when it fails."""
         return not self.scenario.forms and not self.scenario.retain and told.when("plan.made", exists=False) is not None
 
     def _verdict(self, told: CommandEvents) -> str:
@@ -210,7 +210,7 @@ class _Run:
         }
 
     def _disturbed(self, told: CommandEvents) -> bool:
-        """Whether a fault lasted until the command's last check of the nodes, or began later."""
+        """Return whether a fault was active during or after the command's last check of the nodes."""
         looked = told.when("phase.finished", phase="proof") or told.finished
         return bool(self.injector.during(looked - READ_DELAY, float("inf")))
 

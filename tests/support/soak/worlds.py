@@ -60,7 +60,7 @@ class World(Protocol):
         ...
 
     def expected_cluster(self) -> ExpectedCluster:
-        """The cluster as it should be, for the judge."""
+        """Return the expected state, for `verify_cluster`."""
         ...
 
     def logs(self) -> list[Path]:
@@ -72,13 +72,13 @@ class World(Protocol):
         ...
 
     def close(self) -> None:
-        """End everything that still runs."""
+        """Kill everything that is still running."""
         ...
 
 
 @cache
 def defaults(binary: str) -> dict[str, str]:
-    """The default values of the watched settings."""
+    """Return the default values of `CHECKED_SETTINGS`."""
     with tempfile.TemporaryDirectory() as folder:
         servers = Servers(Path(folder))
         try:
@@ -274,7 +274,7 @@ class Given:
 
 
 class _Door:
-    """Lets a server announce the port of a relay for its bus."""
+    """Makes a server announce a relay's port as its cluster bus port."""
 
     def __init__(self, relay: Relay, doors: dict[int, int], index: int) -> None:
         self._relay, self._doors, self._index = relay, doors, index
